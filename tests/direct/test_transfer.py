@@ -1,4 +1,4 @@
-"""`send` and `get` between two threads, which meet on loopback as two machines do."""
+"""Tests for `send` and `get`, run in two threads connected over loopback."""
 
 from __future__ import annotations
 
@@ -65,7 +65,8 @@ Progress = Callable[[dict[str, Any]], None]
 @pytest.fixture(autouse=True)
 def key_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     directory = tmp_path_factory.mktemp("keys")
-    with pytest.MonkeyPatch.context() as patch:  # Some tests undo their own patches.
+    # Separate from `monkeypatch`, which some tests undo.
+    with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TMPDIR", str(directory))
         yield directory
 
@@ -83,7 +84,7 @@ def ignore(_event: object) -> None:
 
 
 class Side:
-    """One of the two machines, which waits for the other one in a thread."""
+    """The listening side of a transfer, running in a thread."""
 
     def __init__(
         self, session: SessionFunc[Any], ttl_s: float = LIMIT_S, at_once: float = math.inf
@@ -113,7 +114,7 @@ class Side:
         return self._thread.is_alive()
 
     def result(self) -> Any:
-        """What the session returned or raised, once it has ended."""
+        """Wait for the session to finish and return its result or raise its error."""
         self._thread.join(LIMIT_S)
         assert not self.is_waiting
         if isinstance(self._result, GossipcacheError):
@@ -142,7 +143,7 @@ def get(
 
 
 def stop_at(parts: int) -> Progress:
-    """Breaks off when so many parts have moved, as Ctrl-C does."""
+    """Return a progress callback that simulates Ctrl-C after `parts` parts."""
 
     def progress(event: dict[str, Any]) -> None:
         if event["phase"] != "compare" and event["done_bytes"] >= parts * PART_BYTES:
@@ -158,7 +159,7 @@ def made_file(path: Path, size: int) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, 1, PART_BYTES, 2 * PART_BYTES + 1])
-def test_a_file_arrives_and_the_code_ends(tmp_path: Path, size: int) -> None:
+def test_file_is_transferred_and_code_is_single_use(tmp_path: Path, size: int) -> None:
     data = made_file(tmp_path / "program", size)
     (tmp_path / "program").chmod(0o755)
     sender = send(tmp_path / "program")
@@ -172,7 +173,7 @@ def test_a_file_arrives_and_the_code_ends(tmp_path: Path, size: int) -> None:
     assert sorted(os.listdir(tmp_path)) == ["copy", "program"]
 
 
-def test_holes_do_not_travel_and_stay_holes(tmp_path: Path) -> None:
+def test_transfer_preserves_holes(tmp_path: Path) -> None:
     with open(tmp_path / "disk", "wb") as file:
         file.write(b"head")
         file.seek(8 * PART_BYTES)
@@ -187,7 +188,7 @@ def test_holes_do_not_travel_and_stay_holes(tmp_path: Path) -> None:
     assert found.st_blocks * 512 <= 4 * PART_BYTES
 
 
-def test_a_folder_is_put_into_the_folder_that_the_user_names(tmp_path: Path) -> None:
+def test_directory_is_received_into_existing_output_directory(tmp_path: Path) -> None:
     photos, target = tmp_path / "photos", tmp_path / "target"
     (photos / "empty").mkdir(parents=True)
     (photos / "2024").mkdir()
@@ -202,7 +203,7 @@ def test_a_folder_is_put_into_the_folder_that_the_user_names(tmp_path: Path) -> 
     assert os.listdir(target) == ["photos"]
 
 
-def test_the_folder_above_a_link_is_the_one_that_the_system_takes(tmp_path: Path) -> None:
+def test_dotdot_in_output_is_resolved_after_symlink(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 10)
     (tmp_path / "other" / "deep").mkdir(parents=True)
     (tmp_path / "link").symlink_to("other/deep")
@@ -210,7 +211,7 @@ def test_the_folder_above_a_link_is_the_one_that_the_system_takes(tmp_path: Path
     assert (tmp_path / "other" / "out").read_bytes() == data
 
 
-def test_files_in_the_way_are_told_before_the_rest_comes(tmp_path: Path) -> None:
+def test_conflicts_are_reported_before_content_is_transferred(tmp_path: Path) -> None:
     photos, target = tmp_path / "photos", tmp_path / "target"
     photos.mkdir()
     made_file(photos / "a", 4 * PART_BYTES)
@@ -227,7 +228,7 @@ def test_files_in_the_way_are_told_before_the_rest_comes(tmp_path: Path) -> None
     assert (target / "photos" / "b").read_text() == "mine"
 
 
-def test_an_existing_file_stays_and_the_code_still_works(tmp_path: Path) -> None:
+def test_existing_output_is_kept_and_code_stays_valid(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 10)
     (tmp_path / "copy").write_text("mine")
     sender = send(tmp_path / "file")
@@ -239,7 +240,7 @@ def test_an_existing_file_stays_and_the_code_still_works(tmp_path: Path) -> None
     assert (tmp_path / "copy").read_bytes() == data
 
 
-def test_an_interrupted_get_goes_on_where_it_stopped(tmp_path: Path) -> None:
+def test_interrupted_get_resumes(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 6 * PART_BYTES + 7)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
@@ -252,7 +253,7 @@ def test_an_interrupted_get_goes_on_where_it_stopped(tmp_path: Path) -> None:
     assert "disconnected early" in sender.said[0]
 
 
-def test_another_sender_goes_on_and_replaces_what_has_changed(tmp_path: Path) -> None:
+def test_resume_from_new_sender_refetches_changed_parts(tmp_path: Path) -> None:
     data = bytearray(made_file(tmp_path / "file", 6 * PART_BYTES))
     first = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
@@ -268,7 +269,7 @@ def test_another_sender_goes_on_and_replaces_what_has_changed(tmp_path: Path) ->
         first.result()
 
 
-def test_the_receiver_is_told_of_a_changed_file_whose_name_is_no_text(tmp_path: Path) -> None:
+def test_source_change_is_reported_for_non_utf8_name(tmp_path: Path) -> None:
     file = tmp_path / os.fsdecode(b"caf\xe9")
     made_file(file, 4 * PART_BYTES)
 
@@ -283,7 +284,7 @@ def test_the_receiver_is_told_of_a_changed_file_whose_name_is_no_text(tmp_path: 
         sender.result()
 
 
-def test_what_is_here_completely_does_not_come_again(tmp_path: Path) -> None:
+def test_fully_received_content_is_not_sent_again(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 2 * PART_BYTES)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
@@ -292,7 +293,7 @@ def test_what_is_here_completely_does_not_come_again(tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == data
 
 
-def test_a_broken_connection_is_made_again(tmp_path: Path) -> None:
+def test_receiver_reconnects_after_connection_loss(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 4 * PART_BYTES)
     breaks = iter([True])
 
@@ -305,7 +306,7 @@ def test_a_broken_connection_is_made_again(tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == data
 
 
-def test_a_full_disk_ends_it_and_leaves_nothing(
+def test_full_disk_fails_get_and_leaves_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made_file(tmp_path / "file", 3 * PART_BYTES)
@@ -327,7 +328,7 @@ def test_a_full_disk_ends_it_and_leaves_nothing(
     get(sender.code, tmp_path / "copy")
 
 
-def test_who_has_another_code_gets_nothing(tmp_path: Path) -> None:
+def test_wrong_code_is_rejected(tmp_path: Path) -> None:
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     wrong = TransferCode(bytes(16), sender.code.addresses)
@@ -338,7 +339,7 @@ def test_who_has_another_code_gets_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("protocol", ["gossipcache-pieces/1", "gossipcache-join/1"])
-def test_who_has_no_code_gets_no_byte(tmp_path: Path, protocol: str) -> None:
+def test_client_without_code_receives_no_data(tmp_path: Path, protocol: str) -> None:
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -356,7 +357,7 @@ def test_who_has_no_code_gets_no_byte(tmp_path: Path, protocol: str) -> None:
     get(sender.code, tmp_path / "copy")
 
 
-def test_a_crowd_of_silent_callers_keeps_out_nobody_with_the_code(tmp_path: Path) -> None:
+def test_idle_connections_do_not_block_valid_receiver(tmp_path: Path) -> None:
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     (address,) = sender.code.addresses
@@ -368,8 +369,10 @@ def test_a_crowd_of_silent_callers_keeps_out_nobody_with_the_code(tmp_path: Path
         assert time.monotonic() - started < CONNECT_TIMEOUT_S / 2
 
 
-def test_nothing_stays_on_a_network_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On NFS, a folder cannot be removed as long as a file that was removed from it is open."""
+def test_staging_directory_is_removed_on_nfs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On NFS, a directory cannot be removed while a file deleted from it is still open."""
     remove = OsDirHandle.remove
 
     def remove_on_nfs(folder: OsDirHandle, name: str) -> None:
@@ -387,7 +390,7 @@ def test_nothing_stays_on_a_network_disk(tmp_path: Path, monkeypatch: pytest.Mon
     assert sorted(os.listdir(tmp_path)) == ["copy", "file"]
 
 
-def test_no_folder_is_removed_that_another_user_has_put_in_the_way(
+def test_foreign_directory_at_staging_path_is_not_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made_file(tmp_path / "file", 10)
@@ -402,14 +405,14 @@ def test_no_folder_is_removed_that_another_user_has_put_in_the_way(
     get(sender.code, tmp_path / "copy")
 
 
-def test_a_code_ends_after_its_time(tmp_path: Path) -> None:
+def test_code_expires_after_ttl(tmp_path: Path) -> None:
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file", ttl_s=0.0)
     with pytest.raises(TimedOut):
         sender.result()
 
 
-def test_the_sender_calls_if_only_the_receiver_can_be_reached(tmp_path: Path) -> None:
+def test_sender_connects_to_listening_receiver(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 10)
     options = OutputOptions(umask=0o022)
     output = str(tmp_path / "copy")
@@ -422,7 +425,7 @@ def test_the_sender_calls_if_only_the_receiver_can_be_reached(tmp_path: Path) ->
     assert (tmp_path / "copy").read_bytes() == data
 
 
-def test_a_sender_that_lost_its_connection_calls_again(tmp_path: Path) -> None:
+def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 4 * PART_BYTES)
     breaks = iter([True])
 
@@ -443,7 +446,7 @@ def test_a_sender_that_lost_its_connection_calls_again(tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == data
 
 
-def test_of_several_that_begin_one_gets_it(tmp_path: Path) -> None:
+def test_only_one_of_concurrent_receivers_succeeds(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 4 * PART_BYTES)
     sender = send(tmp_path / "file")
     failures: list[GossipcacheError] = []
@@ -464,7 +467,7 @@ def test_of_several_that_begin_one_gets_it(tmp_path: Path) -> None:
     assert copy.read_bytes() == data
 
 
-def test_all_addresses_are_tried(tmp_path: Path) -> None:
+def test_connect_tries_all_addresses(tmp_path: Path) -> None:
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     (good,) = sender.code.addresses
@@ -472,13 +475,13 @@ def test_all_addresses_are_tried(tmp_path: Path) -> None:
     get(TransferCode(sender.code.secret, (*others, good)), tmp_path / "copy")
 
 
-def test_an_address_that_does_not_answer_is_named(tmp_path: Path) -> None:
+def test_connect_error_includes_unreachable_address(tmp_path: Path) -> None:
     code = TransferCode(bytes(16), (Address("host.invalid", 1),))
     with pytest.raises(NodeUnreachable, match=r"host\.invalid:1"):
         get(code, tmp_path / "copy")
 
 
-def test_without_an_output_the_file_keeps_its_name(
+def test_output_defaults_to_name_from_sender(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = tmp_path / "here"
@@ -500,7 +503,7 @@ def test_without_an_output_the_file_keeps_its_name(
 
 
 @pytest.mark.parametrize("name", [b"..", b"a/b", b"a\0"])
-def test_a_sender_cannot_write_elsewhere(tmp_path: Path, name: bytes) -> None:
+def test_path_traversal_in_offered_name_is_rejected(tmp_path: Path, name: bytes) -> None:
     made_file(tmp_path / "file", 10)
     parcel = SendSource(str(tmp_path / "file"), follow_links=False)
     parcel.offer = msgspec.structs.replace(parcel.offer, name=name)
@@ -792,7 +795,7 @@ def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(
         with pytest.raises(KeyboardInterrupt):
             get(sender.code, tmp_path / "copy")
     (tmp_path / "copy").rename(tmp_path / "moved")
-    get(sender.code, tmp_path / "elsewhere")  # This ends the first sender.
+    get(sender.code, tmp_path / "elsewhere")  # Let the first sender finish.
 
     get(send(tmp_path / "second").code, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == second

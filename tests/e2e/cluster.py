@@ -1,4 +1,4 @@
-"""Real node processes on loopback that a test can kill, freeze, and start again."""
+"""Real node processes on loopback that tests can kill, freeze and restart."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
 LIMIT_S = 60.0
-"""How long anything may take before a test gives up; no test depends on its value."""
+"""Upper bound on any wait. No test depends on the exact value."""
 POLL_S = 0.005
 
 PIECE_BYTES = 16 * 1024
@@ -30,12 +30,12 @@ MANY_SMALL_PIECES = {
     "GOSSIPCACHE_TRANSFER_CHECKPOINT_INTERVAL_S": "0.05",
 }
 LONG_BYTES = 256 * PIECE_BYTES
-"""What takes two minutes at `SLOW`, however quick the machine is."""
+"""A size that takes about two minutes to transfer at the throttled rate, on any machine."""
 SLOW = "32KiB/s"
 
 
 class Node:
-    """One node process. Its home outlives the process."""
+    """A node process and its home directory, which survives restarts."""
 
     def __init__(self, folder: Path, name: str, environment: Mapping[str, str]) -> None:
         self.name = name
@@ -56,8 +56,10 @@ class Node:
         return self._process is not None and self._process.poll() is None
 
     def spawn(self, join: str | None = None, *options: str, prefix: Sequence[str] = ()) -> None:
-        """Starts the process, by the command `prefix` if given; `await_ready` waits for it to
-        serve."""
+        """Start the process, wrapped in the command `prefix` if given.
+
+        Call `await_ready` to wait until it accepts requests.
+        """
         self.home.prepare()
         clean = {key: text for key, text in os.environ.items() if "GOSSIPCACHE" not in key}
         clean["GOSSIPCACHE_STORE_MIN_FREE"] = "0"
@@ -80,7 +82,7 @@ class Node:
         self.id, self.address = status["id"], status["listen"]
 
     def kill(self) -> None:
-        """SIGKILL: no goodbye, nothing flushed."""
+        """Send SIGKILL, so that the node neither leaves the cluster nor flushes anything."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -129,7 +131,7 @@ class Node:
 
 
 class Cluster:
-    """Nodes that know each other."""
+    """A group of node processes that form one cluster."""
 
     def __init__(self, folder: Path, environment: Mapping[str, str]) -> None:
         self.folder = folder
@@ -137,7 +139,7 @@ class Cluster:
         self._environment = environment
 
     def start(self, count: int) -> list[Node]:
-        """Starts `count` nodes; every one of them sees all the others alive on return."""
+        """Start `count` nodes and wait until each sees all the others as alive."""
         first = self.add()
         started = [first, *(self.make() for _ in range(count - 1))]
         for node in started[1:]:
@@ -149,7 +151,7 @@ class Cluster:
         return started
 
     def add(self, *options: str) -> Node:
-        """Starts one more node. It joins the running nodes, and serves when this returns."""
+        """Start another node, join it to the running ones and wait until it is ready."""
         alive = [node for node in self.nodes if node.is_running]
         node = self.make()
         node.spawn(alive[0].address if alive else None, *options)
@@ -157,13 +159,13 @@ class Cluster:
         return node
 
     def start_again(self, node: Node) -> None:
-        """Starts a killed node on its home."""
+        """Restart a killed node with its existing home directory."""
         alive = [other for other in self.nodes if other.is_running]
         node.spawn(alive[0].address if alive else None)
         node.await_ready()
 
     def cid_kept_by(self, *replicas: Node) -> str:
-        """A cid whose owner and first replicas are `replicas`, in this order."""
+        """Return a cid whose owner and first record replicas are `replicas`, in that order."""
         wanted = [node.id for node in replicas]
         for number in range(10_000):
             ring = replicas[0].ring(f"task-{number}")
@@ -177,7 +179,7 @@ class Cluster:
             node.client.close()
 
     def make(self) -> Node:
-        """One more node, not started."""
+        """Create a node without starting it."""
         node = Node(self.folder, f"n{len(self.nodes)}", self._environment)
         self.nodes.append(node)
         return node
@@ -185,7 +187,7 @@ class Cluster:
 
 @contextmanager
 def cluster_in(folder: Path, environment: Mapping[str, str] | None = None) -> Iterator[Cluster]:
-    """A cluster without nodes yet; whatever it starts is ended and reaped."""
+    """Yield an empty cluster, and kill and reap all of its nodes on exit."""
     cluster = Cluster(folder, environment or {})
     try:
         yield cluster
@@ -194,7 +196,7 @@ def cluster_in(folder: Path, environment: Mapping[str, str] | None = None) -> It
 
 
 class Background:
-    """A call that runs in a thread; `result` gives its value or raises its error."""
+    """A call running in a thread. `result` returns its value or raises its exception."""
 
     def __init__(self, call: Callable[[], dict[str, Any]]) -> None:
         self._call = call
@@ -223,8 +225,10 @@ class Background:
 
 @contextmanager
 def held_back(*givers: Node) -> Iterator[None]:
-    """What `givers` send of a task comes so slowly that a fault surely falls in the middle of it,
-    while the child waits for a piece; the rest comes at once when this is over."""
+    """Throttle uploads from the given nodes for the duration of the block.
+
+    This ensures that a fault injected inside the block happens in the middle of a transfer.
+    """
     for giver in givers:
         giver.limit(upload_rate=SLOW)
     try:
@@ -236,7 +240,10 @@ def held_back(*givers: Node) -> Iterator[None]:
 
 
 def under_way(child: Node, cid: str, target: Path) -> Background:
-    """An export on `child`, from nodes that are held back, that has begun to receive."""
+    """Start an export on `child` and wait until it receives its first piece.
+
+    The parents must be throttled, or the export may finish first.
+    """
     before = child.metric("pieces_received")
     export = Background(lambda: child.export(cid, target))
     wait_until(
@@ -248,7 +255,7 @@ def under_way(child: Node, cid: str, target: Path) -> Background:
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Polls until `condition` holds."""
+    """Poll until `condition` is true."""
     deadline = time.monotonic() + LIMIT_S
     while not condition():
         assert time.monotonic() < deadline, f"it never came true that {what}"
@@ -256,7 +263,7 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
 
 
 def open_links(pid: int) -> list[str]:
-    """What a process has open, as /proc names it; what it closes meanwhile may be left out."""
+    """Return the paths that a process has open, skipping any closed during the scan."""
     found = []
     for name in os.listdir(f"/proc/{pid}/fd"):
         with suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""The archive for a bug report has no secrets."""
+"""Tests that the diagnostic bundle contains no secrets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TOKEN = "token-of-the-gateway"
 
 
 class Machine:
-    """A home with a node in the background."""
+    """A home directory with a background node."""
 
     def __init__(self, folder: Path) -> None:
         self.home = Home(folder / "home")
@@ -40,7 +40,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 
 def secrets(home: Home) -> Iterator[bytes]:
-    """The seeds of all keys as they are, in hex and in base64, and the tokens."""
+    """Yield every key seed (raw, hex and base64), the tokens and the file content."""
     credentials = home.read_credentials()
     assert credentials is not None
     assert credentials.signing_seed is not None
@@ -51,7 +51,7 @@ def secrets(home: Home) -> Iterator[bytes]:
     yield from (home.ensure_http_token().encode(), TOKEN.encode(), CONTENT)
 
 
-def test_no_key_token_code_or_content_is_in_the_archive(machine: Machine, tmp_path: Path) -> None:
+def test_bundle_contains_no_keys_tokens_or_content(machine: Machine, tmp_path: Path) -> None:
     made = machine.run("--json", "cluster", "init", "--listen", "127.0.0.1:0")
     code = json.loads(made.stdout)["code"]
     tokens, file, bundle = tmp_path / "tokens", tmp_path / "file", tmp_path / "report.tar.gz"
@@ -64,7 +64,7 @@ def test_no_key_token_code_or_content_is_in_the_archive(machine: Machine, tmp_pa
     assert machine.run("import", "-i", "task", str(file)).returncode == 0
     with tokens.open("a") as file_of_tokens:
         file_of_tokens.write("a wrong line\n")
-    with machine.home.log_path.open("a") as log:  # as a future mistake might write them
+    with machine.home.log_path.open("a") as log:  # Simulate a bug that logs secrets.
         log.write(
             f"join {code}\nhttp://user:password@host/ {machine.home.ensure_http_token()} {TOKEN}\n"
         )

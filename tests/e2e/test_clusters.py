@@ -1,4 +1,4 @@
-"""Two commands on two machines make a cluster, by real nodes in network namespaces."""
+"""Tests for creating and joining clusters, with real nodes in network namespaces."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from tests.e2e.cluster import Node, cluster_in, random_file, wait_until
 
 
 def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:
-    """The JSON object that a command prints."""
+    """Run a command and return its JSON output, or its stderr if it is expected to fail."""
     done = machine.gossipcache("--format", "json", *arguments, exit_code=exit_code)
     return json.loads(done.stdout) if exit_code == 0 else done.stderr
 
 
 def call(node: Node, *arguments: str, exit_code: int = 0) -> Any:
-    """The same by a node that needs no machine of its own."""
+    """Run a command for a loopback node and return its JSON output or its stderr."""
     command = [*GOSSIPCACHE, "--home", str(node.home.path), "--format", "json", *arguments]
-    # The usual port may be taken at any moment: other tests run beside this one.
+    # Avoid the default port, because tests running in parallel may be using it.
     environment = os.environ | {"GOSSIPCACHE_LISTEN": "127.0.0.1:0"}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     assert done.returncode == exit_code, done.stderr
@@ -45,23 +45,23 @@ def code_in(text: str) -> str:
     return found.group(1)
 
 
-def test_two_commands_make_a_cluster(tmp_path: Path) -> None:
+def test_init_and_join_create_cluster(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         for machine, name in ((one, "first"), (two, "second")):
             file = random_file(machine.directory / name, 300_000)
-            machine.gossipcache("import", "-i", name, file)  # by a lone node
+            machine.gossipcache("import", "-i", name, file)  # Starts a standalone node.
         said = one.gossipcache("--format", "human", "cluster", "init").stdout
         joined = two.gossipcache("--format", "human", "join", code_in(said)).stdout
         assert joined.startswith("joined a cluster of 2 nodes")
-        # What the lone nodes had came along.
+        # Files imported while standalone are now available in the cluster.
         for machine, name, owner in ((two, "first", one), (one, "second", two)):
             machine.gossipcache("export", "-i", name, "-O", machine.directory / "copy")
             assert (machine.directory / "copy").read_bytes() == (
                 owner.directory / name
             ).read_bytes()
         assert run(two, "cluster", "settings", "show")["write"] == "publisher"
-        # Both come back without a flag.
+        # Both nodes rejoin after a restart without any flags.
         for machine in (one, two):
             machine.gossipcache("node", "stop")
         for machine in (one, two):
@@ -69,7 +69,7 @@ def test_two_commands_make_a_cluster(tmp_path: Path) -> None:
         assert len(run(two, "members", "--expect", "2", "--timeout", "20s")["members"]) == 2
 
 
-def test_a_machine_that_made_a_cluster_by_mistake_brings_its_files_into_the_right_one(
+def test_own_files_are_republished_after_switching_cluster(
     tmp_path: Path,
 ) -> None:
     with create_network(tmp_path, 2) as network:
@@ -87,7 +87,7 @@ def test_a_machine_that_made_a_cluster_by_mistake_brings_its_files_into_the_righ
         two.gossipcache("import", "-i", "report", file)
 
 
-def test_the_copies_of_a_lost_cluster_stay_on_their_machine(tmp_path: Path) -> None:
+def test_copies_from_previous_cluster_are_not_republished(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
@@ -103,7 +103,7 @@ def test_the_copies_of_a_lost_cluster_stay_on_their_machine(tmp_path: Path) -> N
         assert [task["cid"] for task in run(two, "ls", "--all")["tasks"]] == ["report"]
 
 
-def test_an_unfinished_download_does_not_keep_its_name_from_the_next_cluster(
+def test_partial_download_does_not_reserve_name_in_next_cluster(
     tmp_path: Path,
 ) -> None:
     with create_network(tmp_path, 2) as network:
@@ -119,7 +119,7 @@ def test_an_unfinished_download_does_not_keep_its_name_from_the_next_cluster(
         two.gossipcache("import", "-i", "report", random_file(two.directory / "file", 9))
 
 
-def test_init_says_so_if_it_takes_another_port(tmp_path: Path) -> None:
+def test_init_reports_fallback_port(tmp_path: Path) -> None:
     with create_network(tmp_path, 1) as network:
         (machine,) = network.machines
         listen = "import socket; one = socket.create_server(('', 7101))"
@@ -132,7 +132,7 @@ def test_init_says_so_if_it_takes_another_port(tmp_path: Path) -> None:
         assert f"port 7101 is in use; listening on port {port} " in done.stderr
 
 
-def test_init_takes_another_port_if_a_program_has_the_usual_one(
+def test_init_falls_back_when_default_port_is_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with cluster_in(tmp_path) as cluster, socket.create_server(("", 0)) as taker:
@@ -143,12 +143,12 @@ def test_init_takes_another_port_if_a_program_has_the_usual_one(
         call(node, "node", "stop")
 
 
-def test_the_content_of_a_machine_that_joins_gets_a_new_name_if_its_name_is_taken(
+def test_join_renames_local_file_when_name_is_taken(
     tmp_path: Path,
 ) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        for machine in (two, one):  # The content of the cluster is the later one.
+        for machine in (two, one):  # The cluster's file is the newer one.
             machine.gossipcache(
                 "import", "-i", "report", random_file(machine.directory / "mine", 9)
             )
@@ -163,8 +163,8 @@ def test_the_content_of_a_machine_that_joins_gets_a_new_name_if_its_name_is_take
             assert (machine.directory / "own").read_bytes() == (two.directory / "mine").read_bytes()
 
 
-def test_a_node_leaves_its_neighbours_on_loopback_for_a_cluster(tmp_path: Path) -> None:
-    """They need no code among each other, until one of them makes a cluster."""
+def test_init_separates_node_from_loopback_cluster(tmp_path: Path) -> None:
+    """Loopback nodes can join each other without a token until one of them runs `init`."""
     with cluster_in(tmp_path) as cluster:
         neighbour, founder, stranger = (cluster.make() for _ in range(3))
 
@@ -182,7 +182,7 @@ def test_a_node_leaves_its_neighbours_on_loopback_for_a_cluster(tmp_path: Path) 
             call(node, "node", "stop")
 
 
-def test_a_copied_home_gets_a_new_key_and_joins_again(tmp_path: Path) -> None:
+def test_cloned_home_can_rejoin_with_new_key(tmp_path: Path) -> None:
     with cluster_in(tmp_path) as cluster:
         founder, original, copy = (cluster.make() for _ in range(3))
         made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
@@ -197,21 +197,21 @@ def test_a_copied_home_gets_a_new_key_and_joins_again(tmp_path: Path) -> None:
             call(node, "node", "stop")
 
 
-def test_a_scheduler_that_joins_its_own_cluster_keeps_the_signing_key(tmp_path: Path) -> None:
-    """As when a user runs the printed line on the wrong machine."""
+def test_scheduler_keeps_signing_key_when_joining_own_cluster(tmp_path: Path) -> None:
+    """This happens when a user runs the printed join command on the wrong machine."""
     with cluster_in(tmp_path) as cluster:
         founder, other = cluster.make(), cluster.make()
         made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
         for code in (made["code"], call(founder, "cluster", "invite")["code"]):
             assert call(founder, "join", code)["listen"] == made["listen"]
-        # The code of a peer makes no peer of a scheduler that is stopped either.
+        # A peer invite does not demote a stopped scheduler either.
         code = call(founder, "cluster", "invite", "--role", "scheduler")["code"]
         call(other, "join", code)
         for_peers = call(founder, "cluster", "invite")["code"]
         wait_until(lambda: has_signing_key(other), "the other one gets the signing key")
         call(other, "node", "stop")
         assert call(other, "join", for_peers)["members"] == 2
-        # A node that has lost the others finds them again.
+        # Joining again reconnects a node that has forgotten the other members.
         call(other, "node", "stop")
         other.home.forget_members()
         call(other, "node", "start", "--listen", "127.0.0.1:0")
@@ -222,7 +222,7 @@ def test_a_scheduler_that_joins_its_own_cluster_keeps_the_signing_key(tmp_path: 
             call(node, "node", "stop")
 
 
-def test_of_two_inits_at_once_one_makes_the_cluster(tmp_path: Path) -> None:
+def test_only_one_of_two_concurrent_inits_succeeds(tmp_path: Path) -> None:
     with cluster_in(tmp_path) as cluster:
         node = cluster.make()
         init = [*GOSSIPCACHE, "--home", str(node.home.path), "cluster", "init"]
@@ -236,7 +236,7 @@ def test_of_two_inits_at_once_one_makes_the_cluster(tmp_path: Path) -> None:
         call(node, "node", "stop")
 
 
-def test_a_start_that_fails_leaves_the_node_as_it_was(tmp_path: Path) -> None:
+def test_failed_start_preserves_node_settings(tmp_path: Path) -> None:
     with cluster_in(tmp_path) as cluster:
         founder, node = cluster.make(), cluster.make()
         made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
@@ -248,7 +248,8 @@ def test_a_start_that_fails_leaves_the_node_as_it_was(tmp_path: Path) -> None:
             if not one.home.is_locked():
                 call(one, "node", "start", "--quota", "77MB", "--listen", "127.0.0.1:0")
             call(one, *command, "--listen", "nowhere", exit_code=2)
-            refused = 10 if command == ["node", "restart"] else 2  # It is in no cluster yet.
+            # The node is not in a cluster yet.
+            refused = 10 if command == ["node", "restart"] else 2
             call(one, *command, "--listen", "192.0.2.1:7101", exit_code=refused)
             assert read_quota_bytes(one) == 77_000_000
             call(one, *command, "--listen", "127.0.0.1:0")
@@ -257,7 +258,7 @@ def test_a_start_that_fails_leaves_the_node_as_it_was(tmp_path: Path) -> None:
             call(one, "node", "stop")
 
 
-def test_a_slow_start_leaves_the_new_cluster_and_its_recovery_file(
+def test_init_keeps_cluster_and_recovery_file_when_start_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start_slowly(*arguments: Any) -> str:
@@ -282,7 +283,7 @@ def read_quota_bytes(node: Node) -> object:
     return running.settings["store.quota_bytes"]
 
 
-def test_a_container_joins_by_the_code_in_a_file_and_needs_the_code_only_once(
+def test_invite_file_is_needed_only_for_first_join(
     tmp_path: Path,
 ) -> None:
     with cluster_in(tmp_path) as cluster:
@@ -300,7 +301,7 @@ def test_a_container_joins_by_the_code_in_a_file_and_needs_the_code_only_once(
         container.spawn(None, "--invite", str(code))
         container.await_ready()
         call(container, "members", "--expect", "2", "--timeout", "10s")
-        # After a new signing key, another code in the same file brings it back.
+        # After the signing key is rotated, a new token in the same file readmits the node.
         container.kill()
         call(founder, "members", "--expect", "1", "--timeout", "20s")
         call(founder, "cluster", "recover", made["recovery_file"])
@@ -312,7 +313,7 @@ def test_a_container_joins_by_the_code_in_a_file_and_needs_the_code_only_once(
         call(founder, "node", "stop")
 
 
-def test_a_refused_machine_hears_why(tmp_path: Path) -> None:
+def test_failed_join_reports_cause(tmp_path: Path) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
@@ -328,7 +329,7 @@ def test_a_refused_machine_hears_why(tmp_path: Path) -> None:
         assert "no scheduler" in run(three, "join", other, exit_code=4)
         network.heal()
         assert run(three, "join", other)["members"] == 3
-        # The invite is closed, but its node is a member still. Now it goes too.
+        # Revoking the invite did not remove the node that used it, but --with-nodes does.
         assert run(one, "members", "--expect", "3", "--timeout", "10s")
         two.gossipcache("import", "-i", "gone", random_file(two.directory / "gone", 1000))
         run(one, "cluster", "revoke", invite["invite"], "--with-nodes")
@@ -341,7 +342,7 @@ def test_a_refused_machine_hears_why(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("role", ["peer", "scheduler"])
-def test_a_second_scheduler_can_invite_and_a_peer_cannot(tmp_path: Path, role: str) -> None:
+def test_only_schedulers_can_invite(tmp_path: Path, role: str) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
@@ -356,8 +357,8 @@ def test_a_second_scheduler_can_invite_and_a_peer_cannot(tmp_path: Path, role: s
         assert run(three, "join", code)["members"] == 2
 
 
-def test_the_signing_key_is_replaced_while_an_export_goes_on(tmp_path: Path) -> None:
-    """One scheduler was stolen: it goes out, and its copy of the key is worth nothing."""
+def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
+    """A stolen scheduler is revoked, and its copy of the signing key becomes useless."""
     with create_network(tmp_path, 4) as network:
         one, two, three, stolen = network.machines
         made = run(one, "cluster", "init")
@@ -385,14 +386,14 @@ def test_the_signing_key_is_replaced_while_an_export_goes_on(tmp_path: Path) -> 
         wait_until(lambda: can_invite(three), "the other schedulers get the new key")
         code = run(three, "cluster", "invite", "--role", "scheduler")["code"]
         assert "revoked" in run(stolen, "join", code, exit_code=10)
-        # All of it outlives the nodes.
+        # The new key and the revocation survive restarts.
         for machine in (one, two, three):
             machine.gossipcache("node", "restart")
         run(two, "members", "--expect", "3", "--timeout", "20s")
 
 
 def received(machine: Machine) -> int:
-    """The bytes of content that a node has received."""
+    """Return the number of content bytes that the node has received."""
     metrics = run(machine, "node", "status")["metrics"]
     return int(metrics.get("piece_received_bytes", 0))
 
@@ -413,10 +414,10 @@ socket.__all__.remove("TCP_NOTSENT_LOWAT")
 """
 
 
-def test_nodes_run_with_a_python_that_was_built_for_old_systems(
+def test_nodes_run_on_python_built_for_old_kernels(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As that of conda, which does not know some calls of Linux."""
+    """Conda's Python, for example, lacks some Linux system calls and constants."""
     (tmp_path / "sitecustomize.py").write_text(OLD_SYSTEM)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with cluster_in(tmp_path) as cluster:

@@ -1,4 +1,4 @@
-"""Files, trees and names of every kind through real nodes on a real file system."""
+"""End-to-end tests for importing and exporting files and directories."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ def b(cluster: Cluster) -> Node:
 
 @pytest.fixture
 def cid(request: pytest.FixtureRequest) -> str:
-    """A cid of this test alone, with a space and beyond ASCII."""
+    """Return a cid unique to the test, containing a space and non-ASCII characters."""
     return f"{request.node.name} ünï {os.urandom(4).hex()}"
 
 
 @contextmanager
 def exits(code: int) -> Iterator[None]:
-    """What the command line would end with `code` for."""
+    """Expect an error that maps to the exit code `code`."""
     with pytest.raises(GossipcacheError) as raised:
         yield
     assert raised.value.exit_code == code, raised.value
@@ -73,7 +73,7 @@ def same(one: Path, other: Path) -> bool:
 
 
 def data_file(node: Node, source: Path) -> Path:
-    """The file in the node's store that has the content of `source`."""
+    """Return the file in the node's store that has the same content as `source`."""
     (found,) = (one for one in (node.home.path / "store/content").iterdir() if same(one, source))
     return found
 
@@ -82,7 +82,9 @@ def data_file(node: Node, source: Path) -> Path:
     "size",
     [0, 1, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES, 3 * PIECE_BYTES + 1],
 )
-def test_every_size_comes_back(a: Node, b: Node, tmp_path: Path, cid: str, size: int) -> None:
+def test_file_round_trip_at_piece_boundaries(
+    a: Node, b: Node, tmp_path: Path, cid: str, size: int
+) -> None:
     source = random_file(tmp_path / "a name with spaces, é", size)
     imported = a.import_file(source, cid)
     assert imported["pieces"] == -(-size // PIECE_BYTES)
@@ -96,7 +98,7 @@ def test_every_size_comes_back(a: Node, b: Node, tmp_path: Path, cid: str, size:
 
 
 @pytest.mark.parametrize("name", ["x" * 1024, "é" * 512, "a/../../b", "\x1b[2J\n", ".", "%2F?#&"])
-def test_any_text_may_name_a_task(a: Node, b: Node, tmp_path: Path, name: str) -> None:
+def test_name_and_tag_can_be_arbitrary_text(a: Node, b: Node, tmp_path: Path, name: str) -> None:
     source = random_file(tmp_path / "f", 10)
     a.import_file(source, name, tag=name[:128])
     assert b.stat(name, tag=name[:128])["cid"] == name
@@ -107,7 +109,9 @@ def test_any_text_may_name_a_task(a: Node, b: Node, tmp_path: Path, name: str) -
     assert a.delete(name, tag=name[:128])["pending"] == []
 
 
-def test_a_tree_keeps_what_belongs_to_it(a: Node, b: Node, tmp_path: Path) -> None:
+def test_directory_round_trip_preserves_modes_and_symlinks(
+    a: Node, b: Node, tmp_path: Path
+) -> None:
     tree = tmp_path / "tree"
     (tree / "empty").mkdir(parents=True)
     (tree / "sub folder").mkdir()
@@ -143,9 +147,7 @@ def test_a_tree_keeps_what_belongs_to_it(a: Node, b: Node, tmp_path: Path) -> No
     assert (out / "mine").exists(), "other files stay"
 
 
-def test_a_pipe_in_a_tree_is_skipped_and_a_link_that_leads_out_is_refused(
-    a: Node, tmp_path: Path
-) -> None:
+def test_import_skips_fifo_and_rejects_escaping_symlink(a: Node, tmp_path: Path) -> None:
     (tmp_path / "tree").mkdir()
     os.mkfifo(tmp_path / "tree" / "pipe")
     assert a.import_file(tmp_path / "tree")["skipped"] == [str(tmp_path / "tree" / "pipe")]
@@ -158,7 +160,7 @@ def content(node: Node, cid: str) -> bytes:
     return b"".join(node.client.stream_content(task_path(cid, "content"), query={}))
 
 
-def test_streams_in_and_out(a: Node, b: Node, cid: str) -> None:
+def test_stream_round_trip(a: Node, b: Node, cid: str) -> None:
     parts = [os.urandom(70_000) for _ in range(5)]
     a.client.upload("/v1/tasks", query={"cid": cid}, parts=parts)
     assert content(b, cid) == b"".join(parts)
@@ -168,7 +170,7 @@ def test_streams_in_and_out(a: Node, b: Node, cid: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["sha256", "tree"])
-def test_a_digest_as_cid_must_fit(a: Node, b: Node, tmp_path: Path, kind: str) -> None:
+def test_digest_cid_must_match_content(a: Node, b: Node, tmp_path: Path, kind: str) -> None:
     source = random_file(tmp_path / "f", 10)
     with exits(6):
         a.import_file(source, f"{kind}:{'0' * 64}")
@@ -178,7 +180,7 @@ def test_a_digest_as_cid_must_fit(a: Node, b: Node, tmp_path: Path, kind: str) -
     assert a.import_file(source, right)["cid"] == right
 
 
-def test_other_content_is_a_conflict_and_the_same_makes_a_holder(
+def test_reimport_adds_holder_unless_content_differs(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
     source = random_file(tmp_path / "f", 100_000)
@@ -210,7 +212,9 @@ def test_import_after_delete(a: Node, b: Node, tmp_path: Path, cid: str) -> None
     assert not (tmp_path / "none").exists()
 
 
-def test_an_output_in_the_way_stays(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
+def test_export_keeps_existing_output_without_overwrite(
+    a: Node, b: Node, tmp_path: Path, cid: str
+) -> None:
     source = random_file(tmp_path / "f", 1000)
     a.import_file(source, cid)
     out = tmp_path / "out"
@@ -238,8 +242,10 @@ cat "$OUT/file" "$OUT/f" "$OUT/source" && ls -A "$OUT"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount")
-def test_an_output_lands_where_the_caller_sees_the_path(a: Node, b: Node, tmp_path: Path) -> None:
-    """In a container, or under PrivateTmp, the node sees other files than its caller."""
+def test_output_path_is_resolved_in_caller_mount_namespace(
+    a: Node, b: Node, tmp_path: Path
+) -> None:
+    """In a container or with PrivateTmp, the node and its client see different files."""
     (tmp_path / "tree").mkdir()
     (tmp_path / "tree" / "f").write_text("in a tree\n")
     (tmp_path / "file").write_text("alone\n")
@@ -263,8 +269,10 @@ def test_an_output_lands_where_the_caller_sees_the_path(a: Node, b: Node, tmp_pa
 
 
 def edited(path: Path) -> None:
-    """Changes the bytes of a file in place, as an owner can even if it is read-only; later than
-    its last change by the clock of the file system, which may be a coarse one."""
+    """Modify a file in place, even if it is read-only.
+
+    The write is repeated until the mtime changes, because file system clocks can be coarse.
+    """
     path.chmod(0o600)
     before_ns = path.stat().st_mtime_ns
     while path.stat().st_mtime_ns == before_ns:
@@ -272,7 +280,7 @@ def edited(path: Path) -> None:
             file.write(b"edited")
 
 
-def test_an_edit_through_an_imported_link_is_never_served(
+def test_edit_through_imported_link_is_never_served(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
     source = random_file(tmp_path / "f", 100_000)
@@ -287,7 +295,7 @@ def test_an_edit_through_an_imported_link_is_never_served(
     assert source.read_bytes()[:6] == b"edited", "the user's file is the user's"
 
 
-def test_a_linked_file_with_another_link_is_still_given_to_others(
+def test_linked_file_is_still_served_after_new_hard_link(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
     source = random_file(tmp_path / "f", 100_000)
@@ -297,7 +305,7 @@ def test_a_linked_file_with_another_link_is_still_given_to_others(
     assert same(source, tmp_path / "out")
 
 
-def test_an_edit_through_an_exported_link_is_never_served(
+def test_edit_through_exported_link_is_never_served(
     cluster: Cluster, a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
     source = random_file(tmp_path / "f", 100_000)
@@ -314,9 +322,7 @@ def test_an_edit_through_an_exported_link_is_never_served(
     assert b.verify()["bad"] == {}
 
 
-def test_rot_on_the_disk_is_found_and_mended_by_peers(
-    a: Node, b: Node, tmp_path: Path, cid: str
-) -> None:
+def test_verify_repairs_corruption_from_peers(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     source = random_file(tmp_path / "f", 5 * PIECE_BYTES)
     a.import_file(source, cid)
     b.export(cid, tmp_path / "out")
@@ -334,7 +340,7 @@ def test_rot_on_the_disk_is_found_and_mended_by_peers(
     assert same(source, path)
 
 
-def test_the_end_of_a_file_can_be_read_long_before_the_rest_is_here(
+def test_end_of_file_is_readable_before_download_completes(
     a: Node, b: Node, tmp_path: Path
 ) -> None:
     source = random_file(tmp_path / "f", LONG_BYTES)
@@ -349,7 +355,7 @@ def test_the_end_of_a_file_can_be_read_long_before_the_rest_is_here(
     assert same(source, tmp_path / "copy")
 
 
-def test_one_file_of_a_folder_is_read_without_the_others(a: Node, b: Node, tmp_path: Path) -> None:
+def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path) -> None:
     folder = tmp_path / "folder"
     (folder / "data").mkdir(parents=True)
     big = random_file(folder / "data" / "big", LONG_BYTES)
@@ -375,7 +381,7 @@ def test_one_file_of_a_folder_is_read_without_the_others(a: Node, b: Node, tmp_p
     assert same(big, tmp_path / "copy" / "data" / "big")
 
 
-def test_a_file_can_be_read_without_fetching_the_rest(a: Node, b: Node, tmp_path: Path) -> None:
+def test_range_read_fetches_only_needed_pieces(a: Node, b: Node, tmp_path: Path) -> None:
     source = random_file(tmp_path / "f", LONG_BYTES)
     cid = a.import_file(source)["cid"]
     before = b.metric("pieces_received")
@@ -385,7 +391,7 @@ def test_a_file_can_be_read_without_fetching_the_rest(a: Node, b: Node, tmp_path
     assert b.metric("pieces_received") == before + 3
 
 
-def test_the_example_loads_tensors_while_the_file_arrives(a: Node, b: Node, tmp_path: Path) -> None:
+def test_tensors_example_loads_from_partial_download(a: Node, b: Node, tmp_path: Path) -> None:
     rest = LONG_BYTES - 24
     header = json.dumps(
         {
@@ -412,7 +418,7 @@ def test_the_example_loads_tensors_while_the_file_arrives(a: Node, b: Node, tmp_
     assert load() == first + f"rest U8 {rest} {rest} bytes\n"
 
 
-def test_exports_at_once_share_one_download(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
+def test_concurrent_exports_share_one_download(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     source = random_file(tmp_path / "f", LONG_BYTES)
     a.import_file(source, cid)
     before = b.metric("piece_received_bytes")
@@ -439,7 +445,7 @@ def temporary(folder: Path) -> list[Path]:
     return list(folder.glob(".gossipcache-*"))
 
 
-def test_a_delete_ends_a_running_export(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
+def test_delete_aborts_running_export(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     a.import_file(random_file(tmp_path / "f", LONG_BYTES), cid)
     with held_back(a):
         export = under_way(b, cid, tmp_path / "out")
@@ -451,7 +457,7 @@ def test_a_delete_ends_a_running_export(a: Node, b: Node, tmp_path: Path, cid: s
     assert all(task["cid"] != cid for task in b.list())
 
 
-def test_a_timeout_ends_the_export_in_the_node_too(
+def test_timed_out_export_is_cleaned_up_and_can_resume(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
     a.import_file(random_file(tmp_path / "f", LONG_BYTES), cid)
@@ -465,7 +471,7 @@ def test_a_timeout_ends_the_export_in_the_node_too(
     assert b.metric("pieces_received") > received
 
 
-def test_a_frozen_holder_drops_its_copy_later(
+def test_frozen_holder_deletes_copy_after_resuming(
     cluster: Cluster, a: Node, b: Node, tmp_path: Path
 ) -> None:
     frozen = cluster.nodes[2]
@@ -486,7 +492,7 @@ def test_a_frozen_holder_drops_its_copy_later(
         frozen.stat(cid)
 
 
-def test_the_last_copy_goes_by_force_only(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
+def test_deleting_last_copy_requires_force(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     a.import_file(random_file(tmp_path / "f", 1000), cid)
     with exits(10):
         a.delete(cid, local=True)
@@ -502,7 +508,7 @@ def test_the_last_copy_goes_by_force_only(a: Node, b: Node, tmp_path: Path, cid:
         a.stat(cid)
 
 
-def test_what_does_not_fit_the_quota_is_refused(tmp_path: Path) -> None:
+def test_import_over_quota_is_rejected(tmp_path: Path) -> None:
     with cluster_in(tmp_path / "full", {"GOSSIPCACHE_STORE_QUOTA_BYTES": "1MiB"}) as cluster:
         node = cluster.add()
         small = random_file(tmp_path / "small", 600_000)

@@ -1,4 +1,4 @@
-"""Copies on several real nodes: content outlives its machines, and comes where it is pushed."""
+"""End-to-end tests for replication, `drain` and `push`."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ def run(node: Node, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
 
 
-def test_content_outlives_the_nodes_that_leave(tmp_path: Path) -> None:
+def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
     one, two = (random_file(tmp_path / name, 3_000_000) for name in ("one", "two"))
     with cluster_in(tmp_path / "nodes") as cluster:
         importer, *others = nodes = cluster.start(3)
-        # Before that, the record could go with the importer, and come back only some seconds later.
+        # Otherwise the record could be lost with the importer and take seconds to be restored.
         wait_until(
             lambda: all(len(node.ring("one")["schedulers"]) == 3 for node in nodes),
             "all nodes keep records",
@@ -44,7 +44,7 @@ def test_content_outlives_the_nodes_that_leave(tmp_path: Path) -> None:
         assert last.is_running
 
 
-def test_a_push_says_for_each_node_whether_it_has_the_content(tmp_path: Path) -> None:
+def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
     with cluster_in(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         here.import_file(random_file(tmp_path / "file", 3_000_000), "model", tag="v1")

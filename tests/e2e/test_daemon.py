@@ -1,4 +1,4 @@
-"""Real node processes: start, stop, signals, locks, auto-start."""
+"""End-to-end tests for the node process: start, stop, signals, locking and autostart."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from gossipcache.system.daemonize import SYSCALL_NUMBERS, THREAD_STACK_BYTES
 from tests.e2e.cluster import LIMIT_S, open_links
 
 CAP_SYS_RESOURCE = 24
-"""The number of the right to raise limits: capabilities(7)."""
+"""The capability that allows raising resource limits. See capabilities(7)."""
 Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
@@ -72,7 +72,7 @@ def ready_line(process: subprocess.Popen[str]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_run_says_ready_and_ends_in_order(
+def test_run_prints_ready_line_and_exits_cleanly_on_signal(
     foreground: subprocess.Popen[str], home: Home, number: signal.Signals
 ) -> None:
     ready = ready_line(foreground)
@@ -86,7 +86,7 @@ def test_run_says_ready_and_ends_in_order(
     assert home.read_running_node() is None
 
 
-def test_a_node_works_and_ends_while_nobody_reads_what_it_prints(home: Home, run: Run) -> None:
+def test_node_runs_and_stops_when_stdout_is_blocked(home: Home, run: Run) -> None:
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     with suppress(BlockingIOError):
@@ -103,7 +103,7 @@ def test_a_node_works_and_ends_while_nobody_reads_what_it_prints(home: Home, run
     os.close(reading)
 
 
-def test_a_second_node_on_one_home_is_refused(foreground: subprocess.Popen[str], run: Run) -> None:
+def test_second_node_in_same_home_is_refused(foreground: subprocess.Popen[str], run: Run) -> None:
     ready_line(foreground)
     for verb in ("run", "start"):
         refused = run("--format", "json", "node", verb, "--name", "other")
@@ -112,7 +112,7 @@ def test_a_second_node_on_one_home_is_refused(foreground: subprocess.Popen[str],
     assert run("node", "status").returncode == 0
 
 
-def test_logs_shows_the_last_lines_of_a_node_in_the_background(run: Run) -> None:
+def test_logs_shows_tail_of_background_log(run: Run) -> None:
     refused = run("node", "logs")
     assert refused.returncode == 1
     assert "no background node" in refused.stderr
@@ -122,7 +122,7 @@ def test_logs_shows_the_last_lines_of_a_node_in_the_background(run: Run) -> None
     assert shown.stdout.count("\n") == 1
 
 
-def test_a_node_in_the_foreground_has_its_log_there(
+def test_logs_explains_when_node_runs_in_foreground(
     foreground: subprocess.Popen[str], run: Run
 ) -> None:
     ready_line(foreground)
@@ -144,14 +144,14 @@ def test_start_status_stop(run: Run, home: Home) -> None:
     assert seed not in home.log_path.read_text()
 
 
-def test_start_tells_why_it_cannot(run: Run) -> None:
+def test_start_reports_invalid_listen_address(run: Run) -> None:
     refused = run("node", "start", "--listen", "0.0.0.0:0")
     assert refused.returncode == 10
     assert "cluster init" in refused.stderr
     assert run("node", "start", "--listen", "nonsense").returncode == 2
 
 
-def test_in_a_cluster_a_node_may_listen_everywhere(run: Run) -> None:
+def test_cluster_member_can_listen_on_wildcard_address(run: Run) -> None:
     assert run("cluster", "init", "--listen", "7101").returncode == 2
     assert run("cluster", "init", "--listen", "0.0.0.0:0").returncode == 0, "nothing is in the way"
     assert run("cluster", "init").returncode == 8
@@ -160,7 +160,9 @@ def test_in_a_cluster_a_node_may_listen_everywhere(run: Run) -> None:
     assert started.returncode == 0, started.stderr
 
 
-def test_a_lone_node_starts_by_itself_and_gives_way(run: Run, home: Home, tmp_path: Path) -> None:
+def test_standalone_node_autostarts_and_is_replaced_by_node_start(
+    run: Run, home: Home, tmp_path: Path
+) -> None:
     (tmp_path / "file").write_bytes(b"content")
     imported = run("--format", "json", "import", "-i", "x", "file")
     assert imported.returncode == 0, imported.stderr
@@ -181,7 +183,7 @@ def test_a_lone_node_starts_by_itself_and_gives_way(run: Run, home: Home, tmp_pa
 
 
 def inherited(pid: int, outside: Path) -> list[str]:
-    """What the process has open that is neither its own nor in its home."""
+    """Return the open files that the process must have inherited from its caller."""
     known = ("anon_inode:", "socket:", "pipe:", "/dev/null", "/dev/urandom", str(outside / "home"))
     return [link for link in open_links(pid) if not link.startswith(known)]
 
@@ -214,7 +216,7 @@ except ChildProcessError:
 """
 
 
-def test_a_background_node_inherits_nothing_from_its_caller(home: Home) -> None:
+def test_background_node_inherits_no_process_state(home: Home) -> None:
     calls = SYSCALL_NUMBERS.get(platform.machine(), (0, 0))
     done = subprocess.run(
         [sys.executable, "-c", ODD_CALLER, str(home.path), *map(str, calls)],
@@ -245,8 +247,8 @@ def test_a_background_node_inherits_nothing_from_its_caller(home: Home) -> None:
     assert os.readlink(process / "cwd") == "/"
 
 
-def test_a_background_node_knows_the_way_to_the_internet(home: Home, tmp_path: Path) -> None:
-    """It downloads public models. So it needs the proxy and the authorities of its caller."""
+def test_background_node_inherits_proxy_and_ca_variables(home: Home, tmp_path: Path) -> None:
+    """The node needs them to download public models."""
     given = {"HTTPS_PROXY": "http://proxy:3128", "SSL_CERT_FILE": "ca.pem"}
     subprocess.run(command(home, "ls"), env=os.environ | given, cwd=tmp_path, check=True)
     running = home.read_running_node()
@@ -256,7 +258,7 @@ def test_a_background_node_knows_the_way_to_the_internet(home: Home, tmp_path: P
     assert f"SSL_CERT_FILE={tmp_path}/ca.pem" in variables
 
 
-def test_a_limit_of_the_first_caller_does_not_bind_the_next(
+def test_rlimit_of_first_caller_does_not_affect_later_commands(
     run: Run, home: Home, tmp_path: Path
 ) -> None:
     def limit_files() -> None:
@@ -268,7 +270,7 @@ def test_a_limit_of_the_first_caller_does_not_bind_the_next(
     assert imported.returncode == 0, imported.stderr
 
 
-def test_a_node_names_the_limits_that_it_cannot_raise(run: Run, home: Home) -> None:
+def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
     (capabilities,) = re.findall(r"CapEff:\s(\w+)", Path("/proc/self/status").read_text())
     if int(capabilities, 16) >> CAP_SYS_RESOURCE & 1:
         pytest.skip("not run: this user may raise all limits")
@@ -285,7 +287,7 @@ def test_a_node_names_the_limits_that_it_cannot_raise(run: Run, home: Home) -> N
 
 
 @pytest.mark.parametrize("others", [["ls"], ["node", "start"]])
-def test_commands_at_the_same_time_start_one_node(home: Home, others: list[str]) -> None:
+def test_concurrent_commands_start_only_one_node(home: Home, others: list[str]) -> None:
     waiting = [
         subprocess.Popen(command(home, *words), stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         for words in (others, ["ls"], others)
@@ -295,7 +297,7 @@ def test_commands_at_the_same_time_start_one_node(home: Home, others: list[str])
     assert sum(err.startswith(b"starting a node") for _, err in outputs) <= 1
 
 
-def test_a_node_that_is_just_starting_ends_in_order(home: Home) -> None:
+def test_node_stops_cleanly_during_startup(home: Home) -> None:
     with subprocess.Popen(command(home, "node", "start"), stdout=subprocess.DEVNULL) as starting:
         while not home.is_locked():
             assert starting.poll() is None
@@ -303,14 +305,14 @@ def test_a_node_that_is_just_starting_ends_in_order(home: Home) -> None:
     assert "daemon: stopping" in home.log_path.read_text()
 
 
-def test_a_lone_node_ends_when_idle(home: Home) -> None:
+def test_standalone_node_exits_when_idle(home: Home) -> None:
     environment = os.environ | {"GOSSIPCACHE_IDLE_TIMEOUT_S": "200ms"}
     done = subprocess.run(command(home, "ls"), env=environment, capture_output=True, check=False)
     assert done.returncode == 0
     assert home.wait_until_unlocked(LIMIT_S)
 
 
-def test_a_killed_node_leaves_a_home_that_starts_again(run: Run, home: Home) -> None:
+def test_node_starts_again_after_sigkill(run: Run, home: Home) -> None:
     assert run("node", "start").returncode == 0
     running = home.read_running_node()
     assert running is not None
@@ -320,13 +322,13 @@ def test_a_killed_node_leaves_a_home_that_starts_again(run: Run, home: Home) -> 
     assert run("node", "start").returncode == 0
 
 
-def test_the_name_of_a_node_may_have_spaces_and_quotes(run: Run, home: Home) -> None:
+def test_node_name_can_contain_spaces_and_quotes(run: Run, home: Home) -> None:
     started = run("--json", "node", "start", "--name", 'the "big" one')
     assert json.loads(started.stdout)["name"] == 'the "big" one'
     assert len(json.loads(started.stdout)["node"]) == 32
 
 
-def test_http_on_tcp_needs_token_and_host(run: Run, home: Home) -> None:
+def test_tcp_control_api_requires_token_and_valid_host(run: Run, home: Home) -> None:
     import http.client
 
     assert run("node", "start", "--http", "127.0.0.1:0").returncode == 0
@@ -351,7 +353,7 @@ def test_http_on_tcp_needs_token_and_host(run: Run, home: Home) -> None:
     assert get("/v1/tasks/x/fetch", token, "POST", b"{}") == 403, "no open file goes over TCP"
 
 
-def test_stop_is_quick_in_the_middle_of_an_import(run: Run, home: Home, tmp_path: Path) -> None:
+def test_stop_does_not_wait_for_running_import(run: Run, home: Home, tmp_path: Path) -> None:
     assert run("node", "start").returncode == 0
     with subprocess.Popen(
         command(home, "import", "-i", "x", "-"),

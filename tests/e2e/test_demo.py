@@ -1,4 +1,4 @@
-"""The demonstration is the main job on real processes; the importing node is killed."""
+"""End-to-end test for `gossipcache demo`, which kills the importing node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 
-def test_demo(tmp_path: Path) -> None:
+def test_demo_succeeds_and_cleans_up(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "gossipcache", "--format", "json", "demo", "--size", "9MiB"],
         capture_output=True, text=True, timeout=60, check=False, cwd=tmp_path,

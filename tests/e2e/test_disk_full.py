@@ -1,4 +1,4 @@
-"""Real file systems that are full."""
+"""End-to-end tests on full and read-only file systems."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MOUNT = f'mount -t tmpfs -o size={DISK} tmpfs "$0" && exec "$@"'
 
 
 def can_mount(folder: Path) -> bool:
-    """Whether this machine lets its users mount a file system of their own."""
+    """Return whether unprivileged users can mount a tmpfs in a user namespace."""
     command = [*IN_A_NAMESPACE, "sh", "-c", MOUNT, str(folder), "true"]
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
@@ -35,7 +35,7 @@ def write_on_and_on(path: Path) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own, which all processes see."""
+    """Mount a small tmpfs that is visible to all processes."""
     folder = tmp_path / "disk"
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(folder)]
@@ -45,9 +45,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
-def test_on_a_full_disk_a_node_starts_exports_to_other_disks_and_deletes(
-    small_disk: Path, tmp_path: Path
-) -> None:
+def test_node_can_start_export_and_delete_on_full_disk(small_disk: Path, tmp_path: Path) -> None:
     source = random_file(tmp_path / "source", SIZE)
     with cluster_in(small_disk) as cluster:
         node = cluster.add()
@@ -72,7 +70,7 @@ def remount(folder: Path, mode: str) -> None:
     subprocess.run(["mount", "-o", f"remount,{mode}", str(folder)], check=True)
 
 
-def test_a_node_starts_on_a_read_only_disk_and_writes_when_it_can(
+def test_node_starts_on_read_only_disk_and_writes_after_remount(
     small_disk: Path, tmp_path: Path
 ) -> None:
     source = random_file(tmp_path / "source", MIB)
@@ -94,7 +92,7 @@ def test_a_node_starts_on_a_read_only_disk_and_writes_when_it_can(
             assert node.home.wait_until_unlocked(LIMIT_S)
 
 
-def test_remote_content_reaches_another_disk_while_the_store_is_full(
+def test_export_bypasses_full_store(
     tmp_path: Path,
 ) -> None:
     if not can_mount(tmp_path):
@@ -113,7 +111,7 @@ def test_remote_content_reaches_another_disk_while_the_store_is_full(
         small.spawn(seed.address, prefix=(*IN_A_NAMESPACE, "sh", "-c", MOUNT, str(store)))
         small.await_ready()
         small.expect_members(2)
-        # The process's own view of the folder, where the file system is mounted.
+        # The tmpfs is only mounted in the node's namespace, so reach it through /proc.
         ballast = Path(f"/proc/{small.pid}/root{store}/ballast")
         with pytest.raises(OSError, match="No space left"):
             write_on_and_on(ballast)
@@ -128,12 +126,12 @@ def test_remote_content_reaches_another_disk_while_the_store_is_full(
 
 
 def stream(node: Node, cid: str, path: Path) -> dict[str, Any]:
-    """Exports a task into an open descriptor of `path`."""
+    """Export a task to `path` through an open file descriptor."""
     with path.open("wb") as file:
         return node.export(cid, Path(f"/dev/fd/{file.fileno()}"))
 
 
-def test_a_stream_has_the_same_bytes_while_the_store_is_full(
+def test_stream_export_is_identical_when_store_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     temporary, folder = tmp_path / "tmp", tmp_path / "folder"

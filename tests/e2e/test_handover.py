@@ -1,4 +1,4 @@
-"""`gossipcache send` on one machine, and the line that it prints on another one."""
+"""End-to-end tests for direct transfers between machines with `send` and `get`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MIB = 2**20
 
 
 def shown_line(process: subprocess.Popen[str]) -> list[str]:
-    """The arguments that the other machine has to give to `gossipcache`."""
+    """Return the arguments of the command printed for the other machine to run."""
     assert process.stdout is not None
     while not (line := process.stdout.readline()).startswith("gossipcache "):
         assert line, "the command has ended"
@@ -26,7 +26,7 @@ def files(machine: Machine) -> list[str]:
     return sorted(str(path.relative_to(machine.directory)) for path in machine.directory.rglob("*"))
 
 
-def test_a_file_goes_to_another_machine_and_nothing_else_stays(tmp_path: Path) -> None:
+def test_send_transfers_file_and_leaves_no_other_files(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         (one.directory / "weights").write_bytes(bytes(range(256)) * 40_000)
@@ -51,7 +51,7 @@ def test_a_file_goes_to_another_machine_and_nothing_else_stays(tmp_path: Path) -
         assert stopped.wait(COMMAND_TIMEOUT_S) == 130
 
 
-def test_a_killed_get_goes_on_also_in_the_other_direction(tmp_path: Path) -> None:
+def test_killed_get_resumes_with_listen(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         (one.directory / "weights").write_bytes(bytes(range(256)) * 4096 * 24)
@@ -80,7 +80,7 @@ def test_a_killed_get_goes_on_also_in_the_other_direction(tmp_path: Path) -> Non
         assert files(two) == ["weights"]
 
 
-def test_a_pipe_goes_into_a_pipe_and_goes_on_after_a_broken_connection(tmp_path: Path) -> None:
+def test_pipe_transfer_resumes_after_connection_loss(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         content = bytes(range(256)) * 4096 * 24
@@ -103,7 +103,7 @@ def test_a_pipe_goes_into_a_pipe_and_goes_on_after_a_broken_connection(tmp_path:
         assert files(two) == ["copy"]
 
 
-def test_files_keep_their_times_if_the_receiver_wants_that(tmp_path: Path) -> None:
+def test_get_preserves_mtimes_only_with_times_flag(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         (one.directory / "src").mkdir()

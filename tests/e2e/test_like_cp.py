@@ -1,4 +1,4 @@
-"""What one machine imports, another one exports as `cp -r` would have copied it."""
+"""Tests that import and export preserve modes, times and holes, as `cp` would."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def there(cluster: Cluster) -> Node:
 
 
 def room(*paths: Path) -> int:
-    """What the files at or below these paths take of the disk, as du(1) says."""
+    """Return the disk usage of the files under `paths`, like du(1)."""
     files = [file for path in paths for file in (path, *path.rglob("*")) if file.is_file()]
     return sum(file.stat().st_blocks * 512 for file in files)
 
 
-def test_a_program_stays_a_program(here: Node, there: Node, tmp_path: Path) -> None:
+def test_export_preserves_executable_bit(here: Node, there: Node, tmp_path: Path) -> None:
     tool = tmp_path / "tool"
     tool.write_text("#!/bin/sh\n")
     tool.chmod(0o755)
@@ -45,12 +45,12 @@ def test_a_program_stays_a_program(here: Node, there: Node, tmp_path: Path) -> N
     assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o750
     there.export("tool", tmp_path / "link", umask=0o027, link=True)
     assert (tmp_path / "link").stat().st_mode & 0o777 == 0o550
-    # All links share one mode. So an output for this user alone is no link.
+    # Hard links share one mode, so a private output has to be a copy.
     assert there.export("tool", tmp_path / "own", umask=0o077, link=True)["method"] != "link"
     assert (tmp_path / "own").stat().st_mode & 0o777 == 0o700
 
 
-def test_times_are_kept_on_demand_and_do_not_change_the_cid(
+def test_mtimes_are_exported_on_request_and_do_not_affect_cid(
     here: Node, there: Node, tmp_path: Path
 ) -> None:
     folder = tmp_path / "folder"
@@ -68,14 +68,14 @@ def test_times_are_kept_on_demand_and_do_not_change_the_cid(
     assert (again["cid"], again["already_present"]) == (cid, True)
 
 
-def test_the_time_of_a_stream_is_not_known(here: Node, there: Node, tmp_path: Path) -> None:
+def test_export_warns_that_stream_has_no_mtime(here: Node, there: Node, tmp_path: Path) -> None:
     here.client.upload("/v1/tasks", query={"cid": "stream"}, parts=[b"x"])
     told = there.export("stream", tmp_path / "copy", times=True)
     assert "the files have the present time" in told["warnings"][0]
 
 
 @pytest.mark.parametrize("in_folder", [False, True])
-def test_a_sparse_file_stays_sparse_on_every_node(
+def test_sparse_file_stays_sparse_on_every_node(
     here: Node, there: Node, tmp_path: Path, in_folder: bool
 ) -> None:
     source = tmp_path / "source"
@@ -96,7 +96,7 @@ def test_a_sparse_file_stays_sparse_on_every_node(
     assert room(*stores) - before <= 6 * MIB
 
 
-def test_a_hugging_face_snapshot_comes_with_its_blobs(
+def test_follow_links_imports_hugging_face_snapshot_blobs(
     here: Node, there: Node, tmp_path: Path
 ) -> None:
     model = tmp_path / "models--org--name"

@@ -1,4 +1,4 @@
-"""One node for all users of a machine, which runs as the system service runs it."""
+"""End-to-end tests for the system-wide node, started as its systemd unit would start it."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE, Machine, create_network
 
 UNIT = Path(__file__).parents[2] / "deploy/systemd/gossipcache.service"
 NODE, ALICE, BOB, CAROL = range(64_001, 64_005)
-"""Ids of users and of their own groups. No such users have to exist. Alice and Bob are also in the
-group of the node."""
+"""User IDs, each with a group of the same ID. The accounts need not exist.
+
+Alice and Bob are also members of the node's group.
+"""
 
 
 @dataclass
 class Shared:
-    """A machine with the users above. Each has a closed home folder. The node serves its group."""
+    """A multi-user machine with private home directories and a node that serves its group."""
 
     machine: Machine
     node: subprocess.Popen[str] | None = None
@@ -37,7 +39,7 @@ class Shared:
         exit_code: int | None = 0,
         prefix: tuple[str, ...] = (),
     ) -> subprocess.CompletedProcess[str]:
-        """Runs a command as `user`, in the home folder of this user, with umask 077."""
+        """Run a command as `user`, in that user's home directory, with umask 077."""
         return self.machine.run(
             *prefix, *_as(user), *command, exit_code=exit_code, timeout_s=COMMAND_TIMEOUT_S
         )
@@ -48,14 +50,14 @@ class Shared:
         return self.run(user, *GOSSIPCACHE, *arguments, exit_code=exit_code)
 
     def refusal(self, user: int, *arguments: str) -> str:
-        """The error of a command that this user may not run."""
+        """Run a command that must be denied and return its stderr."""
         return self.gossipcache(user, *arguments, exit_code=10).stderr
 
     def owner_and_mode(self, user: int, path: str) -> str:
         return self.run(user, "stat", "-c", "%u %a", path).stdout.strip()
 
     def start(self) -> None:
-        """Starts the node by the command in the unit, and waits until it is ready."""
+        """Start the node with the unit's `ExecStart` command and wait until it is ready."""
         assert self.node is None
         self.node = self.machine.start(*_as(NODE), *GOSSIPCACHE, *unit_arguments())
         assert self.node.stdout is not None
@@ -82,12 +84,13 @@ def _as(user: int) -> tuple[str, ...]:
 
 
 def unit_arguments() -> list[str]:
-    """What the unit gives to `gossipcache`."""
+    """Return the arguments that the systemd unit passes to `gossipcache`."""
     (start,) = (line for line in UNIT.read_text().splitlines() if line.startswith("ExecStart="))
     return start.split()[1:]
 
 
-# Runs as root in mounts of its own. The interpreter can stand in a folder that is closed to others.
+# These scripts run as root in a private mount namespace. The second is needed because the
+# interpreter may be inside a directory that other users cannot enter.
 _SET_UP = """
 set -e
 mount -t tmpfs -o mode=755 none /run
@@ -125,7 +128,7 @@ def shared(tmp_path: Path) -> Iterator[Shared]:
         yield shared
 
 
-def test_everybody_in_the_group_imports_and_exports_private_files(shared: Shared) -> None:
+def test_group_members_can_import_and_export_private_files(shared: Shared) -> None:
     shared.run(ALICE, "sh", "-c", "mkdir folder; echo weights | tee file >folder/file")
     for name in ("file", "folder"):
         shared.gossipcache(ALICE, "import", "-i", name, name)
@@ -136,7 +139,7 @@ def test_everybody_in_the_group_imports_and_exports_private_files(shared: Shared
         assert shared.run(BOB, "cat", file).stdout == "weights\n"
 
 
-def test_a_python_program_gets_a_file_of_its_own_user(shared: Shared) -> None:
+def test_library_checkout_is_owned_by_calling_user(shared: Shared) -> None:
     shared.run(ALICE, "sh", "-c", "head -c 3000000 /dev/urandom >model")
     shared.gossipcache(ALICE, "import", "-i", "model", "model")
     code = "from gossipcache import Cache; print(Cache().get('model'))"
@@ -150,7 +153,7 @@ def test_a_python_program_gets_a_file_of_its_own_user(shared: Shared) -> None:
     shared.run(BOB, "test", "!", "-e", path)
 
 
-def test_files_in_private_mounts_go_in_and_out(shared: Shared) -> None:
+def test_import_and_export_work_in_private_mounts(shared: Shared) -> None:
     private = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /mnt; exec "$@"', "sh")
     script = (
         "echo weights >/mnt/in; $0 import -i model /mnt/in; $0 export model /mnt/out; cat /mnt/out"
@@ -161,7 +164,7 @@ def test_files_in_private_mounts_go_in_and_out(shared: Shared) -> None:
     assert done.stdout.endswith("\nweights\n")
 
 
-def test_link_is_a_copy_where_files_have_other_owners(shared: Shared) -> None:
+def test_link_falls_back_to_copy_across_users(shared: Shared) -> None:
     shared.run(ALICE, "sh", "-c", "echo weights >model")
     imported = shared.gossipcache(ALICE, "--json", "import", "--link", "-i", "model", "model")
     assert json.loads(imported.stdout)["method"] == "copy"
@@ -171,20 +174,20 @@ def test_link_is_a_copy_where_files_have_other_owners(shared: Shared) -> None:
         assert shared.owner_and_mode(user, "copy") == f"{user} 600"
 
 
-def test_the_library_finds_the_same_node(shared: Shared) -> None:
+def test_library_uses_system_wide_node(shared: Shared) -> None:
     script = "from gossipcache import Cache; Cache().import_bytes(b'x', 'model')"
     shared.run(ALICE, sys.executable, "-c", script)
     assert "model" in shared.gossipcache(BOB, "ls").stdout
 
 
-def test_a_command_waits_while_the_service_starts_again(shared: Shared) -> None:
+def test_command_waits_for_service_restart(shared: Shared) -> None:
     shared.stop()
     waiting = shared.machine.start(*_as(ALICE), *GOSSIPCACHE, "ls", "--no-start")
     shared.start()
     assert waiting.wait(COMMAND_TIMEOUT_S) == 0
 
 
-def test_status_says_which_node_answers_and_why(shared: Shared) -> None:
+def test_status_reports_which_node_was_selected(shared: Shared) -> None:
     def chosen(user: int, *options: str) -> str:
         told = shared.gossipcache(user, *options, "--json", "node", "status").stdout
         return str(json.loads(told)["chosen"])
@@ -202,7 +205,7 @@ def test_status_says_which_node_answers_and_why(shared: Shared) -> None:
     assert chosen(CAROL) == "user"
 
 
-def test_a_user_outside_the_group_learns_how_to_get_in(shared: Shared, tmp_path: Path) -> None:
+def test_user_outside_group_is_told_how_to_get_access(shared: Shared, tmp_path: Path) -> None:
     def warnings(members: str) -> tuple[str, str]:
         (tmp_path / "group").write_text(f"cache:x:{NODE}:{members}\ncarol:x:{CAROL}:\n")
         shared.gossipcache(CAROL, "node", "stop", exit_code=None)
@@ -219,7 +222,7 @@ def test_a_user_outside_the_group_learns_how_to_get_in(shared: Shared, tmp_path:
         assert "log in again to activate your membership of the group cache" in warning
 
 
-def test_a_user_changes_only_what_this_user_has_published(shared: Shared) -> None:
+def test_users_can_modify_only_their_own_files(shared: Shared) -> None:
     shared.run(ALICE, "sh", "-c", "echo 1 >a; echo 2 >b")
     shared.run(BOB, "sh", "-c", "echo 3 >c")
     shared.gossipcache(ALICE, "import", "-i", "one", "--pin", "a")
@@ -238,13 +241,13 @@ def test_a_user_changes_only_what_this_user_has_published(shared: Shared) -> Non
     shared.gossipcache(ALICE, "delete", "one")
     shared.gossipcache(BOB, "import", "-i", "one", "c")
     shared.gossipcache(0, "delete", "one")
-    # Alice can delete the task everywhere also after the copy of this node has gone.
+    # Alice can still delete it from the cluster after the local copy is gone.
     shared.gossipcache(ALICE, "delete", "--local", "--force", "two")
     assert f"'two': it was published by user {ALICE}" in shared.refusal(BOB, "delete", "two")
     shared.gossipcache(ALICE, "delete", "two")
 
 
-def test_only_the_administrator_stops_and_configures_the_node(shared: Shared) -> None:
+def test_only_admin_can_stop_or_configure_node(shared: Shared) -> None:
     for command in (
         ("node", "stop"), ("node", "drain"), ("gc",), ("verify",), ("cluster", "init"),
         ("limits", "--upload-rate", "1MB/s"),
@@ -258,7 +261,7 @@ def test_only_the_administrator_stops_and_configures_the_node(shared: Shared) ->
     assert shared.node.wait(COMMAND_TIMEOUT_S) == 0
 
 
-def test_in_a_cluster_the_node_keeps_what_its_users_have_published(shared: Shared) -> None:
+def test_files_and_ownership_survive_cluster_init(shared: Shared) -> None:
     shared.run(ALICE, "sh", "-c", "echo 1 >a")
     shared.gossipcache(ALICE, "import", "-i", "one", "a")
     shared.stop()
@@ -272,7 +275,7 @@ def test_in_a_cluster_the_node_keeps_what_its_users_have_published(shared: Share
     shared.gossipcache(ALICE, "delete", "one")
 
 
-def test_a_low_priority_of_the_first_caller_does_not_hold_back_the_next(shared: Shared) -> None:
+def test_niceness_of_first_caller_does_not_affect_later_commands(shared: Shared) -> None:
     def niceness() -> int:
         status = shared.gossipcache(CAROL, "--json", "node", "status").stdout
         return -int(json.loads(status)["low_limits"].get("PRIORITY", 0))
@@ -284,7 +287,7 @@ def test_a_low_priority_of_the_first_caller_does_not_hold_back_the_next(shared: 
     assert niceness() == usual
 
 
-def test_the_service_manager_hears_when_the_node_is_ready(tmp_path: Path) -> None:
+def test_node_notifies_systemd_when_ready(tmp_path: Path) -> None:
     address = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(address))

@@ -1,4 +1,4 @@
-"""A cluster on several machines, and what a firewall between them does."""
+"""End-to-end tests for clusters across machines, with firewalls and address changes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ except OSError as error:
 """
 
 
-def test_a_file_goes_from_one_machine_to_another_until_a_firewall_drops(tmp_path: Path) -> None:
+def test_export_works_across_machines_until_firewall_drops_traffic(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         made = json.loads(one.gossipcache("--format", "json", "cluster", "init").stdout)
@@ -50,7 +50,7 @@ def test_a_file_goes_from_one_machine_to_another_until_a_firewall_drops(tmp_path
         assert not (two.directory / "late").exists()
 
 
-def test_machines_without_ipv4_make_a_cluster(tmp_path: Path) -> None:
+def test_cluster_works_on_ipv6_only_network(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         network.use_ipv6()
         one, two = network.machines
@@ -63,7 +63,7 @@ def test_machines_without_ipv4_make_a_cluster(tmp_path: Path) -> None:
         assert (two.directory / "copy").read_bytes() == file.read_bytes()
 
 
-def test_the_network_between_machines_does_what_a_test_asks(tmp_path: Path) -> None:
+def test_network_harness_injects_faults(tmp_path: Path) -> None:
     def call(caller: Machine, port: int = 7000, timeout_s: float = 30.0) -> str:
         command = (sys.executable, "-c", CALL, two.address, str(port), str(timeout_s))
         return caller.run(*command).stdout.strip()
@@ -78,7 +78,7 @@ def test_the_network_between_machines_does_what_a_test_asks(tmp_path: Path) -> N
         assert "refused" in call(one, port=7001)
 
         network.drop(one, two)
-        network.drop(two, one)  # changes nothing
+        network.drop(two, one)  # Repeating the rule is a no-op.
         assert call(one, timeout_s=0.2) == "timed out"
         assert call(three) == "300000"
         network.heal()
@@ -97,7 +97,7 @@ def test_the_network_between_machines_does_what_a_test_asks(tmp_path: Path) -> N
         assert time.monotonic() - started > 0.1
 
 
-def test_a_peer_gives_its_files_though_its_firewall_lets_nobody_in(tmp_path: Path) -> None:
+def test_peer_serves_files_behind_inbound_firewall(tmp_path: Path) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, hidden = network.machines
         one.gossipcache("cluster", "init")
@@ -110,13 +110,14 @@ def test_a_peer_gives_its_files_though_its_firewall_lets_nobody_in(tmp_path: Pat
             file = random_file(hidden.directory / name, size)
             imported = hidden.gossipcache("import", "-i", name, file)
             assert "cannot connect to this node" not in imported.stderr
-            two.gossipcache("node", "restart")  # now only schedulers have a connection to the peer
+            # Now only schedulers have a connection to the firewalled peer.
+            two.gossipcache("node", "restart")
             two.gossipcache("export", "-i", name, "-O", name, timeout_s=15.0)
             assert (two.directory / name).read_bytes() == file.read_bytes()
 
 
 @pytest.mark.parametrize("moving", [0, 1], ids=["the only scheduler", "a peer"])
-def test_a_machine_with_a_new_address_is_found_again(tmp_path: Path, moving: int) -> None:
+def test_node_is_rediscovered_after_address_change(tmp_path: Path, moving: int) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")

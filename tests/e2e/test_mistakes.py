@@ -1,4 +1,4 @@
-"""What a user in a hurry types, and what the command answers: the cause and the next step."""
+"""Tests that common usage mistakes produce an error with the cause and a hint."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MISTAKES = [
     ("delete 'mod*'", 3, "name a single task"),
     ("delete plain model", 2, "unexpected argument 'model'"),
     ("export ./out plain", 3, "name the task, not a path"),
-    # Places
+    # Paths
     ("import https://example.com/x.bin", 2, "example.com/x.bin"),
     ("export plain me@build-7:/x.bin", 2, "me@build-7:"),
     ("import missing.bin", 2, "missing.bin does not exist"),
@@ -73,7 +73,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @pytest.mark.parametrize(("line", "code", "answer"), MISTAKES, ids=[line for line, *_ in MISTAKES])
-def test_a_mistake_is_answered_with_its_cause_and_the_next_step(
+def test_usage_mistake_reports_cause_and_hint(
     node: Node,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

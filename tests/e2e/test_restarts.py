@@ -1,4 +1,4 @@
-"""Nodes that come back: with the address, the name and the members of last time."""
+"""Tests that a restarted node keeps its address, name and known members."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.e2e.cluster import LIMIT_S
 
 
 class Machine:
-    """One home, and the node that `node start` runs on it."""
+    """A home directory and the node that `node start` runs in it."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self.name = name
@@ -46,7 +46,7 @@ class Machine:
             assert self.home.wait_until_unlocked(LIMIT_S)
 
     def names_when(self, count: int) -> set[str]:
-        """The names of the live members, once there are `count`."""
+        """Wait for `count` live members and return their names."""
         query = {"expect": count, "timeout_s": LIMIT_S}
         answer = ControlClient(self.home).call("GET", "/v1/members", query=query, timeout_s=LIMIT_S)
         return {each["name"] for each in answer["members"] if each["state"] == "alive"}
@@ -60,7 +60,7 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
         machine.kill()
 
 
-def test_a_cluster_survives_its_first_node_and_a_power_loss(machines: list[Machine]) -> None:
+def test_cluster_recovers_from_full_outage_without_seed_node(machines: list[Machine]) -> None:
     first, *rest = machines[:3]
     seed = first.start("--name", "a")["listen"]
     places = {each.name: each.start("--name", each.name, "--join", seed)["listen"] for each in rest}
@@ -71,13 +71,14 @@ def test_a_cluster_survives_its_first_node_and_a_power_loss(machines: list[Machi
     for each in rest:
         each.kill()
     for each in reversed(rest):
-        # Nobody answers the first one, which is no error: the other members are starting too.
+        # The first node to start gets no response. That is not an error, because the other members
+        # may be starting too.
         assert each.start("--join", seed)["listen"] == places[each.name]
     for each in rest:
         assert each.names_when(2) == {"b", "c"}
 
 
-def test_a_port_that_the_system_picked_may_change_and_a_chosen_one_may_not(
+def test_ephemeral_port_can_change_but_configured_port_cannot(
     machines: list[Machine],
 ) -> None:
     node = machines[0]
@@ -100,7 +101,7 @@ def test_a_port_that_the_system_picked_may_change_and_a_chosen_one_may_not(
         assert f"cannot listen on {moved}" in refused.stderr
 
 
-def test_start_on_a_running_node_is_done_unless_it_asks_for_something_else(
+def test_start_is_idempotent_unless_flags_differ(
     machines: list[Machine],
 ) -> None:
     node = machines[0]
@@ -118,7 +119,7 @@ def test_start_on_a_running_node_is_done_unless_it_asks_for_something_else(
     assert 'name="other"' in refused.stderr
 
 
-def test_start_says_how_joining_went(machines: list[Machine]) -> None:
+def test_start_reports_join_failures(machines: list[Machine]) -> None:
     first, lonely, stranger, copy = machines
     seed = first.start("--name", "a")["listen"]
     with socket.socket() as closed:
@@ -144,7 +145,7 @@ def test_start_says_how_joining_went(machines: list[Machine]) -> None:
     assert "use the same key" in cloned.stderr
 
 
-def test_tasks_of_a_lone_node_go_along_into_its_first_cluster(
+def test_standalone_files_are_published_to_first_cluster(
     machines: list[Machine], tmp_path: Path
 ) -> None:
     first, second = machines[:2]

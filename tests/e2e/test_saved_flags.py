@@ -1,4 +1,4 @@
-"""Flags of the commands that start a node apply to every later start."""
+"""Tests that flags given when starting a node persist across later starts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ FLAGS: dict[str, tuple[str, list[str]]] = {
     "--log-level": ("log_level", ["warning"]),
     "--log-format": ("log_format", ["json"]),
 }
-"""Each flag with its setting and a value other than the default."""
+"""Maps each flag to its setting and a non-default value."""
 MEMBERSHIP_FLAGS = {"--join", "--forget-members"}
 """These have their own test, because a node with seeds is not started automatically."""
 

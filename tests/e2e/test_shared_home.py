@@ -36,4 +36,5 @@ def test_join_is_refused_when_other_host_runs_named_home(tmp_path: Path) -> None
         code = json.loads(one.gossipcache(*options, "cluster", "init").stdout)["code"]
         refused = two.gossipcache(*options, "join", code, exit_code=HomeInUse.exit_code)
         assert json.loads(refused.stderr.splitlines()[-1])["error"]["code"] == HomeInUse.code
-        two.gossipcache(*options, "ls")  # The socket works within one kernel, as in a container.
+        # The socket works across hosts that share a kernel, like containers.
+        two.gossipcache(*options, "ls")

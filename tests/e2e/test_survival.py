@@ -1,4 +1,4 @@
-"""Nodes die by SIGKILL at the worst moments; stat and export go on with no action by anyone."""
+"""Tests that `stat` and `export` recover automatically when nodes are killed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def same(one: Path, other: Path) -> bool:
     return filecmp.cmp(one, other, shallow=False)
 
 
-def test_owner_killed_between_import_and_stat(
+def test_stat_succeeds_when_owner_is_killed_after_import(
     cluster: Cluster, small: Path, tmp_path: Path
 ) -> None:
     holder, other, owner = cluster.start(3)
@@ -59,7 +59,7 @@ def test_owner_killed_between_import_and_stat(
 
 
 @pytest.mark.parametrize("count", [3, 5])
-def test_owner_and_a_replica_killed_together(
+def test_export_succeeds_when_owner_and_replica_are_killed(
     cluster: Cluster, small: Path, tmp_path: Path, count: int
 ) -> None:
     *rest, replica, owner = cluster.start(count)
@@ -72,7 +72,9 @@ def test_owner_and_a_replica_killed_together(
     assert same(small, tmp_path / "out")
 
 
-def test_owner_killed_during_an_export(cluster: Cluster, long: Path, tmp_path: Path) -> None:
+def test_export_continues_when_owner_is_killed(
+    cluster: Cluster, long: Path, tmp_path: Path
+) -> None:
     holder, child, owner = cluster.start(3)
     cid = cluster.cid_kept_by(owner)
     holder.import_file(long, cid)
@@ -85,7 +87,9 @@ def test_owner_killed_during_an_export(cluster: Cluster, long: Path, tmp_path: P
     assert child.metric("pieces_received") == LONG_BYTES // PIECE_BYTES
 
 
-def test_parent_killed_during_an_export(cluster: Cluster, long: Path, tmp_path: Path) -> None:
+def test_export_continues_when_parent_is_killed(
+    cluster: Cluster, long: Path, tmp_path: Path
+) -> None:
     parent, other, child = cluster.start(3)
     cid = cluster.cid_kept_by(other)
     for holder in (parent, other):
@@ -100,7 +104,7 @@ def test_parent_killed_during_an_export(cluster: Cluster, long: Path, tmp_path: 
     assert sum(result["bytes_by_source"].values()) == LONG_BYTES, "nothing was fetched twice"
 
 
-def test_exporting_node_killed_resumes_when_it_is_back(
+def test_export_resumes_after_exporting_node_restarts(
     cluster: Cluster, long: Path, tmp_path: Path
 ) -> None:
     holder, child = cluster.start(2)
@@ -123,7 +127,7 @@ def test_exporting_node_killed_resumes_when_it_is_back(
 
 
 @pytest.mark.parametrize("link", [False, True])
-def test_exporting_node_killed_when_its_export_has_returned_lost_nothing(
+def test_completed_export_survives_sigkill(
     cluster: Cluster, long: Path, tmp_path: Path, link: bool
 ) -> None:
     holder, child = cluster.start(2)
@@ -138,7 +142,7 @@ def test_exporting_node_killed_when_its_export_has_returned_lost_nothing(
     assert same(long, tmp_path / "again")
 
 
-def test_a_scheduler_that_joins_during_an_export_disturbs_nothing(
+def test_export_continues_when_scheduler_joins(
     cluster: Cluster, long: Path, tmp_path: Path
 ) -> None:
     holder, child = cluster.start(2)
@@ -154,7 +158,7 @@ def test_a_scheduler_that_joins_during_an_export_disturbs_nothing(
     assert newcomer.stat(cid)["size"] == LONG_BYTES
 
 
-def test_node_killed_under_an_import_shows_no_half_task(
+def test_sigkill_during_import_leaves_no_partial_task(
     cluster: Cluster, small: Path, tmp_path: Path
 ) -> None:
     importer, other = cluster.start(2)
@@ -184,7 +188,7 @@ def test_node_killed_under_an_import_shows_no_half_task(
     assert same(small, tmp_path / "out")
 
 
-def test_all_nodes_killed_and_started_again(cluster: Cluster, small: Path, tmp_path: Path) -> None:
+def test_content_survives_killing_all_nodes(cluster: Cluster, small: Path, tmp_path: Path) -> None:
     nodes = cluster.start(3)
     nodes[0].import_file(small, "x")
     for node in nodes:

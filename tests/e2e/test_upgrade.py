@@ -1,4 +1,4 @@
-"""An upgrade, one node after the other, while others go on."""
+"""End-to-end test for a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ NEW_FIELDS = {
     "protocol/messages/records.py": "    task_ids: Tasks",
     "protocol/manifest.py": "    kind: Literal",
 }
-"""Before these lines of messages and of the manifest, the next version has a field more."""
+"""The simulated next version adds a field before each of these lines."""
 
 
 def next_version(folder: Path) -> Path:
-    """The package as it may be some day: it sends and signs fields that this version has not."""
+    """Create a copy of the package that sends and signs fields unknown to this version."""
     shutil.copytree(PACKAGE, folder / "gossipcache", ignore=shutil.ignore_patterns("__pycache__"))
     for name, line in NEW_FIELDS.items():
         path = folder / "gossipcache" / name
@@ -29,12 +29,12 @@ def next_version(folder: Path) -> Path:
 
 
 def knows_the_new_field(node: Node) -> bool:
-    """Whether the node keeps what a newer one has signed, as it was signed."""
+    """Return whether the node has stored the unknown signed field intact."""
     files = [path for path in node.home.path.rglob("*") if path.is_file()]
     return any(b"mood" in path.read_bytes() for path in files)
 
 
-def test_nodes_are_upgraded_one_by_one_while_others_export(tmp_path: Path) -> None:
+def test_exports_work_throughout_rolling_upgrade(tmp_path: Path) -> None:
     newer = {"PYTHONPATH": str(next_version(tmp_path / "next"))}
     source = random_file(tmp_path / "source", 100_000)
 

@@ -1,7 +1,8 @@
-"""An export that no holder can feed ends, and names the holder. The rule itself is shown in
-`tests/transfer/download/test_core.py` and `tests/node/content/test_availability.py`.
+"""End-to-end tests that stalled exports and imports time out with a useful error.
 
-An import ends in time too."""
+The stall logic itself is covered by `tests/transfer/download/test_core.py` and
+`tests/node/content/test_availability.py`.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +28,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def added(cluster: Cluster, *options: str) -> Node:
-    """One more node, that all others know."""
+    """Add a node and wait until all the others see it."""
     node = cluster.add(*options)
     for each in cluster.nodes:
         each.expect_members(len(cluster.nodes))
     return node
 
 
-def test_a_frozen_holder(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_error_identifies_frozen_holder(cluster: Cluster, tmp_path: Path) -> None:
     reader = cluster.nodes[0]
     holder = added(cluster)
     holder.import_file(random_file(tmp_path / "f", 1_000_000), "frozen")
@@ -47,7 +48,9 @@ def test_a_frozen_holder(cluster: Cluster, tmp_path: Path) -> None:
     assert reader.export("frozen", tmp_path / "out")["size"] == 1_000_000
 
 
-def test_an_address_that_nobody_can_dial(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_error_identifies_unreachable_advertised_address(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     reader = cluster.nodes[0]
     holder = added(cluster, "--advertise", "127.0.0.1:9")
     imported = holder.import_file(random_file(tmp_path / "f", 1_000_000), "hidden")
@@ -61,7 +64,7 @@ def test_an_address_that_nobody_can_dial(cluster: Cluster, tmp_path: Path) -> No
     assert not any(finding.ok for finding in found)
 
 
-def test_a_pipe_that_gives_nothing(cluster: Cluster) -> None:
+def test_import_from_idle_pipe_times_out(cluster: Cluster) -> None:
     command = [*GOSSIPCACHE, "--home", str(cluster.nodes[0].home.path), "import", "-"]
     with subprocess.Popen([*command, "--timeout", "1s"], stdin=subprocess.PIPE) as importing:
         assert importing.wait(10) == TimedOut.exit_code

@@ -1,4 +1,4 @@
-"""`watch` and `follow` with real nodes and the real commands."""
+"""End-to-end tests for `watch` and `follow`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.e2e.cluster import (
 )
 
 
-def test_a_command_runs_for_each_version_also_after_a_restart_of_its_node(tmp_path: Path) -> None:
+def test_watch_runs_command_for_each_version_across_node_restart(tmp_path: Path) -> None:
     with cluster_in(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         file, seen = tmp_path / "file", tmp_path / "seen"
@@ -48,7 +48,7 @@ def test_a_command_runs_for_each_version_also_after_a_restart_of_its_node(tmp_pa
         assert [line.split()[-1] for line in output.splitlines()] == told
 
 
-def test_a_watch_for_a_new_name_goes_on_after_a_restart_of_its_node(tmp_path: Path) -> None:
+def test_watch_for_missing_name_survives_node_restart(tmp_path: Path) -> None:
     with cluster_in(tmp_path / "nodes") as cluster:
         (node,) = cluster.start(1)
         command = [sys.executable, "-m", "gossipcache", "--home", str(node.home.path), "watch", "x"]
@@ -63,7 +63,7 @@ def test_a_watch_for_a_new_name_goes_on_after_a_restart_of_its_node(tmp_path: Pa
             watching.terminate()
 
 
-def test_a_follower_has_the_newest_content_also_after_it_was_killed(tmp_path: Path) -> None:
+def test_follower_catches_up_after_being_killed(tmp_path: Path) -> None:
     def follow(*words: str) -> str:
         command = [sys.executable, "-m", "gossipcache", "--home", str(there.home.path), *words]
         done = subprocess.run(
@@ -97,8 +97,8 @@ def test_a_follower_has_the_newest_content_also_after_it_was_killed(tmp_path: Pa
         assert cache.followed() == ()
 
 
-def test_followers_skip_what_is_old_if_a_name_moves_faster_than_its_content(tmp_path: Path) -> None:
-    """Each finishes the version that it has begun, and then gets the newest."""
+def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
+    """Each follower finishes the version it has started and then fetches the latest."""
 
     def publish() -> None:
         file = random_file(tmp_path / "file", LONG_BYTES)

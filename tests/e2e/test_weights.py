@@ -1,4 +1,4 @@
-"""The programs in docs/how-to/distribute-weights.md, with real nodes and real safetensors files."""
+"""Tests that run the programs in docs/how-to/distribute-weights.md against real nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TRAINER, WORKER = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 
 
 class Program:
-    """A program of the guide, beside a node."""
+    """A program from the guide, running against a node."""
 
     def __init__(self, text: str, node: Node) -> None:
         folder = node.home.path / "program"
@@ -39,7 +39,7 @@ class Program:
 
     @property
     def steps(self) -> list[int]:
-        """The steps that it has printed."""
+        """The step numbers that the program has printed so far."""
         lines = self.output.read_text().split("\n")[:-1]
         return [int(line) for line in lines if line.isdecimal()]
 
@@ -58,7 +58,7 @@ def running(text: str, node: Node) -> Iterator[Program]:
 
 
 @pytest.mark.parametrize("count", [2, pytest.param(8, marks=pytest.mark.soak)])
-def test_workers_swap_their_weights_while_others_die_and_join(tmp_path: Path, count: int) -> None:
+def test_workers_update_weights_while_nodes_die_and_join(tmp_path: Path, count: int) -> None:
     pytest.importorskip("safetensors.numpy")
     with cluster_in(tmp_path) as cluster, ExitStack() as stack:
 

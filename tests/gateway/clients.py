@@ -1,6 +1,6 @@
-"""Real, unmodified clients: put on one node, got on another. Run by `make clients`.
+"""Interoperability tests with real clients, which upload to one node and read from another.
 
-A client that is not installed is skipped, and says so.
+Run them with `make clients`. Clients that are not installed are skipped.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def doors() -> Iterator[Doors]:
 
 
 def run(*command: str | Path, **environment: str) -> str:
-    """Runs a program. Skips the test if it is not installed."""
+    """Run a program and return its output, or skip the test if it is not installed."""
     if shutil.which(command[0]) is None:
         pytest.skip(f"{command[0]} is not installed")
     done = subprocess.run(
@@ -55,7 +55,7 @@ def same(one: Path, two: Path) -> None:
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a file that clients send in parts."""
+    """Create a directory with a file large enough for multipart uploads."""
     folder = tmp_path_factory.mktemp("files")
     (folder / "sub").mkdir()
     (folder / "sub" / "é a+b").write_text("small")
@@ -112,13 +112,13 @@ def test_ccache(doors: Doors, tmp_path: Path) -> None:
 
 
 def test_bazel(doors: Doors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Version 9 needs the internet for its first build, versions 7 and 8 do not."""
+    """Requires Bazel 7 or 8, because version 9 needs internet access for its first build."""
     monkeypatch.chdir(tmp_path)
     for name in ("WORKSPACE", "MODULE.bazel"):
         Path(name).touch()
     Path("BUILD").write_text('genrule(name = "now", outs = ["out"], cmd = "date +%s%N > $@")')
     built = []
-    # The one of conda-forge starts a program that does not find its libraries.
+    # The conda-forge build starts a helper that cannot find its shared libraries.
     libraries = str(Path(shutil.which("bazel") or "").parent.parent / "lib")
     for door in doors:
         bazel = ("bazel", "--batch", f"--output_user_root={tmp_path}/{door.node.home.name}")
@@ -131,7 +131,7 @@ def test_bazel(doors: Doors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture
 def layout(tmp_path: Path) -> Path:
-    """An image of one file, as a folder that skopeo and buildah read."""
+    """Create a single-file image in OCI layout, as read by skopeo and buildah."""
     place = tmp_path / "image"
     blobs = place / "blobs" / "sha256"
     blobs.mkdir(parents=True)
@@ -188,7 +188,7 @@ def test_buildah_and_podman(doors: Doors, layout: Path, tmp_path: Path, name: st
 
 @pytest.fixture
 def docker(tmp_path: Path) -> Iterator[tuple[str | Path, ...]]:
-    """The client of a docker daemon with a state of its own and no network for containers."""
+    """Start an isolated Docker daemon without networking and yield its client command."""
     if shutil.which("dockerd") is None or os.geteuid() != 0:
         pytest.skip("dockerd is not installed, or this user is not root")
     address = tmp_path / "docker.sock"
@@ -221,7 +221,7 @@ def test_docker(doors: Doors, docker: tuple[str | Path, ...], tmp_path: Path) ->
 
 @pytest.fixture
 def ctr(tmp_path: Path) -> Iterator[tuple[str | Path, ...]]:
-    """The client of a containerd with a state of its own."""
+    """Start an isolated containerd and yield its client command."""
     if shutil.which("containerd") is None or os.geteuid() != 0:
         pytest.skip("containerd is not installed, or this user is not root")
     address = tmp_path / "containerd.sock"
@@ -247,7 +247,7 @@ def ctr(tmp_path: Path) -> Iterator[tuple[str | Path, ...]]:
 def test_containerd(
     doors: Doors, layout: Path, ctr: tuple[str | Path, ...], tmp_path: Path
 ) -> None:
-    """It asks the gateway before the registry in the name, and can push there."""
+    """Check that containerd can use the gateway as a mirror and push to it."""
     one, two = (door.address for door in doors)
     name = "docker.io/library/app:v1"
     skopeo = ("skopeo", "--policy", tmp_path / "policy.json", "copy", "--dest-tls-verify=false")
@@ -264,8 +264,8 @@ def test_containerd(
     assert doors[0]("GET", "/v2/tools/pushed/manifests/v2").status == 200
 
 
-def test_the_conformance_suite_of_the_specification(doors: Doors, tmp_path: Path) -> None:
-    """`conformance` is the program of github.com/opencontainers/distribution-spec."""
+def test_oci_conformance_suite(doors: Doors, tmp_path: Path) -> None:
+    """Run `conformance` from github.com/opencontainers/distribution-spec."""
     environment = {
         "OCI_REGISTRY": doors[0].address,
         "OCI_TLS": "disabled",
@@ -296,7 +296,7 @@ def test_hf(doors: Doors, files: Path, tmp_path: Path) -> None:
     run("hf", "download", "team/model", "copy", "--revision", "dev", **one)
 
 
-def test_the_file_system_of_huggingface_hub(doors: Doors) -> None:
+def test_huggingface_hub_file_system(doors: Doors) -> None:
     hub = pytest.importorskip("huggingface_hub")
     one, two = (f"http://{door.address}" for door in doors)
     hub.HfApi(one).create_repo("team/data", repo_type="dataset")
@@ -312,7 +312,7 @@ def test_the_file_system_of_huggingface_hub(doors: Doors) -> None:
 
 @pytest.fixture(scope="module")
 def signing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
-    """Two gateways that want signed requests."""
+    """Yield two gateways that require signed requests."""
     tokens = tmp_path_factory.mktemp("signing") / "tokens"
     write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
@@ -322,7 +322,7 @@ def signing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
         "AWS_DEFAULT_REGION": "us-east-1",
     }
     with cluster(nodes=2, settings=settings) as (one, two), pytest.MonkeyPatch.context() as patch:
-        patch.delenv("AWS_CA_BUNDLE", raising=False)  # rclone 1.60 fails with it
+        patch.delenv("AWS_CA_BUNDLE", raising=False)  # rclone 1.60 fails if it is set.
         for name, value in environment.items():
             patch.setenv(name, value)
         yield Door(one), Door(two)
@@ -405,8 +405,8 @@ def test_pyarrow(signing: Doors) -> None:
     assert parquet.read_table("arrow/table.parquet", filesystem=two).equals(table)
 
 
-def test_objects_outlive_their_node(signing: Doors, files: Path, tmp_path: Path) -> None:
-    """The last test: it kills the first node."""
+def test_objects_survive_node_crash(signing: Doors, files: Path, tmp_path: Path) -> None:
+    """This test must run last, because it kills the first node."""
     one, two = (("aws", "--endpoint-url", s3(door), "s3") for door in signing)
     run(*one, "cp", files / "large", "s3://killed/large")
     signing[0].node.kill()

@@ -1,4 +1,4 @@
-"""Two nodes with gateways, for all tests of a module."""
+"""Module-scoped fixtures that run nodes with gateways."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def write_token_file(path: Path) -> None:
 
 @dataclass(frozen=True)
 class Answer:
-    """An answer to a request, with the names of its headers in small letters."""
+    """An HTTP response with lowercase header names."""
 
     status: int
     headers: Mapping[str, str]
@@ -35,7 +35,7 @@ class Answer:
 
 
 class Door:
-    """The gateway of a node."""
+    """An HTTP client for a node's gateway."""
 
     def __init__(self, node: LocalNode, listener: str = "gateway") -> None:
         self.node = node
@@ -52,7 +52,7 @@ class Door:
         body: bytes | Iterator[bytes] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Answer:
-        """Sends one request. An iterator is sent in chunks."""
+        """Send a request, using chunked encoding if `body` is an iterator."""
         connection = http.client.HTTPConnection(self.address, timeout=LIMIT_S)
         try:
             connection.request(method, path, body, dict(headers or {}))
@@ -65,14 +65,14 @@ class Door:
 
 @pytest.fixture(scope="module")
 def doors() -> Iterator[tuple[Door, Door]]:
-    """The gateways of two nodes. They need no token."""
+    """Yield clients for two gateways that require no token."""
     with cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as (one, two):
         yield Door(one), Door(two)
 
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
-    """A gateway that accepts the tokens of `write_token_file`."""
+    """Yield a client for a gateway that accepts the tokens from `write_token_file`."""
     tokens = tmp_path_factory.mktemp("guarded") / "tokens"
     write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}

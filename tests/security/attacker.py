@@ -1,4 +1,4 @@
-"""What attackers bring: raw sockets, and a key of their own with a control connection."""
+"""Helpers for attacking a node through raw sockets or a control connection."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ from tests.net.harness import RpcNode, make_tls
 
 MIB = 2**20
 VOLLEY_BYTES, DATAGRAM_COST_BYTES = 64 * 1024, 1024
-"""So much has room in a node's socket while its process does not run."""
+"""How much a node's socket can buffer while the process is not running."""
 
 
 def rss_bytes(node: Node) -> int:
-    """What the node's process takes of memory now."""
+    """Return the resident set size of the node's process."""
     with open(f"/proc/{node.pid}/statm") as file:
         return int(file.read().split()[1]) * 4096
 
 
 def open_files(node: Node) -> int:
-    """How many descriptors the node's process holds."""
+    """Return the number of file descriptors that the node has open."""
     return len(os.listdir(f"/proc/{node.pid}/fd"))
 
 
 def tcp(address: str) -> socket.socket:
-    """A raw connection to a node's port."""
+    """Open a raw TCP connection to `address`."""
     host, port = parse_address(address).host, parse_address(address).port
     return socket.create_connection((host, port), timeout=LIMIT_S)
 
 
 def pour(connection: socket.socket, data: bytes) -> None:
-    """Sends what the node takes of `data`."""
+    """Send `data`, ignoring errors if the node closes the connection."""
     try:
         connection.sendall(data)
     except OSError:
@@ -57,7 +57,7 @@ def pour(connection: socket.socket, data: bytes) -> None:
 
 
 def await_end(connection: socket.socket) -> bytes:
-    """All that comes until the node closes."""
+    """Read until the node closes the connection and return the data."""
     received = bytearray()
     try:
         while data := connection.recv(65536):
@@ -69,7 +69,7 @@ def await_end(connection: socket.socket) -> bytes:
 
 @contextmanager
 def udp() -> Iterator[socket.socket]:
-    """A socket to send datagrams from."""
+    """Yield a UDP socket bound to loopback."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.bind(("127.0.0.1", 0))
         sender.settimeout(LIMIT_S)
@@ -77,7 +77,7 @@ def udp() -> Iterator[socket.socket]:
 
 
 def shoot(node: Node, *datagrams: bytes) -> None:
-    """Sends datagrams to a node, and returns when it has judged them all."""
+    """Send datagrams to a node and wait until it has processed all of them."""
     target = parse_address(node.address)
     before, waiting_bytes = node.metric("datagrams_received"), 0
     with udp() as sender:
@@ -88,13 +88,13 @@ def shoot(node: Node, *datagrams: bytes) -> None:
                 taken = partial(has_received, node, before + number)
                 wait_until(taken, "the node takes datagrams, and the kernel drops none")
                 waiting_bytes = 0
-    # Others' datagrams are counted too, and the answer that told of enough may have overtaken the
-    # last of these; the next one cannot.
+    # The counter includes datagrams from other nodes, so the previous response may have overtaken
+    # our last datagram. One more round trip ensures that it has been processed.
     node.metric("datagrams_received")
 
 
 def has_received(node: Node, count: int) -> bool:
-    """Whether the node has taken so many datagrams since it started."""
+    """Return whether the node has received at least `count` datagrams."""
     return node.metric("datagrams_received") >= count
 
 
@@ -104,25 +104,24 @@ def member_record(
     name: str = "liar",
     cluster_id: bytes = LOOPBACK_CLUSTER.cluster_id,
 ) -> Signed:
-    """A record as any member can sign one for itself."""
+    """Return a self-signed member record."""
     profile = MemberProfile(cluster_id, name, address, frozenset(("peer",)))
     return profile.sign_record(identity, boot_incarnation(time.time()), "active").record
 
 
 def boxes(identity: Identity) -> DatagramCipher:
-    """Seals datagrams in the name of a key."""
+    """Return a datagram cipher for `identity`."""
     return DatagramCipher(identity, os.urandom)
 
 
 def key_of(node: Node) -> PublicKey:
-    """The public key of a node."""
     return Identity(node.home.ensure_node_seed()).public_key
 
 
 def gossip(
     identity: Identity, *records: Signed, cluster_id: bytes = LOOPBACK_CLUSTER.cluster_id
 ) -> bytes:
-    """A message that carries records."""
+    """Encode a gossip message containing `records`."""
     return encode(Gossip(cluster_id=cluster_id, sender=identity.node_id, records=records))
 
 
@@ -130,7 +129,7 @@ def gossip(
 async def linked(
     identity: Identity, node: Node, credentials: Credentials | None = None
 ) -> AsyncIterator[tuple[ConnectionManager, NodeId]]:
-    """Links of a node that consists of a key only, and the id of `node` to talk to."""
+    """Yield a connection manager backed only by a key, and the ID of the target `node`."""
     target, victim = parse_address(node.address), NodeId(bytes.fromhex(node.id))
     tls, metrics = make_tls(identity, credentials), Metrics()
     pool = ConnectionManager(create_real_env(), identity, tls.trust, tls, metrics)
@@ -145,7 +144,7 @@ async def linked(
 async def join(
     pool: ConnectionManager, victim: NodeId, identity: Identity, address: Address
 ) -> None:
-    """Makes the key a member in the victim's view."""
+    """Register `identity` as a member with the victim."""
     opening = SyncOpenRequest(
         cluster_id=LOOPBACK_CLUSTER.cluster_id,
         digest=bytes(16),
@@ -155,6 +154,6 @@ async def join(
 
 
 def noise(seed: int, count: int, most_bytes: int) -> list[bytes]:
-    """The same random datagrams every time."""
+    """Return `count` reproducible random datagrams."""
     rng = random.Random(seed)
     return [rng.randbytes(rng.randint(0, most_bytes)) for _ in range(count)]

@@ -1,4 +1,4 @@
-"""Two nodes that all attacks of a module meet, and what must hold after each."""
+"""Fixtures that provide a node to attack and check its health after each test."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.e2e.cluster import Node, cluster_in, random_file
 from tests.security.attacker import MIB, rss_bytes
 
 GROWTH_BYTES = 48 * MIB
-"""What attacks of one kind may cost of memory, buffers of the sockets under way included."""
+"""Maximum memory growth during one test, including socket buffers in use."""
 
 
 @dataclass
 class Target:
-    """A node under attack, a friend that it serves, and a task that it holds."""
+    """A node under attack and a friendly node that downloads a task from it."""
 
     victim: Node
     friend: Node
@@ -27,13 +27,13 @@ class Target:
 
     @property
     def http(self) -> str:
-        """Where the victim's control API listens on TCP."""
+        """The TCP address of the victim's control API."""
         running = self.victim.home.read_running_node()
         assert running is not None
         return parse_ready_line(running.ready)["http"]
 
     def assert_serving(self) -> None:
-        """The friend gets the task's bytes from the victim."""
+        """Assert that the friend can still download the task from the victim."""
         self.exports += 1
         path = self.folder / f"export-{self.exports}"
         self.friend.delete("precious", local=True, force=True)
@@ -60,7 +60,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 @pytest.fixture
 def target(pair: Target) -> Iterator[Target]:
-    """The two, who must serve and not have grown when the test is over."""
+    """Yield the nodes, then check that the victim still serves and its memory is bounded."""
     before = rss_bytes(pair.victim)
     yield pair
     pair.assert_serving()

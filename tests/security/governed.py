@@ -1,4 +1,4 @@
-"""Simulated clusters in which one admitted member turns bad."""
+"""A harness for simulated clusters in which an admitted member is malicious."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ WITHIN_S = 30.0
 
 @dataclass
 class Governed:
-    """A world, and the honest machines in it."""
+    """A simulated cluster and the names of its honest machines."""
 
     world: SimCluster
     honest: list[str] = field(default_factory=list)
 
     async def start(self, count: int) -> None:
-        """`count` honest schedulers that see each other."""
+        """Start `count` honest schedulers and wait until they agree on the ring."""
         self.honest = [self.world.add_machine().name for _ in range(count)]
         for name in self.honest:
             await self.world.start(name)
         await self.until_on_ring(self.honest)
 
     def add_member(self, roles: tuple[Role, ...] | None = ("peer", "scheduler")) -> SimMachine:
-        """A machine that was admitted with `roles` (None: not at all) and wants both."""
+        """Add a machine that claims both roles but was admitted with `roles` (None: not at all)."""
         return self.world.add_machine(admitted=roles)
 
     async def until_on_ring(self, names: list[str]) -> None:
-        """Waits until exactly these stand on the ring of every honest node."""
+        """Wait until the ring of every honest node consists of exactly `names`."""
         wanted = {self.node_id(name) for name in names}
         await self.world.expect_eventually(
             f"{names} are the ring", lambda: self.rings() == [wanted], within_s=WITHIN_S
         )
 
     def rings(self) -> list[set[NodeId]]:
-        """The different rings that honest nodes see."""
+        """Return the distinct rings that the honest nodes see."""
         found: list[set[NodeId]] = []
         for name in self.honest:
             members = set(self.world.node(name).services.membership.ring().members)
@@ -59,12 +59,12 @@ class Governed:
         return self.world.machines[name].identity.node_id
 
     def knows(self, name: str, of: str) -> bool:
-        """Whether the node on `name` lists the one on `of` at all."""
+        """Return whether node `name` lists node `of`, in any state."""
         members = self.world.node(name).services.membership.members()
         return self.node_id(of) in [member.node_id for member in members]
 
     def states(self, of: str) -> set[str]:
-        """How the honest nodes see the one on `of`."""
+        """Return the states in which the honest nodes see node `of`."""
         listed = [
             self.world.node(name).services.membership.get_member(self.node_id(of))
             for name in self.honest
@@ -72,15 +72,15 @@ class Governed:
         return {"unknown" if member is None else member.state for member in listed}
 
     def metric(self, name: str, **labels: str) -> int:
-        """A counter, over all honest nodes."""
+        """Return a counter summed over the honest nodes."""
         return sum(self.world.node(each).metrics.value(name, **labels) for each in self.honest)
 
     def numbers(self) -> set[int]:
-        """The numbers of the policies that honest nodes go by."""
+        """Return the policy numbers in effect on the honest nodes."""
         return {self.world.node(name).cluster_policy().number for name in self.honest}
 
     async def decide(self, on: str, **changes: object) -> PolicyUpdate:
-        """Has the node on `on` decide the `changes`. Returns the decision when all know it."""
+        """Amend the policy on node `on`, wait for it to propagate and return the update."""
         decisions = self.world.node(on).services.policy
         await self.world.run_on(on, lambda _node: decisions.amend_policy(**changes))
         number = self.world.node(on).cluster_policy().number
@@ -90,12 +90,12 @@ class Governed:
         return decisions._build_update()
 
     async def tell(self, liar: str, message: Message, targets: list[str] | None = None) -> None:
-        """The node on `liar` sends a notice of its own making to the honest nodes."""
+        """Send a crafted notification from the malicious node to the honest nodes."""
         for target in targets or self.honest:
             await self.world.run_on(liar, partial(_tell, self.node_id(target), message))
 
     async def ask(self, liar: str, target: str, message: Message, reply: type[Message]) -> object:
-        """What `target` answers to a request of the liar's making: a message or an error."""
+        """Send a crafted request from the malicious node and return the response or error."""
         return await self.world.run_on(liar, partial(_ask, self.node_id(target), message, reply))
 
 
@@ -111,7 +111,7 @@ async def _ask(target: NodeId, message: Message, reply: type[Message], node: Sim
 
 
 def governed(test: Callable[[Governed], Awaitable[None]]) -> None:
-    """Runs `test` on virtual time in a world that has no node yet."""
+    """Run `test` on virtual time in an empty simulated cluster."""
 
     async def main(world: SimCluster) -> None:
         await test(Governed(world))

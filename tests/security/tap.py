@@ -1,4 +1,4 @@
-"""A wire tap: what nodes send to an address goes through here, and is kept."""
+"""A proxy that records the traffic sent to a node."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from contextlib import contextmanager, suppress
 
 
 class Tap:
-    """Hands on datagrams and connections from its own port to the one of a node."""
+    """A TCP and UDP proxy that records everything it forwards."""
 
     def __init__(self) -> None:
         self.datagrams: list[bytes] = []
         self.stream_bytes = bytearray()
         self.target: tuple[str, int] | None = None
-        """The node behind it; until it is set, all is dropped."""
+        """Address to forward to. Traffic is dropped until it is set."""
         self._closed = False
         self._open: list[socket.socket] = []
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -26,7 +26,8 @@ class Tap:
             threading.Thread(target=work, daemon=True).start()
 
     def _pass_datagrams(self) -> None:
-        # Sent on from here: the node answers to the address that the sender signed.
+        # Forwarding changes the source address, which is harmless because the node replies to the
+        # address in the sender's signed record.
         with suppress(OSError):
             while not self._closed:
                 data, _source = self._datagrams.recvfrom(65536)
@@ -54,7 +55,7 @@ class Tap:
             sink.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        """Ends it and all that goes through it."""
+        """Close the proxy and all of its connections."""
         self._closed = True
         for each in (self._listener, self._datagrams, *self._open):
             with suppress(OSError):
@@ -64,7 +65,7 @@ class Tap:
 
 @contextmanager
 def tapped() -> Iterator[Tap]:
-    """A tap, closed at the end."""
+    """Yield a recording proxy and close it on exit."""
     tap = Tap()
     try:
         yield tap

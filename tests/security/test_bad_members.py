@@ -1,5 +1,4 @@
-"""An admitted member that turns bad: what it says and does takes nothing from others. Nodes are
-real; time and network are simulated."""
+"""Tests that a malicious member cannot harm others, on simulated time and network."""
 
 from __future__ import annotations
 
@@ -41,7 +40,7 @@ SCHEDULER: tuple[Role, ...] = ("peer", "scheduler")
 
 
 async def with_liar(cluster: Governed, roles: tuple[Role, ...] = SCHEDULER) -> SimMachine:
-    """Three honest schedulers, and an admitted member that they all see."""
+    """Start three honest schedulers and a malicious member, and return the latter."""
     await cluster.start(3)
     liar = cluster.add_member(roles)
     await cluster.world.start(liar.name)
@@ -70,11 +69,11 @@ def accusation_of(
     return SyncPush(records=(), accusations=(made,))
 
 
-# Killing, impersonating, re-addressing.
+# False accusations, impersonation and address hijacking
 
 
 @pytest.mark.parametrize("verdict", ["suspect", "dead"])
-def test_it_kills_nobody_however_often_it_accuses(verdict: Verdict) -> None:
+def test_repeated_accusations_from_one_member_do_not_kill_node(verdict: Verdict) -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         states: set[str] = set()
@@ -90,7 +89,7 @@ def test_it_kills_nobody_however_often_it_accuses(verdict: Verdict) -> None:
     governed(test)
 
 
-def test_it_accuses_in_nobody_elses_name() -> None:
+def test_accusation_with_forged_accuser_is_rejected() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         for other in ("n1", "n2"):
@@ -103,7 +102,7 @@ def test_it_accuses_in_nobody_elses_name() -> None:
     governed(test)
 
 
-def test_it_re_addresses_nobody() -> None:
+def test_member_cannot_change_address_of_other_member() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         victim = seen(cluster, "n0")
@@ -122,7 +121,7 @@ def test_it_re_addresses_nobody() -> None:
     governed(test)
 
 
-def test_the_admission_of_another_admits_nobody() -> None:
+def test_stolen_credentials_are_useless_without_private_key() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         thief = cluster.add_member(None)
@@ -135,10 +134,10 @@ def test_the_admission_of_another_admits_nobody() -> None:
     governed(test)
 
 
-# Places on the ring.
+# Ring membership
 
 
-def test_keys_that_were_admitted_as_peers_stand_on_nobodys_ring() -> None:
+def test_nodes_admitted_as_peers_cannot_join_ring() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         minted = [cluster.add_member(("peer",)) for _ in range(3)]
@@ -155,7 +154,7 @@ def test_keys_that_were_admitted_as_peers_stand_on_nobodys_ring() -> None:
     governed(test)
 
 
-def test_a_node_that_was_never_admitted_joins_nobody() -> None:
+def test_unadmitted_node_cannot_join() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         stranger = cluster.add_member(None)
@@ -167,7 +166,7 @@ def test_a_node_that_was_never_admitted_joins_nobody() -> None:
     governed(test)
 
 
-def test_one_that_is_no_scheduler_keeps_no_records_for_others() -> None:
+def test_peer_cannot_send_paxos_proposals() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster, ("peer",))
         await cluster.world.import_content("n0", CID, SIZE)
@@ -181,7 +180,7 @@ def test_one_that_is_no_scheduler_keeps_no_records_for_others() -> None:
     governed(test)
 
 
-def test_keys_that_it_mints_do_not_accuse() -> None:
+def test_accusations_from_unadmitted_keys_are_ignored() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         minted = [Identity(bytes([number]) * 32) for number in range(1, 6)]
@@ -207,7 +206,7 @@ def test_keys_that_it_mints_do_not_accuse() -> None:
     governed(test)
 
 
-# Tasks of others.
+# Tasks published by other members
 
 
 async def genuine_record(cluster: Governed) -> SignedManifest:
@@ -219,7 +218,7 @@ async def genuine_record(cluster: Governed) -> SignedManifest:
     return record.manifest
 
 
-def test_it_replaces_no_task_of_another() -> None:
+def test_member_cannot_overwrite_task_of_other_publisher() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
@@ -238,7 +237,7 @@ def test_it_replaces_no_task_of_another() -> None:
 
 
 async def refusal(cluster: Governed, liar: SimMachine, scheduler: str, **change: Any) -> str:
-    """Why a scheduler refuses the liar's change of the record."""
+    """Send a malicious record change to a scheduler and return the error code."""
     wanted = RecordChange(task_id=derive_task_id(CID, ""), write_id=b"the liar", **change)
     request = WriteRecordsRequest(changes=(wanted,))
     answer = await cluster.ask(liar.name, scheduler, request, WriteRecordsResponse)
@@ -251,8 +250,7 @@ async def refusal(cluster: Governed, liar: SimMachine, scheduler: str, **change:
 def tombstones(
     genuine: SignedManifest, liar: SimMachine, numbers: tuple[int, ...]
 ) -> list[SignedTombstone]:
-    """The liar's deletions of the task: of its true manifest, and of one that the liar signed,
-    each under several policies."""
+    """Return malicious tombstones for the genuine and a re-signed manifest, per policy number."""
     own = sign_manifest(genuine.manifest, liar.identity)
     return [
         sign_tombstone(dead, liar.identity, policy_number=number, deleted_at=0)
@@ -262,7 +260,7 @@ def tombstones(
 
 
 async def try_to_delete(cluster: Governed, liar: SimMachine, numbers: tuple[int, ...]) -> None:
-    """All ways in which a member could bring its own deletions to replicas and holders."""
+    """Send malicious tombstones to record replicas and holders by every available route."""
     for stone in tombstones(await genuine_record(cluster), liar, numbers):
         drop = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
         for honest in cluster.honest:
@@ -273,7 +271,7 @@ async def try_to_delete(cluster: Governed, liar: SimMachine, numbers: tuple[int,
 
 
 async def still_there(cluster: Governed, liar: SimMachine) -> None:
-    """The task stands, and the one who would like to delete it may not."""
+    """Assert that the task is intact and that the malicious member cannot delete it."""
     assert (await genuine_record(cluster)).publisher == cluster.node_id("n0")
     with pytest.raises(NotPermitted):
         await cluster.world.run_on(liar.name, lambda node: node.delete(forget(CID)))
@@ -281,7 +279,7 @@ async def still_there(cluster: Governed, liar: SimMachine) -> None:
 
 
 @pytest.mark.parametrize("roles", [("peer",), SCHEDULER])
-def test_it_deletes_nothing_of_others_under_the_publisher_policy(roles: tuple[Role, ...]) -> None:
+def test_publisher_policy_prevents_deletion_by_other_members(roles: tuple[Role, ...]) -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster, roles)
         await cluster.decide("n0", write="publisher")
@@ -291,7 +289,7 @@ def test_it_deletes_nothing_of_others_under_the_publisher_policy(roles: tuple[Ro
             lambda: cluster.world.node(liar.name).cluster_policy().write == "publisher",
             within_s=30.0,
         )
-        # 1: it acts as if it had not heard of the policy; 7: as if there were another one.
+        # Number 1 pretends not to know the new policy, and 7 claims a policy that does not exist.
         await try_to_delete(cluster, liar, (0, 1, 2, 7))
         await still_there(cluster, liar)
         await cluster.world.run_on("n0", lambda node: node.delete(forget(CID)))

@@ -1,4 +1,4 @@
-"""A member that sends void signatures, to keep others busy, is soon not listened to."""
+"""Tests that a member who floods others with invalid signatures is rate limited."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from sim.cluster.machine import SimMachine
 from tests.security.governed import CID, SIZE, Governed, governed
 
 VOIDS = SIGNATURE_CHECK_BURST // INVALID_SIGNATURE_COST
-"""How many void signatures empty a purse."""
+"""Number of invalid signatures that exhaust a member's verification budget."""
 
 
 async def with_liar(cluster: Governed) -> SimMachine:
@@ -44,7 +44,7 @@ async def with_liar(cluster: Governed) -> SimMachine:
 
 
 def void(liar: SimMachine, count: int, start: int = 0) -> tuple[Signed, ...]:
-    """Statements of any kind, each another one, with a signature of nothing."""
+    """Return `count` distinct payloads with invalid signatures."""
     key = liar.identity.public_key
     return tuple(Signed(b"%d" % (start + number), key, bytes(64)) for number in range(count))
 
@@ -54,7 +54,7 @@ async def send(datagram: SendDatagram, node: SimNode) -> None:
     await trio.sleep(0.001)
 
 
-def test_void_records_are_soon_not_looked_at() -> None:
+def test_invalid_member_records_exhaust_signature_budget() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         before = cluster.metric("gossip_forged")
@@ -66,7 +66,7 @@ def test_void_records_are_soon_not_looked_at() -> None:
         )
         checked = cluster.metric("gossip_forged") - before
         assert VOIDS <= checked < VOIDS + 2 * SIGNATURE_CHECKS_PER_S / INVALID_SIGNATURE_COST
-        # Others are heard, and so is the liar once it has kept quiet for long enough.
+        # Other members are unaffected, and the attacker's budget refills over time.
         assert isinstance(
             await cluster.ask("n1", "n0", TcpPingRequest(), TcpPingResponse), TcpPingResponse
         )
@@ -79,7 +79,7 @@ def test_void_records_are_soon_not_looked_at() -> None:
     governed(test)
 
 
-def test_the_same_goes_for_datagrams() -> None:
+def test_invalid_gossip_datagrams_exhaust_signature_budget() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         before = cluster.metric("gossip_forged")
@@ -101,7 +101,7 @@ def test_the_same_goes_for_datagrams() -> None:
     governed(test)
 
 
-def test_void_entries_of_records_are_paid_for_as_well() -> None:
+def test_invalid_record_writes_exhaust_signature_budget() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         await cluster.world.import_content("n0", CID, SIZE)

@@ -1,4 +1,4 @@
-"""What schedulers decide: revocations and settings, old and forged ones too."""
+"""Tests for cluster policy: revocations, settings, and replayed or forged updates."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.security.governed import CID, SIZE, Governed, governed
 
 
 async def with_fourth(cluster: Governed) -> SimMachine:
-    """Three honest schedulers, and a fourth that is about to fall from grace."""
+    """Start four schedulers and return the last, which no longer counts as honest."""
     await cluster.start(4)
     fourth = cluster.world.machines[cluster.honest.pop()]
     return fourth
@@ -42,19 +42,19 @@ async def restarted(cluster: Governed, name: str) -> None:
     await cluster.world.start(name)
 
 
-def test_a_revoked_node_is_out_at_once_and_stays_out() -> None:
+def test_revocation_is_immediate_and_permanent() -> None:
     async def test(cluster: Governed) -> None:
         fourth = await with_fourth(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
-        await cluster.world.export(fourth.name, CID)  # so that it has connections
+        await cluster.world.export(fourth.name, CID)  # Opens connections to the other nodes.
         await cluster.decide("n0", revoked_nodes=[fourth.identity.node_id])
         assert cluster.states(fourth.name) == {"unknown"}
         assert cluster.metric("link_revoked") > 0
         await cluster.until_on_ring(["n0", "n1", "n2"])
-        await restarted(cluster, fourth.name)  # with all of its disk
+        await restarted(cluster, fourth.name)  # Its disk is intact.
         await trio.sleep(30.0)
         assert cluster.states(fourth.name) == {"unknown"}
-        # What was decided outlives the nodes that heard of it.
+        # The policy survives a restart of every node.
         for name in ("n0", "n1", "n2"):
             await restarted(cluster, name)
         await cluster.until_on_ring(["n0", "n1", "n2"])
@@ -64,7 +64,7 @@ def test_a_revoked_node_is_out_at_once_and_stays_out() -> None:
     governed(test)
 
 
-def test_an_invite_is_revoked_with_all_its_nodes() -> None:
+def test_revoking_invite_removes_its_nodes() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         invited = [cluster.add_member(("peer",)) for _ in range(2)]
@@ -83,10 +83,11 @@ def test_an_invite_is_revoked_with_all_its_nodes() -> None:
     governed(test)
 
 
-def test_a_stolen_machine_that_was_off_for_days_is_revoked_by_its_id() -> None:
+def test_unlisted_node_can_be_revoked_by_id() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
-        stolen = cluster.add_member(("peer",))  # No node lists it.
+        # Never started, like a machine that has been off for days.
+        stolen = cluster.add_member(("peer",))
         with pytest.raises(TaskNotFound, match="no such member"):
             await cluster.world.run_on("n0", lambda node: node.revoke(stolen.name))
         await cluster.world.run_on("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
@@ -116,7 +117,7 @@ def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name(is_listed: 
     governed(test)
 
 
-def test_a_node_with_the_name_of_an_invite_is_revoked_all_the_same() -> None:
+def test_revoke_applies_to_both_node_and_invite_with_same_name() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         peer = cluster.world.add_machine(admitted=("peer",), name="0123456789")
@@ -131,7 +132,7 @@ def test_a_node_with_the_name_of_an_invite_is_revoked_all_the_same() -> None:
     governed(test)
 
 
-def test_of_two_revocations_at_once_none_is_lost() -> None:
+def test_concurrent_revocations_are_both_applied() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         first, second = b"1" * 16, b"2" * 16
@@ -153,7 +154,7 @@ async def _revoke(cluster: Governed, on: str, node: bytes) -> None:
     await cluster.world.run_on(on, lambda _node: decisions.amend_policy(revoked_nodes=[node]))
 
 
-def test_only_schedulers_decide_and_old_decisions_do_not_come_back() -> None:
+def test_forged_and_replayed_policies_are_ignored() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_fourth(cluster)
         old = await cluster.decide("n0", write="publisher")
@@ -171,7 +172,7 @@ def test_only_schedulers_decide_and_old_decisions_do_not_come_back() -> None:
     governed(test)
 
 
-def test_a_peer_decides_nothing() -> None:
+def test_peer_cannot_change_policy_invite_or_fetch_signing_key() -> None:
     async def test(cluster: Governed) -> None:
         peer = await with_peer(cluster)
         with pytest.raises(NotPermitted, match="not a scheduler"):
@@ -186,11 +187,11 @@ def test_a_peer_decides_nothing() -> None:
     governed(test)
 
 
-# A replica that is behind.
+# Record replicas with a stale policy
 
 
 async def with_peer(cluster: Governed) -> SimMachine:
-    """Three honest schedulers, which keep every task, and a peer that would like to delete."""
+    """Start three honest schedulers and a malicious peer, and return the peer."""
     await cluster.start(3)
     peer = cluster.add_member(("peer",))
     await cluster.world.start(peer.name)
@@ -211,7 +212,7 @@ async def deletion(cluster: Governed, liar: SimMachine, number: int) -> WriteRec
     return WriteRecordsRequest(changes=(change,))
 
 
-def test_a_replica_that_is_behind_fetches_the_policy_before_it_judges() -> None:
+def test_stale_replica_fetches_policy_before_authorizing_deletion() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_peer(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
@@ -219,7 +220,7 @@ def test_a_replica_that_is_behind_fetches_the_policy_before_it_judges() -> None:
         assert trust.policy is not None
         signing_key = cluster.world.node("n0").services.policy.authority.signing_key
         policy = sign_policy(amend_policy(trust.policy, write="publisher"), signing_key)
-        for ahead in ("n0", "n1"):  # which have not told it yet
+        for ahead in ("n0", "n1"):  # They have not propagated the policy yet.
             cluster.world.node(ahead).services.policy.trust.apply_update(None, policy)
         assert cluster.numbers() == {1, 2}
         write = await deletion(cluster, liar, 2)
@@ -231,7 +232,7 @@ def test_a_replica_that_is_behind_fetches_the_policy_before_it_judges() -> None:
     governed(test)
 
 
-def test_a_deletion_under_a_policy_that_nobody_has_is_not_judged() -> None:
+def test_deletion_under_unknown_policy_is_deferred() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_peer(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
@@ -244,7 +245,7 @@ def test_a_deletion_under_a_policy_that_nobody_has_is_not_judged() -> None:
     governed(test)
 
 
-def test_what_was_deleted_under_an_earlier_policy_stays_deleted() -> None:
+def test_deletion_under_earlier_policy_remains_valid() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(4)
         await cluster.world.import_content("n0", CID, SIZE)
@@ -264,7 +265,7 @@ def test_what_was_deleted_under_an_earlier_policy_stays_deleted() -> None:
     governed(test)
 
 
-# A new signing key.
+# Signing key rotation
 
 
 async def _recover(cluster: Governed, on: str, without: Sequence[NodeId] = ()) -> tuple[int, int]:
@@ -275,8 +276,8 @@ async def _recover(cluster: Governed, on: str, without: Sequence[NodeId] = ()) -
     return await cluster.world.run_on(on, lambda _node: decisions.rotate_signing_key(new, without))
 
 
-def test_who_has_the_old_signing_key_is_out_after_it_was_replaced() -> None:
-    """A thief has the old key. It admits other keys of its own before and while the key changes."""
+def test_rotation_excludes_nodes_admitted_with_stolen_key() -> None:
+    """The thief uses the old key to admit its own nodes before and during the rotation."""
 
     async def test(cluster: Governed) -> None:
         thief = await with_fourth(cluster)
@@ -289,13 +290,13 @@ def test_who_has_the_old_signing_key_is_out_after_it_was_replaced() -> None:
         await restarted(cluster, late.name)
         await trio.sleep(30.0)
         assert cluster.states(thief.name) == cluster.states(late.name) == {"unknown"}
-        # The others can sign, and what they sign counts.
+        # The remaining schedulers can sign with the new key.
         await cluster.decide("n2", write="publisher")
 
     governed(test)
 
 
-def test_a_node_that_was_away_while_the_key_changed_joins_again() -> None:
+def test_node_offline_during_rotation_can_be_readmitted() -> None:
     async def test(cluster: Governed) -> None:
         away = await with_fourth(cluster)
         await cluster.world.kill(away.name)

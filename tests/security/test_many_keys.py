@@ -1,4 +1,4 @@
-"""What a peer cannot do, however many keys it has. Each attack meets the part that decides."""
+"""Tests for Sybil attacks, in which one peer controls many keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.security.governed import Governed, governed
 from tests.security.test_bad_members import accusation_of, seen
 
 
-def test_its_keys_together_kill_nobody() -> None:
+def test_sybil_accusations_do_not_kill_node() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         keys = [cluster.add_member(("peer",)) for _ in range(2)]
@@ -42,7 +42,7 @@ def test_its_keys_together_kill_nobody() -> None:
     governed(test)
 
 
-def test_many_false_holders_do_not_hide_the_publisher() -> None:
+def test_fake_holders_do_not_hide_publisher() -> None:
     replica, publisher = SchedulerHarness(), identity(1)
     task = manifest_named("model", publisher=publisher)
     replica.add_records(task)
@@ -60,7 +60,7 @@ def test_many_false_holders_do_not_hide_the_publisher() -> None:
     )
 
 
-def test_its_announcements_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_announcement_flood_leaves_capacity_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 20)
     replica, honest, liar = SchedulerHarness(), identity(1), identity(2)
     tasks = [make_entry(manifest_named(str(number))) for number in range(30)]
@@ -70,7 +70,7 @@ def test_its_announcements_leave_room_for_others(monkeypatch: pytest.MonkeyPatch
     assert len(replica.announce(honest, *tasks).refused) == 10
 
 
-def test_it_has_no_copy_dropped_by_announcing_others() -> None:
+def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", 10_000)
         only = world.node("n0").services

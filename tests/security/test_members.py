@@ -1,4 +1,4 @@
-"""An admitted member that turns bad: its lies are dropped and counted, nobody stops or follows."""
+"""Tests that real nodes drop and count invalid messages from a malicious member."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def announce(holder: Identity, replica: NodeId, *held: AnnouncedTask) -> Announc
 
 
 @pytest.mark.parametrize("host", HOSTS)
-def test_a_member_at_an_impossible_address_stops_nobody(target: Target, host: str) -> None:
+def test_member_record_with_invalid_address_is_rejected(target: Target, host: str) -> None:
     liar = key(1)
     record = member_record(liar, Address(host, 1))
     before = target.victim.metric("gossip_forged")
@@ -47,7 +47,7 @@ def test_a_member_at_an_impossible_address_stops_nobody(target: Target, host: st
     async def push() -> None:
         async with linked(liar, target.victim) as (pool, victim):
             await pool.notify(victim, SyncPush(records=(record,), accusations=()))
-            # Requests and notices of one link are taken in order.
+            # Messages on one connection are handled in order, so this acts as a barrier.
             with pytest.raises(NotReady):
                 await pool.request(victim, announce(liar, victim), AnnounceResponse, 5.0)
 
@@ -56,7 +56,7 @@ def test_a_member_at_an_impossible_address_stops_nobody(target: Target, host: st
     target.victim.expect_members(2)
 
 
-def test_a_name_that_drives_a_terminal_is_refused(target: Target) -> None:
+def test_member_name_with_control_characters_is_rejected(target: Target) -> None:
     liar = key(2)
     before = target.victim.metric("gossip_forged")
     names = ("\x1b[2J", "two\nlines", "\u202e")
@@ -73,7 +73,7 @@ def test_a_name_that_drives_a_terminal_is_refused(target: Target) -> None:
     target.victim.expect_members(2)
 
 
-def test_announcements_without_sense_make_no_holder(target: Target) -> None:
+def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
     liar = key(3)
 
     async def attack() -> None:

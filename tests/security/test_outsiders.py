@@ -1,4 +1,4 @@
-"""Without a certificate of the cluster nobody joins, reads datagrams, or uses old ones."""
+"""Tests that outsiders cannot join a cluster, read its traffic or replay it."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ MARK = "a-cid-that-stands-out"
 
 @dataclass
 class Sealed:
-    """Two nodes of a cluster; what goes to the second passes the tap."""
+    """A two-node cluster in which traffic to the second node is recorded."""
 
     one: Node
     two: Node
     tap: Tap
     cluster: FakeCluster
     tapped: bytes
-    """Content that went through the tap."""
+    """Content that was transferred through the recording proxy."""
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +73,7 @@ def admitted(cluster: Nodes, name: str, members: FakeCluster) -> Node:
 
 
 def port_of(node: Node) -> int:
-    """The port it listens on, which is not the one it advertises."""
+    """Return the port that the node listens on, which differs from the advertised one."""
     with open(f"/proc/{node.pid}/net/tcp") as file:
         listening = {line.split()[9]: line.split()[1] for line in file if line.split()[3] == "0A"}
     for link in open_links(node.pid):
@@ -82,7 +82,7 @@ def port_of(node: Node) -> int:
     raise AssertionError("it does not listen")
 
 
-def test_an_eavesdropper_on_loopback_learns_nothing(sealed: Sealed) -> None:
+def test_traffic_contains_no_plaintext(sealed: Sealed) -> None:
     datagrams, streams = b"".join(sealed.tap.datagrams), bytes(sealed.tap.stream_bytes)
     assert len(streams) > len(sealed.tapped)
     for plain in (
@@ -98,7 +98,7 @@ def test_an_eavesdropper_on_loopback_learns_nothing(sealed: Sealed) -> None:
         assert plain not in streams
 
 
-def test_a_caught_datagram_draws_no_answer_and_changes_nothing(sealed: Sealed) -> None:
+def test_replayed_datagram_gets_no_response_and_has_no_effect(sealed: Sealed) -> None:
     before = known_to(sealed.two)
     with udp() as replayer:
         replayer.setblocking(False)
@@ -113,8 +113,10 @@ def test_a_caught_datagram_draws_no_answer_and_changes_nothing(sealed: Sealed) -
 
 
 def known_to(node: Node) -> dict[tuple[str, ...], int]:
-    """Who is a member in the node's view, and where, with its incarnation: one that is refuted or
-    started anew counts up, whatever is said of it."""
+    """Return the incarnation of each member, keyed by ID, name, address and roles.
+
+    Incarnations may legitimately increase after a refutation or a restart.
+    """
     node.expect_members(2)
     return {
         (member["id"], member["name"], member["address"], *member["roles"]): member["incarnation"]
@@ -130,7 +132,7 @@ def shoot_at_port(node: Node, port: int, datagram: bytes) -> None:
 
 
 @pytest.mark.parametrize("others", [None, FakeCluster("another")], ids=["none", "another"])
-def test_a_stranger_can_neither_join_nor_ask(sealed: Sealed, others: FakeCluster | None) -> None:
+def test_outsider_cannot_join_or_send_requests(sealed: Sealed, others: FakeCluster | None) -> None:
     credentials = None if others is None else others.credentials(STRANGER)
     asked = (
         (ReadRecordsRequest(task_ids=(bytes(32),)), ReadRecordsResponse),
@@ -151,8 +153,8 @@ def test_a_stranger_can_neither_join_nor_ask(sealed: Sealed, others: FakeCluster
     sealed.one.expect_members(2)
 
 
-def test_a_stranger_that_trusts_anybody_is_refused_too(sealed: Sealed) -> None:
-    """It does not check the node's certificate, and shows one of its own cluster, or none."""
+def test_client_that_skips_certificate_verification_is_refused(sealed: Sealed) -> None:
+    """The client presents either no certificate or one from another cluster."""
     host, port = sealed.one.address.rsplit(":", 1)
     for credentials in (None, FakeCluster("another").credentials(STRANGER)):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -171,7 +173,7 @@ def test_a_stranger_that_trusts_anybody_is_refused_too(sealed: Sealed) -> None:
             assert stream.recv(1000) == b""
 
 
-def test_a_pending_datagrams_are_dropped_and_counted(sealed: Sealed) -> None:
+def test_unauthenticated_datagrams_are_dropped_and_counted(sealed: Sealed) -> None:
     cluster_id = sealed.cluster.cluster_id
     record = member_record(STRANGER, Address("127.0.0.1", 9), cluster_id=cluster_id)
     plain = gossip(STRANGER, record, cluster_id=cluster_id)
@@ -188,7 +190,7 @@ def test_a_pending_datagrams_are_dropped_and_counted(sealed: Sealed) -> None:
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "192.0.2.1:0", "[::]:0"])
-def test_without_a_cluster_a_node_faces_no_network(tmp_path: Path, address: str) -> None:
+def test_standalone_node_refuses_non_loopback_address(tmp_path: Path, address: str) -> None:
     home = str(tmp_path / "home")
     refused = subprocess.run(
         [sys.executable, "-P", "-m", "gossipcache", "--home", home, "node", "run",
@@ -199,7 +201,7 @@ def test_without_a_cluster_a_node_faces_no_network(tmp_path: Path, address: str)
     assert "cluster init" in refused.stderr
 
 
-def test_nothing_that_a_node_shows_tells_a_key(sealed: Sealed) -> None:
+def test_logs_and_command_output_contain_no_keys(sealed: Sealed) -> None:
     hidden = [
         sealed.cluster.authority.signing_key.seed.hex(),
         sealed.one.home.ensure_node_seed().hex(),

@@ -1,4 +1,4 @@
-"""An attacker between two nodes reads nothing and asks nothing."""
+"""Tests for man-in-the-middle attacks between two nodes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def unchanged(stream: ByteStream, _side: Side) -> ByteStream:
 
 
 def own_certificate(credentials: Credentials) -> Wrap:
-    """Ends the encryption of both nodes in the middle, with a certificate of the attacker."""
+    """Return a wrapper that terminates TLS on both sides with the attacker's certificate."""
     tls = make_tls(ATTACKER, credentials)
 
     async def wrap(stream: ByteStream, side: Side) -> ByteStream:
@@ -50,7 +50,7 @@ def own_certificate(credentials: Credentials) -> Wrap:
 
 @asynccontextmanager
 async def between(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator[bytearray]:
-    """`victim` reaches `target` through the attacker only; yields the bytes that pass."""
+    """Route `victim`'s connection to `target` through the attacker and yield the traffic."""
     seen = bytearray()
     port = await TrioNetwork().bind(LOCALHOST)
     assert target.address is not None
@@ -70,7 +70,7 @@ async def between(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator
             try:
                 inner, outer = await wrap(raw, "acceptor"), await wrap(other_raw, "dialler")
             except (trio.BrokenResourceError, ClusterMismatch):
-                return  # the victim or the target has refused the attacker
+                return  # The victim or the target rejected the attacker.
             async with trio.open_nursery() as pumps:
                 pumps.start_soon(pass_on, inner, outer)
                 pumps.start_soon(pass_on, outer, inner)
@@ -82,7 +82,7 @@ async def between(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator
     await port.aclose()
 
 
-async def test_a_wire_tap_on_loopback_reads_nothing() -> None:
+async def test_passive_eavesdropper_sees_no_plaintext() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
     async with run_nodes(victim, target), between(victim, target, unchanged) as seen:
         assert await victim.echo(target, MARK) == MARK.upper()
@@ -91,7 +91,7 @@ async def test_a_wire_tap_on_loopback_reads_nothing() -> None:
         assert plain not in seen
 
 
-async def test_a_relay_of_another_cluster_is_refused() -> None:
+async def test_relay_from_other_cluster_is_refused() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
     wrap = own_certificate(FakeCluster("another").credentials(ATTACKER))
     async with run_nodes(victim, target), between(victim, target, wrap):
@@ -100,8 +100,8 @@ async def test_a_relay_of_another_cluster_is_refused() -> None:
     assert target.received == []
 
 
-async def test_a_member_cannot_pose_as_another_one() -> None:
-    """It has a valid certificate, and the address of the node that the victim wants."""
+async def test_member_cannot_impersonate_other_member() -> None:
+    """The attacker has a valid certificate and controls the target's address."""
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
     wrap = own_certificate(CLUSTER.credentials(ATTACKER))
     async with run_nodes(victim, target), between(victim, target, wrap):
@@ -111,7 +111,7 @@ async def test_a_member_cannot_pose_as_another_one() -> None:
 
 
 @pytest.mark.parametrize("dialler_has_it", [True, False])
-async def test_of_two_nodes_in_different_clusters_the_address_is_named(
+async def test_cluster_mismatch_error_includes_address(
     dialler_has_it: bool,
 ) -> None:
     inside, outside = make_node(1, cluster=CLUSTER), make_node(2)

@@ -1,4 +1,4 @@
-"""A renewal never shortens a life or lowers the number of copies."""
+"""Tests that a renewal never shortens a TTL or reduces the number of copies."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def read_manifest(world: SimCluster) -> Manifest:
 
 
 @pytest.mark.parametrize(("expires_at", "copies"), [(0, 2), (None, 1)])
-def test_scheduler_refuses_renewal_when_it_lowers_life_or_copies(
+def test_scheduler_refuses_renewal_when_it_reduces_ttl_or_copies(
     expires_at: int | None, copies: int
 ) -> None:
     async def test(cluster: Governed) -> None:
@@ -56,7 +56,7 @@ def test_scheduler_refuses_renewal_when_it_lowers_life_or_copies(
     governed(test)
 
 
-def test_concurrent_imports_keep_longest_life_and_most_copies() -> None:
+def test_concurrent_imports_keep_longest_ttl_and_most_copies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", CID, SIZE, ttl_s=60.0)
         async with trio.open_nursery() as nursery:

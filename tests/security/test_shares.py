@@ -1,4 +1,4 @@
-"""A peer cannot fill the stores of other nodes by asking these to keep copies."""
+"""Tests that quotas stop a peer from filling other nodes with replication requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ QUOTA = StoreConfig(quota_bytes=16 * SIZE)
 
 
 async def with_peers(cluster: Governed, count: int) -> tuple[str, list[str]]:
-    """A scheduler with room for 16 tasks, and peers that came by one invite."""
+    """Start a scheduler with capacity for 16 tasks, and `count` peers from one invite."""
     await cluster.start(3)
     small = cluster.world.add_machine(store=QUOTA).name
     peers = [cluster.add_member(("peer",)).name for _ in range(count)]
@@ -32,8 +32,10 @@ async def with_peers(cluster: Governed, count: int) -> tuple[str, list[str]]:
 
 
 async def give(cluster: Governed, peer: str, target: str, count: int, size: int = SIZE) -> int:
-    """`peer` asks `target` to keep tasks with new content, and drops its own copies. Returns how
-    many `target` has of this peer then."""
+    """Replicate `count` new tasks from `peer` to `target` and delete the peer's copies.
+
+    Returns the number of the peer's tasks that `target` then stores.
+    """
 
     async def push(cid: str, node: SimNode) -> None:
         services = node.services
@@ -54,7 +56,7 @@ def kept(cluster: Governed, node: str, publisher: str) -> int:
     return sum(one.signed.publisher == cluster.node_id(publisher) for one in tasks)
 
 
-def test_a_node_has_room_for_its_own_users() -> None:
+def test_local_imports_evict_peer_copies_over_quota() -> None:
     async def test(cluster: Governed) -> None:
         small, (peer,) = await with_peers(cluster, 1)
         assert await give(cluster, peer, small, 20) == 16
@@ -65,7 +67,7 @@ def test_a_node_has_room_for_its_own_users() -> None:
     governed(test)
 
 
-def test_only_what_exceeds_the_share_of_a_peer_goes_without_another_copy() -> None:
+def test_last_copies_within_peer_quota_are_not_evicted() -> None:
     async def test(cluster: Governed) -> None:
         small, (peer,) = await with_peers(cluster, 1)
         assert await give(cluster, peer, small, 5) == 5
@@ -78,7 +80,7 @@ def test_only_what_exceeds_the_share_of_a_peer_goes_without_another_copy() -> No
     governed(test)
 
 
-def test_new_content_of_old_tasks_takes_the_same_share() -> None:
+def test_replaced_content_counts_toward_peer_quota() -> None:
     async def test(cluster: Governed) -> None:
         small, (peer,) = await with_peers(cluster, 1)
         await give(cluster, peer, small, 14, size=10)
@@ -90,7 +92,7 @@ def test_new_content_of_old_tasks_takes_the_same_share() -> None:
     governed(test)
 
 
-def test_a_copy_that_was_begun_before_takes_the_same_share() -> None:
+def test_resumed_copy_counts_toward_peer_quota() -> None:
     async def test(cluster: Governed) -> None:
         small, (peer,) = await with_peers(cluster, 1)
         cid, world = f"0 of {peer}", cluster.world
@@ -105,7 +107,7 @@ def test_a_copy_that_was_begun_before_takes_the_same_share() -> None:
     governed(test)
 
 
-def test_a_copy_that_a_user_of_the_node_imports_too_takes_no_share_any_more() -> None:
+def test_local_import_removes_copy_from_peer_quota() -> None:
     async def test(cluster: Governed) -> None:
         small, (peer,) = await with_peers(cluster, 1)
         await give(cluster, peer, small, 1)
@@ -117,7 +119,7 @@ def test_a_copy_that_a_user_of_the_node_imports_too_takes_no_share_any_more() ->
     governed(test)
 
 
-def test_a_node_keeps_a_share_for_each_peer() -> None:
+def test_each_peer_has_its_own_quota() -> None:
     async def test(cluster: Governed) -> None:
         small, (greedy, other) = await with_peers(cluster, 2)
         await give(cluster, greedy, small, 16)
@@ -127,7 +129,7 @@ def test_a_node_keeps_a_share_for_each_peer() -> None:
     governed(test)
 
 
-def test_the_peers_of_one_invite_leave_half_of_the_store() -> None:
+def test_peers_of_one_invite_are_limited_to_half_of_store() -> None:
     async def test(cluster: Governed) -> None:
         small, peers = await with_peers(cluster, 4)
         for peer in peers:
@@ -140,7 +142,7 @@ def test_the_peers_of_one_invite_leave_half_of_the_store() -> None:
 
 
 @pytest.mark.parametrize("way", ["export", "read", "follow", "push"])
-def test_last_copy_over_share_stays_when_space_is_only_for_cache(way: str) -> None:
+def test_last_copy_over_quota_is_not_evicted_for_cached_content(way: str) -> None:
     async def read(node: SimNode) -> None:
         with suppress(NoSpace):
             async with node.open_reader(query("other")) as reader:

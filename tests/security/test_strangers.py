@@ -1,4 +1,4 @@
-"""Bytes from anybody, to every port a node listens on: it stays up, small, and serves others."""
+"""Tests that garbage on any listening port cannot crash, bloat or block a node."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ HTTP = {
 @pytest.mark.parametrize(
     "what", [what for what in HOSTILE_INPUTS if UPGRADE not in HOSTILE_INPUTS[what]]
 )
-def test_the_node_port(target: Target, what: str) -> None:
+def test_node_port_survives_hostile_input(target: Target, what: str) -> None:
     for _ in range(5):
         with tcp(target.victim.address) as connection:
             pour(connection, HOSTILE_INPUTS[what])
@@ -50,7 +50,7 @@ def test_the_node_port(target: Target, what: str) -> None:
 
 
 @pytest.mark.parametrize("what", HTTP)
-def test_the_control_socket_and_the_http_port(target: Target, what: str) -> None:
+def test_control_api_survives_malformed_http(target: Target, what: str) -> None:
     http = target.http
     for _ in range(3):
         with ExitStack() as stack:
@@ -60,12 +60,12 @@ def test_the_control_socket_and_the_http_port(target: Target, what: str) -> None
             remote = stack.enter_context(tcp(http))
             for connection in (local, remote):
                 pour(connection, HTTP[what])
-                with suppress(OSError):  # the node may have closed the connection by now
+                with suppress(OSError):  # The node may already have closed the connection.
                     connection.shutdown(socket.SHUT_WR)
                 assert not await_end(connection).startswith(b"HTTP/1.1 2")
 
 
-def test_slow_and_silent_connections_keep_nobody_out(target: Target) -> None:
+def test_slow_and_idle_connections_do_not_block_service(target: Target) -> None:
     http = target.http
     before = open_files(target.victim)
     beginnings = (b"", TLS_HELLO[:1], TLS_HELLO[:-1])
@@ -108,7 +108,7 @@ DATAGRAMS = {
 
 @pytest.mark.parametrize("what", DATAGRAMS)
 @pytest.mark.parametrize("is_sealed", [True, False])
-def test_the_datagram_port(target: Target, what: str, is_sealed: bool) -> None:
+def test_udp_port_survives_malformed_datagrams(target: Target, what: str, is_sealed: bool) -> None:
     datagrams = DATAGRAMS[what]
     if is_sealed:
         sealing, receiver = boxes(STRANGER), key_of(target.victim)
@@ -116,7 +116,7 @@ def test_the_datagram_port(target: Target, what: str, is_sealed: bool) -> None:
     shoot(target.victim, *datagrams)
 
 
-def test_what_is_dropped_is_counted(target: Target) -> None:
+def test_dropped_datagrams_are_counted(target: Target) -> None:
     counted = ("datagrams_unsealed", "datagrams_malformed", "gossip_foreign")
     before = {name: target.victim.metric(name) for name in counted}
     sealing, receiver = boxes(STRANGER), key_of(target.victim)

@@ -1,4 +1,4 @@
-"""What a user of a machine can do to the node that serves all of its users."""
+"""Tests for attacks by local users on the system-wide node."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def fake(tmp_path: Path) -> Iterator[Served]:
         yield running
 
 
-def test_thousands_of_open_files_take_no_descriptors_of_the_node(fake: Served) -> None:
+def test_passed_file_descriptors_do_not_accumulate(fake: Served) -> None:
     before = len(os.listdir("/proc/self/fd"))
     with socket.socket(socket.AF_UNIX) as caller, open(os.devnull) as file:
         caller.connect(str(fake.home.control_path))
@@ -40,10 +40,10 @@ def test_thousands_of_open_files_take_no_descriptors_of_the_node(fake: Served) -
         assert len(os.listdir("/proc/self/fd")) < before + 10
 
 
-def test_a_file_that_cannot_be_closed_holds_up_nobody_else(
+def test_blocking_close_does_not_stall_other_clients(
     fake: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one of a FUSE file system whose program does not answer."""
+    """For example, closing a file on an unresponsive FUSE file system blocks."""
     (tmp_path / "f").touch()
     stuck, hangs, released = (tmp_path / "f").stat(), threading.Event(), threading.Event()
     close, test = os.close, threading.current_thread()
@@ -67,9 +67,7 @@ def test_a_file_that_cannot_be_closed_holds_up_nobody_else(
         attacker.close()
 
 
-def test_a_user_who_keeps_all_places_busy_keeps_no_other_user_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_connection_limit_is_per_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     users = count(1000)
     monkeypatch.setattr("gossipcache.httpd.server.get_peer_uid", lambda _option: next(users))
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
@@ -83,7 +81,7 @@ def test_a_user_who_keeps_all_places_busy_keeps_no_other_user_out(
         ControlClient(fake.home).upload("/v1/tasks", query={"cid": "x"}, parts=parts())
 
 
-def test_a_link_in_the_way_leads_no_import_to_a_private_file(tmp_path: Path) -> None:
+def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
     for folder, text in (("shared/open", "public"), ("private", "secret")):
         (tmp_path / folder).mkdir(parents=True)
         (tmp_path / folder / "file").write_text(text)
@@ -98,10 +96,10 @@ def test_a_link_in_the_way_leads_no_import_to_a_private_file(tmp_path: Path) -> 
         next(reader.iter_parts(parcel.starts))
 
 
-def test_nobody_hands_files_to_a_node_of_another_user_by_mistake(
+def test_client_refuses_default_home_node_of_other_user(
     fake: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As root would with `sudo -E`, which keeps HOME."""
+    """This happens with `sudo -E`, which preserves HOME."""
     monkeypatch.setattr("gossipcache.client.http.get_peer_uid", lambda _option: 1000)
     unnamed = ControlClient(Home(fake.home.path, is_default=True))
     with pytest.raises(NotPermitted, match="is that of user 1000"):
@@ -109,7 +107,7 @@ def test_nobody_hands_files_to_a_node_of_another_user_by_mistake(
     assert ControlClient(fake.home).call("GET", "/health") == {"status": "ok"}
 
 
-def test_a_process_that_gives_up_its_rights_does_not_keep_them_in_a_connection(
+def test_client_drops_connection_when_effective_uid_changes(
     fake: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = ControlClient(fake.home)
