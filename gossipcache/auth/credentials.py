@@ -1,6 +1,6 @@
-"""What a node has to take part in its cluster. It is kept in `HOME/cluster.json`.
+"""A node's cluster credentials, stored in `HOME/cluster.json`.
 
-Standard library only, since the command line uses it before any node runs.
+This module avoids third-party imports because the CLI uses it before a node is running.
 """
 
 from __future__ import annotations
@@ -24,32 +24,32 @@ _HEX_FIELDS = (
 
 
 class Credentials(NamedTuple):
-    """The certificates of a node, and for a scheduler the cluster's signing key."""
+    """A node's certificates and, on a scheduler, the cluster's signing key."""
 
     cluster_id: bytes
     """The first 8 bytes of the SHA-256 of the root certificate."""
     root_key: bytes
-    """The public half of the root key."""
+    """The cluster's public root key."""
     root: str
-    """The root certificate (PEM): the only one that the node trusts by itself."""
+    """The root certificate (PEM), which is the node's only trust anchor."""
     chain: str
     """The node's certificate and the signing certificate (PEM)."""
     admission: bytes
-    """The same as the node's certificate, in short, for the member list."""
+    """A compact equivalent of the node's certificate, for its member record."""
     signing_keys: bytes
-    """Which signing keys count: an encoded statement of the root key."""
+    """The encoded list of valid signing keys, signed by the root key."""
     policy: bytes
-    """The policy at the time of joining: an encoded statement of the signing key."""
+    """The encoded, signed policy as of the time the node joined."""
     roles: tuple[str, ...]
     signing_seed: bytes = b""
-    """The secret half of the signing key. Only schedulers have it."""
+    """The private signing key. Only schedulers have it."""
     signing_certificate: str = ""
     code: bytes = b""
-    """Names the code by which the node came last (8 bytes of its hash). Empty for the founder."""
+    """An 8-byte hash of the invite token that the node last joined with. Empty for the founder."""
 
 
 def encode_credentials(credentials: Credentials) -> bytes:
-    """The text of the file."""
+    """Serialize `credentials` as JSON."""
     fields: dict[str, Any] = {"version": _FORMAT_VERSION, **credentials._asdict()}
     for name in _HEX_FIELDS:
         fields[name] = fields[name].hex()
@@ -57,15 +57,19 @@ def encode_credentials(credentials: Credentials) -> bytes:
 
 
 def decode_credentials(data: bytes, path: str) -> Credentials:
-    """The credentials in `data`. Raises `UnsupportedVersion` or `UsageError`; shows no secret."""
+    """Parse a credentials file.
+
+    Raises `UnsupportedVersion` or `UsageError`. Neither includes the contents, which are secret.
+    """
     try:
         fields = json.loads(data)
         if fields.pop("version") > _FORMAT_VERSION:
-            raise UnsupportedVersion(f"{path} is from a newer version of gossipcache")
+            raise UnsupportedVersion(f"{path} was written by a newer version of gossipcache")
         for name in _HEX_FIELDS:
             fields[name] = bytes.fromhex(fields[name])
         return Credentials(**fields | {"roles": tuple(fields["roles"])})
     except (ValueError, KeyError, TypeError, AttributeError):
         raise UsageError(
-            f"{path} is damaged", "remove it, and run `gossipcache join CODE` with a new code"
+            f"{path} is corrupt",
+            "delete it, then run 'gossipcache join TOKEN' with a new invite token",
         ) from None

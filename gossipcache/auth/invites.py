@@ -1,18 +1,17 @@
-"""The codes that users carry from one machine to another.
+"""Invite tokens and transfer codes, which users copy from one machine to another.
 
-A prefix is followed by base32 in small letters, so that a double click selects it and no chat
-program changes it. `gossipcache join gc1-…` invites nodes:
+Both consist of a prefix and lowercase base32, so that a double click selects the data and chat
+programs do not reformat it. An invite token (`gc1-...`) has these fields, with sizes in bytes:
 
-    SHA-256 of the root certificate, first 16 bytes
-    token: invite 5, roles 1, end 4 (minutes since 1970, 0: none), MAC 16
-    each address: length 1 (of a name: plus 128), IP address or name, port 2
-    SHA-256 of all this, first 3 bytes, against typing errors
+    root hash   SHA-256 of the root certificate, truncated (16)
+    claims      invite ID (5), roles (1), expiry in Unix minutes or 0 (4), MAC (16)
+    addresses   for each: length, plus 128 for a host name (1), host, port (2)
+    checksum    SHA-256 of the above, truncated, to detect typos (3)
 
-`gossipcache get gs1-…` fetches what one machine sends: a secret (16 bytes), addresses, and the same
-end.
+A transfer code (`gs1-...`) has a 16-byte secret, followed by addresses and a checksum.
 
-Only schedulers check tokens, and all of them have the signing key. So the key of the MAC comes from
-that key.
+The MAC key is derived from the cluster's signing key, because only schedulers verify tokens and all
+of them hold that key.
 """
 
 from __future__ import annotations
@@ -32,8 +31,8 @@ from gossipcache.protocol.signing import Identity
 
 INVITE_PREFIX, TRANSFER_CODE_PREFIX = "gc1", "gs1"
 ROLE_PEER, ROLE_SCHEDULER, ROLE_AUTO_SCHEDULER = 1, 2, 4
-"""Roles in a token (bits). With the last one, a node becomes a scheduler only while the cluster has
-fewer than `MAX_AUTO_SCHEDULERS`."""
+"""Role flags. `ROLE_AUTO_SCHEDULER` grants the scheduler role only while the cluster has fewer than
+`MAX_AUTO_SCHEDULERS`."""
 MAX_AUTO_SCHEDULERS = 5
 ROOT_HASH_BYTES = 16
 TRANSFER_SECRET_BYTES = 16
@@ -46,7 +45,7 @@ _HOSTNAME_FLAG = 0x80
 
 @dataclass(frozen=True, slots=True)
 class InviteClaims:
-    """What a scheduler reads from a token that is valid now."""
+    """The invite ID and role flags of a verified, unexpired token."""
 
     invite: bytes
     roles: int
@@ -54,33 +53,33 @@ class InviteClaims:
 
 @dataclass(frozen=True, slots=True)
 class InviteToken:
-    """What a newcomer reads from a code."""
+    """A parsed invite token."""
 
     root_hash: bytes
     token: bytes
     addresses: tuple[Address, ...]
 
 
-_NEW_INVITE_HINT = "get a new one: run `gossipcache cluster invite` on a scheduler"
+_NEW_INVITE_HINT = "run 'gossipcache cluster invite' on a scheduler to get a new token"
 
 
 def sign_invite_claims(
     signing_key: Identity, invite: bytes, roles: int, expires_at: float | None
 ) -> bytes:
-    """A token for `invite` (5 random bytes). `ends_at`: seconds since 1970, None for no end."""
+    """Pack and authenticate an invite's claims. `expires_at` is a Unix time, or None for never."""
     minutes = 0 if expires_at is None else min(max(1, -int(-expires_at // 60)), 2**32 - 1)
     fields = _TOKEN_FIELDS.pack(invite, roles, minutes)
     return fields + _compute_mac(signing_key, fields)
 
 
 def verify_invite_claims(token: bytes, signing_key: Identity, now: float) -> InviteClaims:
-    """Checks a token at the time `now` (seconds since 1970). Raises `NotPermitted`."""
+    """Verify a token's MAC and expiry at the Unix time `now`, or raise `NotPermitted`."""
     fields, mac = token[: _TOKEN_FIELDS.size], token[_TOKEN_FIELDS.size :]
     if len(token) != TOKEN_BYTES or not hmac.compare_digest(mac, _compute_mac(signing_key, fields)):
-        raise NotPermitted("the code is not valid any more", _NEW_INVITE_HINT)
+        raise NotPermitted("invite token is no longer valid", _NEW_INVITE_HINT)
     invite, roles, minutes = _TOKEN_FIELDS.unpack(fields)
     if minutes and now >= minutes * 60:
-        raise NotPermitted("the code has ended", _NEW_INVITE_HINT)
+        raise NotPermitted("invite token has expired", _NEW_INVITE_HINT)
     return InviteClaims(invite, roles)
 
 
@@ -90,42 +89,42 @@ def _compute_mac(signing_key: Identity, fields: bytes) -> bytes:
 
 
 def format_invite_token(root_hash: bytes, token: bytes, addresses: Iterable[Address]) -> str:
-    """The text of a code. Raises `UsageError` for a name that has no place in a code."""
+    """Format an invite token, raising `UsageError` if a host name cannot be encoded."""
     return _encode_base32(INVITE_PREFIX, root_hash[:ROOT_HASH_BYTES] + token, addresses)
 
 
 def parse_invite_token(text: str) -> InviteToken:
-    """Reads a code. Spaces, line breaks and capital letters do not matter. Raises `UsageError`."""
+    """Parse an invite token, ignoring whitespace and case. Raises `UsageError` if it is invalid."""
     try:
         head, addresses = _decode_base32(INVITE_PREFIX, text, ROOT_HASH_BYTES + TOKEN_BYTES)
     except ValueError as error:
         raise UsageError(
-            "this is no code and no file with one, or it has a typing error",
-            "copy the whole line that `gossipcache cluster invite` prints, from `gc1-` to its end",
+            "invalid invite token: it is mistyped or incomplete, or the token file does not exist",
+            "copy the entire token that 'gossipcache cluster invite' prints, starting with 'gc1-'",
         ) from error
     return InviteToken(head[:ROOT_HASH_BYTES], head[ROOT_HASH_BYTES:], addresses)
 
 
 @dataclass(frozen=True, slots=True)
 class TransferCode:
-    """By this two machines find and trust each other once."""
+    """A one-time code with which two machines find and authenticate each other."""
 
     secret: bytes
     addresses: tuple[Address, ...]
-    """Of the machine that waits for the other one."""
+    """The addresses of the listening machine."""
 
     def __str__(self) -> str:
         return _encode_base32(TRANSFER_CODE_PREFIX, self.secret, self.addresses)
 
 
 def parse_transfer_code(text: str) -> TransferCode:
-    """As `parse_invite_token`."""
+    """Parse a transfer code, ignoring whitespace and case. Raises `UsageError` if it is invalid."""
     try:
         return TransferCode(*_decode_base32(TRANSFER_CODE_PREFIX, text, TRANSFER_SECRET_BYTES))
     except ValueError as error:
         raise UsageError(
-            "this is no code of `gossipcache send`, or it has a typing error",
-            "copy the whole line that the other machine shows, from `gs1-` to its end",
+            "invalid transfer code: it is mistyped or incomplete",
+            "copy the entire code shown on the other machine, starting with 'gs1-'",
         ) from error
 
 
@@ -138,19 +137,19 @@ def _encode_base32(prefix: str, head: bytes, addresses: Iterable[Address]) -> st
 
 
 def _decode_base32(prefix: str, text: str, head_bytes: int) -> tuple[bytes, tuple[Address, ...]]:
-    """What stands before the addresses, and these. Raises `ValueError`."""
+    """Return the fixed-size header and the addresses in `text`, or raise `ValueError`."""
     digits = "".join(text.split()).lower()
     if not digits.startswith(prefix):
-        raise ValueError("no code")
+        raise ValueError("missing prefix")
     digits = digits.removeprefix(prefix).lstrip("-").upper()
     body = base64.b32decode(digits + "=" * (-len(digits) % 8))
     body, checksum = body[:-_CHECKSUM_BYTES], body[-_CHECKSUM_BYTES:]
     if hashlib.sha256(body).digest()[:_CHECKSUM_BYTES] != checksum:
-        raise ValueError("a wrong checksum")
+        raise ValueError("checksum mismatch")
     try:
         return body[:head_bytes], tuple(_unpack_addresses(body[head_bytes:]))
     except (IndexError, struct.error) as error:
-        raise ValueError("a code that ends too early") from error
+        raise ValueError("truncated address") from error
 
 
 def _pack_host(host: str) -> bytes:
@@ -165,7 +164,8 @@ def _pack_host(host: str) -> bytes:
         name = b""
     if not 0 < len(name) < _HOSTNAME_FLAG:
         raise UsageError(
-            f"{host} is no name, or too long for a code", "give an IP address or a shorter name"
+            f"invalid host name: {host} (malformed or too long)",
+            "use an IP address or a shorter host name",
         )
     return bytes([_HOSTNAME_FLAG | len(name)]) + name
 

@@ -1,13 +1,13 @@
-"""Decides which nodes take part in the cluster, and with which roles.
+"""Node authorization and the cluster's certificate authority.
 
-`TrustStore` is what one node knows of the schedulers' decisions. Certificates, member records and open
-connections are all judged by `TrustStore.authorize`.
+`TrustStore` holds a node's view of the cluster policy and signing keys. Certificates, member
+records and open connections are all checked by `TrustStore.authorize`.
 
-Certificates (X.509 with Ed25519 keys) have three levels:
+The X.509 certificate chain uses Ed25519 keys and has three levels:
 
     root key (recovery file)  ->  signing key (on each scheduler)  ->  node key
 
-A node's certificate names its public key (`CN`), its roles (`OU`) and its invite (`O`).
+A node's certificate contains its public key (`CN`), its roles (`OU`) and its invite (`O`).
 Certificates do not expire, because a machine may be off for a year or have a wrong clock; they are
 revoked instead. `cryptography.x509` takes 70 ms to import, so it is imported on first use.
 """
@@ -46,40 +46,38 @@ if TYPE_CHECKING:
     from cryptography import x509
 
 MAX_CACHED_ADMISSIONS = 50_000
-"""More than there can be members. The oldest one is forgotten, and checked again if its node
-shows it."""
-REJOIN_HINT = "run `gossipcache cluster invite` on a member, and `gossipcache join CODE` here"
+"""Exceeds any realistic member count. An evicted admission is verified again when next seen."""
+REJOIN_HINT = "run 'gossipcache cluster invite' on a scheduler, then 'gossipcache join TOKEN' here"
 CLUSTER_ID_BYTES = 8
 FOUNDER_INVITE = bytes(INVITE_ID_BYTES)
-"""The invite of the node that made the cluster."""
+"""The invite ID of the node that created the cluster."""
 _NOT_VALID_BEFORE = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _NOT_VALID_AFTER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 _SERIAL_BYTES = 16
 _ED25519_SPKI_PREFIX = bytes.fromhex("302a300506032b6570032100")
-"""What stands before the public key in a certificate (RFC 8410)."""
+"""The DER bytes that precede an Ed25519 public key in a certificate (RFC 8410)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterIdentity:
-    """A cluster's id (8 bytes) and its root key. Without a root key, anybody on this machine takes
-    part."""
+    """A cluster's 8-byte ID and public root key. Without a root key, any local node may join."""
 
     cluster_id: bytes
     root_key: PublicKey = b""
 
     @property
     def requires_admission(self) -> bool:
-        """Whether only admitted nodes take part."""
+        """Whether nodes must be admitted by a scheduler."""
         return bool(self.root_key)
 
 
 LOOPBACK_CLUSTER = ClusterIdentity(b"loopback")
-"""The cluster of nodes that belong to no cluster and listen on loopback only."""
+"""The implicit cluster of standalone nodes, which listen only on loopback."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeClaims:
-    """What an admission or a checked certificate says about a node."""
+    """The identity and roles asserted by a verified admission or certificate."""
 
     node_id: NodeId
     roles: frozenset[str]
@@ -88,7 +86,7 @@ class NodeClaims:
 
 
 class TrustStore:
-    """The decisions of the schedulers, as far as this node knows them."""
+    """The latest cluster policy and signing keys known to this node."""
 
     def __init__(self, cluster: ClusterIdentity) -> None:
         self.cluster = cluster
@@ -100,22 +98,24 @@ class TrustStore:
 
     @property
     def version(self) -> int:
-        """Grows with each decision; 0: none is known."""
+        """A number that increases with each policy or key update, or 0 if none is known."""
         return ((self.keys.number if self.keys else 0) << 32) + self.policy_number
 
     @property
     def policy_number(self) -> int:
-        """The number of the newest known policy; 0: none, as on loopback."""
+        """The number of the latest known policy, or 0 if there is none, as on standalone nodes."""
         return 0 if self.policy is None else self.policy.number
 
     @property
     def signing_keys(self) -> tuple[PublicKey, ...]:
-        """The keys whose signatures count, the current one first."""
+        """The valid signing keys, current key first."""
         return () if self.keys is None else self.keys.keys
 
     def apply_update(self, signed_keys: Signed | None, signed_policy: Signed | None) -> bool:
-        """Accepts decisions if they are newer than the known ones, and returns whether any is.
-        Raises `IntegrityError` or `ProtocolError`, and then accepts none of them."""
+        """Apply whichever of the keys and policy are newer, and return whether anything changed.
+
+        Raises `IntegrityError` or `ProtocolError` if either is invalid, and then applies neither.
+        """
         if not self.cluster.requires_admission:
             return False
         previous = self.keys, self.signed_keys
@@ -130,7 +130,7 @@ class TrustStore:
         if signed is None or signed == self.signed_keys:
             return False
         keys = verify_signing_keys(signed, self.cluster.root_key, self.cluster.cluster_id)
-        # If two schedulers replace the key at once, all nodes choose the same one.
+        # Break ties by payload, so that all nodes converge after concurrent rotations.
         if self.keys is not None and self.signed_keys is not None:
             known = self.keys.number, self.signed_keys.payload
             if (keys.number, signed.payload) <= known:
@@ -142,7 +142,7 @@ class TrustStore:
         if signed is None or signed == self.signed_policy:
             return False
         policy = verify_policy(signed, self.signing_keys, self.cluster.cluster_id)
-        # If two schedulers have signed two with one number, all nodes choose the same one.
+        # Break ties by payload, so that all nodes converge after concurrent updates.
         known = (
             None
             if self.policy is None
@@ -159,16 +159,16 @@ class TrustStore:
         return is_current, policy.number, signed.payload
 
     def authorize(self, claims: NodeClaims) -> frozenset[str]:
-        """The roles that a node may have now. Raises `NotPermitted` if it may not be here."""
+        """Return the node's current roles, or raise `NotPermitted` if it is not authorized."""
         if not self.cluster.requires_admission:
             return claims.roles
         if claims.signing_key not in self.signing_keys:
-            # A connection can be older than the node's present certificate.
+            # The node may have renewed its certificate since the connection was opened.
             claims = self.cached_claims(claims.node_id) or claims
         if claims.signing_key not in self.signing_keys:
-            raise NotPermitted("the node's certificate was replaced by a newer one", REJOIN_HINT)
+            raise NotPermitted("node certificate was issued by a retired signing key", REJOIN_HINT)
         if self._is_revoked(claims.node_id, claims.invite):
-            raise NotPermitted("the node was revoked", REJOIN_HINT)
+            raise NotPermitted("node was revoked", REJOIN_HINT)
         return claims.roles
 
     def _is_revoked(self, node: NodeId, invite: bytes) -> bool:
@@ -178,13 +178,15 @@ class TrustStore:
         )
 
     def is_node_revoked(self, node: NodeId) -> bool:
-        """Whether a node was put out, by itself or with all nodes of its invite."""
+        """Return whether `node` has been revoked, individually or through its invite."""
         claims = self.cached_claims(node)
         return self._is_revoked(node, b"" if claims is None else claims.invite)
 
     def may_write(self, node: NodeId, publisher: NodeId) -> bool:
-        """Whether `node` may delete or replace what `publisher` has published. Schedulers may do
-        this after `publisher` was revoked, to free the names that it has taken."""
+        """Return whether `node` may delete or replace tasks published by `publisher`.
+
+        Schedulers may do so once `publisher` has been revoked, to reclaim the names that it used.
+        """
         if self.policy is None or self.policy.write == "anyone" or node == publisher:
             return True
         writer = self.cached_claims(node)
@@ -198,25 +200,26 @@ class TrustStore:
     def authorize_member(
         self, node: NodeId, claimed: frozenset[str], admission: bytes
     ) -> frozenset[str]:
-        """The roles that `node` may have now, out of `claimed`, by the `admission` in its member
-        record. Raises `NotPermitted`."""
+        """Return those `claimed` roles that `admission` grants, or raise `NotPermitted`."""
         if not self.cluster.requires_admission:
             return claimed
         return claimed & self.authorize(self.verify_claims(node, admission))
 
     def cached_claims(self, node: NodeId) -> NodeClaims | None:
-        """What the last valid admission of a member said."""
+        """Return the claims of the node's most recently verified admission, if any."""
         cached = self._admissions.get(node)
         return None if cached is None else cached[1]
 
     def quota_group(self, node: NodeId) -> bytes | None:
-        """The invite by which a peer came. All peers of an invite together may use a share of what
-        all nodes share. None: no such limit holds, since schedulers are trusted."""
+        """Return the key of the quota that `node` counts against, or None if it is exempt.
+
+        Peers that joined with the same invite share a quota. Schedulers are trusted, and exempt.
+        """
         if not self.cluster.requires_admission:
             return None
         claims = self.cached_claims(node)
         if claims is None:
-            return b""  # All unknown nodes have one share.
+            return b""  # Unknown nodes all share one quota.
         return None if "scheduler" in claims.roles else claims.invite
 
     def is_scheduler(self, node: NodeId) -> bool:
@@ -233,12 +236,12 @@ class TrustStore:
             return False
 
     def has_current_admission(self, node: NodeId) -> bool:
-        """Whether a member shows an admission by the current signing key."""
+        """Return whether the node's admission was signed with the current signing key."""
         claims = self.cached_claims(node)
         return claims is not None and claims.signing_key == self.signing_keys[0]
 
     def verify_claims(self, node: NodeId, admission: bytes) -> NodeClaims:
-        """What `admission` says about `node`. Raises `NotPermitted` if it is not valid."""
+        """Verify `admission` for `node` and return its claims, or raise `NotPermitted`."""
         cached = self._admissions.get(node)
         if (
             cached is not None
@@ -251,12 +254,11 @@ class TrustStore:
                 admission, self.signing_keys, self.cluster.cluster_id, node
             )
         except (IntegrityError, ProtocolError) as error:
-            raise NotPermitted(f"a node without a valid admission ({error.message})") from error
+            raise NotPermitted(f"node has no valid admission: {error.message}") from error
         claims = _claims_from_admission(verified, key)
         self._admissions[node] = admission, claims
-        if (
-            len(self._admissions) > MAX_CACHED_ADMISSIONS
-        ):  # One code is enough for any number of keys.
+        # One invite token can enroll any number of keys, so the cache must be bounded.
+        if len(self._admissions) > MAX_CACHED_ADMISSIONS:
             del self._admissions[next(iter(self._admissions))]
         return claims
 
@@ -270,7 +272,7 @@ def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
 
 @dataclass(frozen=True, slots=True)
 class CertificateAuthority:
-    """What a scheduler has to admit nodes."""
+    """The key and certificates with which a scheduler admits nodes."""
 
     cluster: ClusterIdentity
     root: str
@@ -279,7 +281,7 @@ class CertificateAuthority:
     signing_certificate: str
 
     def admit(self, key: PublicKey, roles: Iterable[Role], invite: bytes) -> tuple[str, bytes]:
-        """The certificates (PEM) and the admission of the node with the public `key`."""
+        """Issue a certificate chain (PEM) and an admission for the public key `key`."""
         sorted_roles = tuple(sorted(roles))
         admission = Admission(self.cluster.cluster_id, derive_node_id(key), sorted_roles, invite)
         leaf = _issue_certificate(
@@ -289,7 +291,7 @@ class CertificateAuthority:
 
 
 def load_authority(credentials: Credentials) -> CertificateAuthority | None:
-    """The authority of a scheduler. None for a node without the signing key."""
+    """Build the CA from `credentials`, or return None if they lack the signing key."""
     if not credentials.signing_seed:
         return None
     return CertificateAuthority(
@@ -303,8 +305,10 @@ def load_authority(credentials: Credentials) -> CertificateAuthority | None:
 def create_cluster(
     root_seed: bytes, signing_seed: bytes, founder: Identity, write: WritePolicy = "publisher"
 ) -> Credentials:
-    """Makes a cluster. Returns the credentials of its first node. The seeds are secret random bytes
-    (32 each); `root_seed` belongs into the recovery file."""
+    """Create a cluster and return the credentials of its founding node.
+
+    Each seed is 32 secret random bytes. The caller must save `root_seed` in the recovery file.
+    """
     root, signing_key = Identity(root_seed), Identity(signing_seed)
     root_pem = _issue_certificate(root.public_key, root, root.public_key, ca_depth=1)
     cluster = ClusterIdentity(hash_root_certificate(root_pem)[:CLUSTER_ID_BYTES], root.public_key)
@@ -328,7 +332,7 @@ def issue_own_credentials(
     policy: Signed,
     signing_seed: bytes,
 ) -> Credentials:
-    """The credentials of a scheduler that admits itself."""
+    """Issue credentials with all roles for a scheduler that admits itself."""
     chain, admission = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE)
     return Credentials(
         cluster_id=authority.cluster.cluster_id,
@@ -346,18 +350,18 @@ def issue_own_credentials(
 
 @dataclass(frozen=True, slots=True)
 class SigningKeyRotation:
-    """What the root key signs when the signing key is replaced."""
+    """A new signing key, with the statements by the root key that phase it in."""
 
     seed: bytes
     certificate: str
     transitional_keys: Signed
-    """The old key counts too, until all nodes have new certificates."""
+    """Lists both the new and the old key, for use until all nodes have new certificates."""
     final_keys: Signed
-    """Only the new key counts."""
+    """Lists only the new key."""
 
 
 def rotate_signing_key(root_seed: bytes, seed: bytes, current: SigningKeys) -> SigningKeyRotation:
-    """Signs a new signing key, made of `seed`, by the root key of the recovery file."""
+    """Derive a new signing key from `seed` and certify it with the root key."""
     root, key = Identity(root_seed), Identity(seed)
 
     def sign_keys(number: int, *valid_keys: PublicKey) -> Signed:
@@ -373,15 +377,15 @@ def rotate_signing_key(root_seed: bytes, seed: bytes, current: SigningKeys) -> S
 
 
 def issue_signing_certificate(root: Identity, signing_key: Identity) -> str:
-    """The certificate (PEM) of a signing key."""
+    """Issue the intermediate CA certificate (PEM) for a signing key."""
     return _issue_certificate(signing_key.public_key, root, root.public_key, ca_depth=0)
 
 
 def loopback_credentials(node: Identity) -> Credentials:
-    """Credentials for nodes that belong to no cluster.
+    """Issue credentials for a standalone node.
 
-    The keys above them are no secret: each node signs its own certificate. So any user of this
-    machine takes part, and connections run the same code as in every other cluster.
+    The root and signing keys are well known, so any local user can connect. Using certificates
+    anyway lets standalone nodes share the connection code of real clusters.
     """
     root, signing_key = (Identity(name.ljust(32, b".")) for name in (b"loopback root", b"loopback"))
     root_pem = _issue_certificate(root.public_key, root, root.public_key, ca_depth=1)
@@ -393,12 +397,12 @@ def loopback_credentials(node: Identity) -> Credentials:
 
 
 def hash_root_certificate(root_pem: str) -> bytes:
-    """The SHA-256 of a root certificate, which names the cluster."""
+    """Return the SHA-256 fingerprint of a root certificate, which identifies the cluster."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(root_pem)).digest()
 
 
 def extract_root_key(root_pem: str) -> PublicKey:
-    """The public key in a root certificate."""
+    """Return the public key in a root certificate."""
     return ssl.PEM_cert_to_DER_cert(root_pem).partition(_ED25519_SPKI_PREFIX)[2][:32]
 
 
@@ -437,7 +441,7 @@ def parse_node_certificate(der: bytes | None) -> tuple[PublicKey, NodeClaims]:
 
 
 def _key_to_common_name(key: PublicKey) -> str:
-    """52 characters; a `CN` has at most 64."""
+    """Encode `key` in base32, which takes 52 of the 64 characters allowed in a `CN`."""
     return base64.b32encode(key).decode().rstrip("=").lower()
 
 
@@ -454,7 +458,7 @@ def _issue_certificate(
     roles: Iterable[str] = (),
     invite: bytes = b"",
 ) -> str:
-    """A certificate (PEM) for `key`. `ca_depth`: how many levels it may sign; None for a node."""
+    """Issue a PEM certificate for `key`. `ca_depth` is the CA path length, or None for a leaf."""
     from cryptography import x509
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ed25519

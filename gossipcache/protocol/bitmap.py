@@ -1,8 +1,7 @@
-"""Sets of pieces.
+"""Piece sets and their wire representations.
 
-A bitmap is an integer whose bit `i` stands for piece `i`; a `PieceSet` also knows how many pieces
-there are. Nodes that exchange pieces send each other slices of a
-bitmap (`Have`). Schedulers are told *runs* of consecutive pieces.
+A bitmap is an integer in which bit `i` represents piece `i`. Peers exchange slices of bitmaps
+(`Have`), while reports to schedulers are run-length encoded (`PieceRun`).
 """
 
 from __future__ import annotations
@@ -21,51 +20,47 @@ _RUN_OF_ONES = re.compile("1+")
 
 @dataclass(frozen=True, slots=True)
 class PieceSet(Collection[int]):
-    """Some of the `total` pieces of a task, by their indexes."""
+    """An immutable set of piece indexes for a task with `total` pieces."""
 
     bits: int
-    """The bitmap."""
     total: int
 
     @classmethod
     def empty(cls, total: int) -> PieceSet:
-        """None of `total` pieces."""
         return cls(0, total)
 
     @classmethod
     def full(cls, total: int) -> PieceSet:
-        """All of `total` pieces."""
         return cls(full_bitmap(total), total)
 
     @classmethod
     def from_bytes(cls, data: bytes, total: int) -> PieceSet:
-        """The set that `to_bytes` wrote. Without any bytes it is empty."""
+        """Deserialize the output of `to_bytes`."""
         return cls(int.from_bytes(data, "little"), total)
 
     def to_bytes(self) -> bytes:
-        """The bitmap, up to the last piece."""
+        """Serialize the bitmap in little-endian order, without trailing zero bytes."""
         return self.bits.to_bytes(-(-self.bits.bit_length() // 8), "little")
 
     @property
     def count(self) -> int:
-        """How many pieces are in the set."""
         return self.bits.bit_count()
 
     @property
     def complete(self) -> bool:
-        """Whether no piece is missing; true of an empty file, which has none."""
+        """Whether every piece is present. Always true for an empty file."""
         return self.count == self.total
 
     def missing(self) -> list[int]:
-        """The pieces that are not in the set, in order."""
+        """Return the indexes of the missing pieces in ascending order."""
         return list(PieceSet(full_bitmap(self.total) & ~self.bits, self.total))
 
     def with_pieces(self, pieces: Collection[int]) -> PieceSet:
-        """This set and `pieces`."""
+        """Return a copy with `pieces` added."""
         return PieceSet(self.bits | indexes_to_bitmap(pieces, self.total), self.total)
 
     def without(self, pieces: Collection[int]) -> PieceSet:
-        """This set less `pieces`."""
+        """Return a copy with `pieces` removed."""
         return PieceSet(self.bits & ~indexes_to_bitmap(pieces, self.total), self.total)
 
     def __contains__(self, index: object) -> bool:
@@ -83,17 +78,17 @@ _REVERSED_BITS = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
 
 
 def decode_bitfield(bits: bytes) -> int:
-    """Turns bytes in the bit order of BEP 3 into an integer."""
+    """Convert a BitTorrent bitfield (BEP 3) to a bitmap."""
     return int.from_bytes(bits.translate(_REVERSED_BITS), "little")
 
 
 def encode_bitfield(bitmap: int, total: int) -> bytes:
-    """The opposite of `decode_bitfield`, for `total` pieces."""
+    """Convert a bitmap of `total` pieces to a BitTorrent bitfield (BEP 3)."""
     return bitmap.to_bytes(-(-total // 8), "little").translate(_REVERSED_BITS)
 
 
 def make_have_messages(pieces: int, total: int) -> Iterator[Have]:
-    """`pieces` (bitmap) as slices. Slices without any piece are left out."""
+    """Split the bitmap `pieces` into `Have` messages, skipping empty slices."""
     bits = encode_bitfield(pieces, total)
     for start in range(0, len(bits), MAX_HAVE_BYTES):
         part = bits[start : start + MAX_HAVE_BYTES].rstrip(b"\0")
@@ -103,23 +98,21 @@ def make_have_messages(pieces: int, total: int) -> Iterator[Have]:
 
 
 def decode_have(have: Have, total: int) -> int:
-    """The pieces (bitmap) of a slice. Raises `ProtocolError` if one is not below `total`."""
+    """Convert a `Have` message to a bitmap, raising `ProtocolError` if a piece is out of range."""
     pieces = decode_bitfield(have.bits) << have.first
     if pieces >> total:
-        raise ProtocolError("a bitmap with pieces beyond the last")
+        raise ProtocolError("invalid bitmap: piece index out of range")
     return pieces
 
 
 def full_bitmap(piece_count: int) -> int:
-    """The bitmap with all pieces."""
     return (1 << piece_count) - 1
 
 
 def runs_to_bitmap(runs: Iterable[PieceRun], piece_count: int) -> int:
-    """The bitmap of `runs`, in ascending order. Parts that overlap or exceed `piece_count` are cut
-    off.
+    """Convert ascending runs to a bitmap, clipping overlaps and pieces beyond `piece_count`.
 
-    It is built as one binary number, which takes time linear in `piece_count`.
+    The result is parsed from a single string of digits to keep the cost linear in `piece_count`.
     """
     digits: list[str] = []
     end = 0
@@ -132,7 +125,7 @@ def runs_to_bitmap(runs: Iterable[PieceRun], piece_count: int) -> int:
 
 
 def indexes_to_bitmap(pieces: Collection[int], piece_count: int) -> int:
-    """The bitmap of single pieces. Pieces out of range are left out."""
+    """Convert piece indexes to a bitmap, ignoring any that are out of range."""
     digits = bytearray(b"0" * piece_count)
     for index in pieces:
         if 0 <= index < piece_count:
@@ -141,7 +134,7 @@ def indexes_to_bitmap(pieces: Collection[int], piece_count: int) -> int:
 
 
 def bitmap_to_runs(bits: int) -> list[PieceRun]:
-    """A bitmap as ascending runs."""
+    """Run-length encode a bitmap, in ascending order."""
     digits = f"{bits:b}"[::-1]
     return [
         PieceRun(match.start(), match.end() - match.start())
@@ -150,11 +143,11 @@ def bitmap_to_runs(bits: int) -> list[PieceRun]:
 
 
 def split_runs(runs: list[PieceRun]) -> tuple[tuple[PieceRun, ...], list[PieceRun]]:
-    """The runs that fit into one message, and the rest."""
+    """Return the runs that fit in one message, and the remainder."""
     return tuple(runs[:MAX_PIECE_RUNS]), runs[MAX_PIECE_RUNS:]
 
 
 def stripes_to_bitmap(stripes: int, piece_count: int) -> int:
-    """The pieces (bitmap) of a bitmap of shares."""
+    """Expand a stripe mask to the bitmap of all pieces in those stripes."""
     rows = -(-piece_count // STRIPE_COUNT)
     return int.from_bytes(bytes([stripes]) * rows, "little") & (1 << piece_count) - 1

@@ -1,10 +1,11 @@
-"""Strict CBOR (RFC 8949, core deterministic encoding) of typed messages.
+"""Strict CBOR encoding of typed messages (RFC 8949, core deterministic encoding).
 
-What is accepted: definite lengths, shortest forms, sorted and distinct map keys, no tags,
-depth at most 16, no trailing bytes. The check is simple: re-encoding what was decoded must
-give the input again. A `Message` is a map with its kind under "t"; unknown kinds, missing keys and
-values out of bounds are errors. Unknown keys are ignored: a newer version has sent them.
-`decode_unsigned` leaves out the check.
+Input must use definite lengths, shortest forms and sorted, unique map keys. Tags, trailing bytes
+and nesting deeper than 16 levels are rejected. `decode` enforces the canonical form by re-encoding
+the result and comparing it with the input; `decode_unsigned` skips that step.
+
+A `Message` is a map with its type under the key "t". Unknown types, missing keys and out-of-bounds
+values are errors. Unknown keys are ignored for forward compatibility.
 """
 
 from __future__ import annotations
@@ -24,11 +25,10 @@ PROTOCOL_MIN = 1
 PROTOCOL_MAX = 1
 MAX_DEPTH = 16
 MAX_MESSAGE_BYTES = 66 * 1024
-"""Limit of one encoded control message: 64 KiB of content, and 2 KiB for all else.
-Pieces travel outside this limit."""
+"""Size limit of a control message: 64 KiB of payload plus 2 KiB of overhead. Pieces are exempt."""
 
 MAX_RESPONSE_ROWS_BYTES = 56 * 1024
-"""What the rows of a long answer may take together."""
+"""Size budget for the rows of a paginated response."""
 
 T = TypeVar("T")
 _SCALAR_TYPES = (
@@ -42,22 +42,22 @@ _SCALAR_TYPES = (
 
 
 class Message(msgspec.Struct, frozen=True, tag_field="t"):
-    """Base of everything sent between nodes; a subclass gives its own `tag`."""
+    """Base class for messages between nodes. Each subclass declares its own `tag`."""
 
 
 class MapRecord(msgspec.Struct, frozen=True):
-    """Base of the parts of messages: the same strictness, without a kind."""
+    """Base class for untagged structures that are encoded as a map."""
 
 
 class CompactRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A `FakeRecord` written as an array, for datagrams, where every byte counts."""
+    """Base class for untagged structures that are encoded as an array to save space."""
 
 
 def _reject_tag(*_args: object) -> NoReturn:
-    raise ProtocolError("a CBOR tag where none is allowed")
+    raise ProtocolError("CBOR tags are not allowed")
 
 
-# Every tag that cbor2 decodes by itself, some at great cost (regular expressions, bignums).
+# cbor2 decodes these tags without calling `tag_hook`, and some (regexes, bignums) are expensive.
 _BUILT_IN_TAGS = (
     *range(6), 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799,
 )  # fmt: skip
@@ -65,13 +65,15 @@ _TAG_DECODERS: Any = dict.fromkeys(_BUILT_IN_TAGS, _reject_tag)
 
 
 def encode_plain(value: object) -> bytes:
-    """Deterministic CBOR of plain values (dict, list, str, bytes, int, bool, None)."""
+    """Encode built-in values (dict, list, str, bytes, int, bool, None) as canonical CBOR."""
     return cbor2.dumps(value, canonical=True)
 
 
 def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
-    """The first rows, as many as fit into one answer, and at least one. `size_of` returns the most
-    bytes that a row takes."""
+    """Return the leading rows that fit in one response, always including the first.
+
+    `size_of` returns an upper bound on the encoded size of a row.
+    """
     page: list[T] = []
     remaining_bytes = MAX_RESPONSE_ROWS_BYTES
     for row in rows:
@@ -83,20 +85,20 @@ def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
 
 
 def encode(message: msgspec.Struct) -> bytes:
-    """The exact bytes of a message or record."""
+    """Encode a message or record as canonical CBOR."""
     return _encode_in_key_order(_to_builtins(message), _canonical_keys(type(message)))
 
 
 def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> T:
-    """The message in `data`, which must be of `kind` (a class, or a union of classes).
+    """Decode canonical CBOR as `kind`, which is a struct type or a union of message types.
 
-    Raises `ProtocolError` naming the place of the first value that does not fit.
+    Raises `ProtocolError` if `data` is too large, malformed, not canonical or violates the schema.
     """
     plain = _load_cbor(data, limit_bytes)
     message: T = convert(plain, _select_union_member(kind, plain))
     message_type: Any = type(message)
     if (keys := _canonical_keys(message_type)) is not None:
-        # What has a default may be left out.
+        # The sender may omit fields that have a default.
         present_keys = (
             keys if len(keys) == len(plain) else tuple(key for key in keys if key in plain)
         )
@@ -107,26 +109,27 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
 
 
 def encode_unsigned(message: msgspec.Struct) -> bytes:
-    """The bytes of a message that nobody signs or stores. The keys of maps stand in any order. This
-    takes a third of the time of `encode`."""
+    """Encode a message without sorting map keys, which is three times as fast as `encode`.
+
+    The result is not canonical, so it must not be signed or stored.
+    """
     return cbor2.dumps(_to_builtins(message))
 
 
 def decode_unsigned(data: bytes, kind: type[T]) -> T:
-    """The message in the bytes of `encode_unsigned`. Raises `ProtocolError` as `decode` does."""
+    """Decode a message like `decode`, but without requiring the canonical form."""
     plain = _load_cbor(data, MAX_MESSAGE_BYTES)
     message: T = convert(plain, _select_union_member(kind, plain))
     return message
 
 
 def convert(plain: object, kind: type[T]) -> T:
-    """The message of `kind` with these values. Raises `ProtocolError` naming the place of the first
-    value that does not fit."""
+    """Convert built-in values to `kind`, raising `ProtocolError` with the first invalid field."""
     try:
-        # Without the last argument, text could stand for bytes.
+        # Without `builtin_types`, msgspec would accept base64 strings for bytes fields.
         return msgspec.convert(plain, kind, builtin_types=(bytes,))
     except (msgspec.ValidationError, RecursionError) as error:
-        raise ProtocolError(f"a message that does not fit: {error}") from error
+        raise ProtocolError(f"invalid message: {error}") from error
 
 
 def _to_builtins(message: object) -> Any:
@@ -134,7 +137,7 @@ def _to_builtins(message: object) -> Any:
 
 
 def _encode_in_key_order(plain: Any, keys: tuple[str, ...] | None) -> bytes:
-    """What `encode_plain` gives, but three times as fast if `keys` says in which order."""
+    """Encode like `encode_plain`, but three times as fast when the key order is precomputed."""
     if keys is None:
         return encode_plain(plain)
     return cbor2.dumps({key: plain[key] for key in keys} if keys else plain)
@@ -142,7 +145,7 @@ def _encode_in_key_order(plain: Any, keys: tuple[str, ...] | None) -> bytes:
 
 def _load_cbor(data: bytes, limit_bytes: int) -> Any:
     if len(data) > limit_bytes:
-        raise ProtocolError(f"a message of {len(data)} bytes, the limit is {limit_bytes}")
+        raise ProtocolError(f"message too large: {len(data)} bytes (limit {limit_bytes})")
     try:
         return cbor2.loads(
             data,
@@ -157,18 +160,20 @@ def _load_cbor(data: bytes, limit_bytes: int) -> Any:
 
 
 def _invalid_cbor_error(error: Exception) -> ProtocolError:
-    return ProtocolError(f"not valid CBOR ({type(error).__name__})")
+    return ProtocolError(f"invalid CBOR ({type(error).__name__})")
 
 
 def _check_canonical(data: bytes, canonical: bytes) -> None:
     if canonical != data:
-        raise ProtocolError("the CBOR is not in canonical form")
+        raise ProtocolError("CBOR is not in canonical form")
 
 
 @cache
 def _canonical_keys(kind: Any) -> tuple[str, ...] | None:
-    """The keys of `kind` in canonical order, none if it is an array; None if what it holds can
-    only be put in order when it is encoded."""
+    """Return the keys of `kind` in canonical order, or an empty tuple if it is an array.
+
+    Returns None if `kind` contains values that can only be canonicalized during encoding.
+    """
     info = msgspec.inspect.type_info(kind)
     if not isinstance(info, msgspec.inspect.StructType):
         return None
@@ -183,7 +188,7 @@ def _canonical_keys(kind: Any) -> tuple[str, ...] | None:
 
 
 def _has_unique_encoding(kind: msgspec.inspect.Type) -> bool:
-    """Whether there is one way only to write a value of `kind`: not so for maps and floats."""
+    """Return whether values of `kind` have only one encoding, which maps and floats do not."""
     match kind:
         case msgspec.inspect.StructType():
             return kind.array_like and all(
@@ -198,8 +203,10 @@ def _has_unique_encoding(kind: msgspec.inspect.Type) -> bool:
 
 
 def _select_union_member(kind: Any, plain: Any) -> Any:
-    """The class of a union that the tag in `plain` names: msgspec would make its own index of
-    the union at each call."""
+    """Return the union member that the tag in `plain` selects.
+
+    This is an optimization: msgspec would rebuild its index of the union on every call.
+    """
     tag = plain.get("t") if isinstance(kind, UnionType) and isinstance(plain, dict) else None
     return _members_by_tag(kind).get(tag, kind) if isinstance(tag, str) else kind
 

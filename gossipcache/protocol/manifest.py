@@ -1,9 +1,9 @@
-"""Manifest and tombstone: the two signed statements that make up a task's record.
+"""Manifests, renewals and tombstones: the signed statements in a task's record.
 
-A manifest is signed by the publisher, a tombstone by whoever deletes. Both are kept and sent
-as `Signed` and verified over their exact bytes before they are decoded. A manifest is the
-*header* only (at most 4 KiB): `root` commits to the digests of all pieces
-(`transfer.digest_tree`), which holders serve by pages.
+The publisher signs the manifest, a later importer signs a renewal, and the deleting node signs the
+tombstone. Each is stored and sent as `Signed`, and its signature is verified before it is decoded.
+A manifest is at most 4 KiB, because it holds only the root of the tree of piece digests
+(`transfer.digest_tree`). Holders serve that tree in pages.
 """
 
 from __future__ import annotations
@@ -39,12 +39,11 @@ MAX_TOMBSTONE_BYTES = 8 * 1024
 MAX_RENEWAL_BYTES = 2 * 1024
 MAX_REFERRERS = 32
 MAX_PIECES = 2**22
-"""Of one task: 16 TiB in 4 MiB pieces, 64 TiB in 16 MiB pieces; bounds what a bitmap takes."""
+"""Bounds the size of a task's bitmap. Allows 16 TiB in 4 MiB pieces or 64 TiB in 16 MiB pieces."""
 MAX_SMALL_PIECES, SMALL_PIECE_BYTES = 4096, 64 * 1024
-"""Each piece costs all who copy it the same time. So a task with more pieces has none that are
-smaller."""
+"""Every piece has a fixed overhead, so tasks with pieces below this size are limited in count."""
 MAX_LISTING_BYTES = 64 * 2**20
-"""Some 700,000 files."""
+"""Enough for about 700,000 files."""
 
 TaskIdBytes = Annotated[bytes, Meta(min_length=TASK_ID_BYTES, max_length=TASK_ID_BYTES)]
 NodeIdBytes = Annotated[bytes, Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
@@ -57,7 +56,7 @@ ReferrerIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_REFERRERS)]
 
 
 class Manifest(MapRecord, frozen=True, kw_only=True):
-    """What a task's content is. Sizes in bytes, times in seconds since 1970."""
+    """The description of a task's content. Sizes are in bytes and times are Unix timestamps."""
 
     version: Literal[1] = 1
     cluster_id: ClusterIdBytes
@@ -67,55 +66,54 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
     generation: Generation
     kind: Literal["file", "tree"]
     size: Count
-    """Length of the content; of a tree: of its listing followed by all its files."""
+    """The length of the content. For a tree, this is the listing followed by all files."""
     listing_size: Count
-    """Length of a tree's listing at the head of the content; 0 for a file."""
+    """The length of the listing at the start of a tree's content, or 0 for a file."""
     piece_size: Annotated[int, Meta(ge=1, le=16 * 2**20)]
     root: Digest
-    """Root of the digest tree over the pieces."""
+    """The root of the Merkle tree of piece digests."""
     digest: Annotated[str, Meta(pattern="^(sha256|blake3|tree):[0-9a-f]{64}$")]
-    """Digest of the whole: `sha256:` if the cid is one, `tree:` of a tree, else `blake3:`."""
+    """The content digest: `tree:` for a tree, `sha256:` if the cid is one, otherwise `blake3:`."""
     created_at: Count
     expires_at: Count | None = None
     copies: Copies = 1
-    """How many nodes should hold all of it."""
+    """The desired number of complete copies."""
     executable: bool = False
-    """Of a file: whether it is a program. The listing of a tree says this of its files."""
+    """Whether the file is executable. A tree records this per file in its listing."""
     times: bytes = b""
-    """The modification times of the files (`transfer.files.times`). Empty: not known."""
+    """Packed file modification times (`transfer.files.times`), or empty if unknown."""
     needed_by: ReferrerIds | None = None
-    """The tasks whose content names this one, such as the tags of an image. When none of them does
-    so any more, this task may be deleted. None: it is there for its own sake."""
+    """The tasks that refer to this one, such as image tags. It may be garbage-collected once none
+    of them still does. None means that it is never collected as unreferenced."""
 
     @property
     def piece_count(self) -> int:
-        """Number of pieces; an empty file has none."""
+        """The number of pieces, which is 0 for an empty file."""
         return -(-self.size // self.piece_size)
 
     def piece_length(self, index: int) -> int:
-        """Length of piece `index`; only the last may be shorter than `piece_size`."""
+        """Return the length of piece `index`. Only the last can be shorter than `piece_size`."""
         return min(self.piece_size, self.size - index * self.piece_size)
 
     @property
     def retention(self) -> tuple[float, int]:
-        """When it expires (infinity: never), and its copies."""
+        """The expiry time (infinity if there is none) and the desired number of copies."""
         return (inf if self.expires_at is None else self.expires_at), self.copies
 
     def is_expired(self, now_s: float) -> bool:
-        """Whether the task has ended by this time, in seconds since 1970."""
+        """Return whether the task has expired at the Unix time `now_s`."""
         return now_s >= self.retention[0]
 
     @property
     def is_content_addressed(self) -> bool:
-        """Whether the cid itself proves the bytes."""
+        """Whether the cid is the digest of the content."""
         return self.cid == self.digest
 
 
 class Renewal(MapRecord, frozen=True, kw_only=True):
-    """A later import of the same content wants the task to live longer, or more copies of it, or
-    more tasks need it.
+    """An amendment to a manifest, signed by a later importer of the same content.
 
-    A renewal never takes anything away from what the manifest says.
+    It can extend the expiry, raise the number of copies or add referrers, but never reduce them.
     """
 
     version: Literal[1] = 1
@@ -127,46 +125,44 @@ class Renewal(MapRecord, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class SignedManifest:
-    """A manifest whose signature, cluster and task id have been checked."""
+    """A manifest whose signature, cluster ID and task ID have been verified."""
 
     signed: Signed
     manifest: Manifest
-    """With the expiry and the copies of the renewal, if there is one."""
+    """The decoded manifest, with the renewal applied if there is one."""
     renewal: Signed | None = None
 
     @property
     def publisher(self) -> NodeId:
-        """The id of the node that signed it."""
         return self.signed.signer
 
     @cached_property
     def hash(self) -> bytes:
-        """BLAKE2b-256 of the exact header: tells this manifest from every other (32 bytes)."""
+        """The manifest hash, which identifies this manifest (see `hash_manifest`)."""
         return hash_manifest(self.signed)
 
     @property
     def task_id(self) -> TaskId:
-        """The task it describes."""
         return TaskId(self.manifest.task_id)
 
 
 class Tombstone(MapRecord, frozen=True, kw_only=True):
-    """The deletion of one generation of a task."""
+    """A statement that one generation of a task has been deleted."""
 
     version: Literal[1] = 1
     cluster_id: ClusterIdBytes
     task_id: TaskIdBytes
     generation: Generation
-    """The generation it kills, with all before it."""
+    """The deleted generation. All earlier ones are deleted too."""
     manifest_name: Digest
     policy_number: Count
-    """Number of the policy that the signer knew; 0: none."""
+    """The number of the latest policy known to the signer, or 0 if it knew none."""
     deleted_at: Count
 
 
 @dataclass(frozen=True)
 class SignedTombstone:
-    """A tombstone whose signature, cluster and embedded manifest have been checked."""
+    """A tombstone whose signature, cluster ID and accompanying manifest have been verified."""
 
     signed: Signed
     manifest: SignedManifest
@@ -174,27 +170,26 @@ class SignedTombstone:
 
     @property
     def signer(self) -> NodeId:
-        """The id of the node that deleted the task."""
+        """The ID of the node that deleted the task."""
         return self.signed.signer
 
     @property
     def task_id(self) -> TaskId:
-        """The task it deletes."""
         return TaskId(self.tombstone.task_id)
 
 
 def hash_manifest(signed: Signed) -> bytes:
-    """BLAKE2b-256 over the header's exact bytes and the publisher's key."""
+    """Return the BLAKE2b-256 digest of the encoded manifest and the publisher's key."""
     return hashlib.blake2b(signed.payload + signed.key, digest_size=32).digest()
 
 
 def sign_manifest(manifest: Manifest, identity: Identity) -> SignedManifest:
-    """`manifest` signed by its publisher."""
+    """Sign `manifest` with `identity` as its publisher."""
     return SignedManifest(identity.sign(MANIFEST_DOMAIN, encode(manifest)), manifest)
 
 
 def sign_manifests(manifests: Sequence[Manifest], identity: Identity) -> list[SignedManifest]:
-    """The same for many, by fewer signatures."""
+    """Sign several manifests, sharing signatures between them (see `Identity.sign_batch`)."""
     signed = identity.sign_batch(MANIFEST_DOMAIN, [encode(manifest) for manifest in manifests])
     return [SignedManifest(*pair) for pair in zip(signed, manifests, strict=True)]
 
@@ -208,11 +203,15 @@ def renew_manifest(
     *,
     force: bool = False,
 ) -> SignedManifest:
-    """`standing` with a life until `expires_at` (None: for ever) at least, and `copies` at least.
-    `needed_by`: more tasks that need it; None: it is there for its own sake too.
+    """Sign and apply a renewal, or return `current` if it would change nothing.
 
-    Returns `standing` itself if it has all this. With `is_always_new` there is a new renewal in any
-    case, which gives the record a new version.
+    Args:
+        current: The manifest to renew.
+        expires_at: The earliest acceptable expiry, or None to never expire.
+        copies: The minimum number of copies.
+        identity: The signer of the renewal.
+        needed_by: Referrers to add, or None to keep the task regardless of referrers.
+        force: Sign a renewal even if nothing changes, to give the record a new version.
     """
     existing = current.manifest
     if existing.expires_at is None or expires_at is None:
@@ -230,16 +229,16 @@ def renew_manifest(
 
 
 def verify_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
-    """`manifest` with a renewal, checked. Raises `IntegrityError` or `ProtocolError`."""
+    """Verify `renewal` and apply it. Raises `IntegrityError` or `ProtocolError` if invalid."""
     verify(renewal, RENEWAL_DOMAIN)
     return apply_renewal(manifest, renewal)
 
 
 def apply_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
-    """The same where it is known that the signature of the renewal holds."""
+    """Apply a renewal whose signature has already been verified."""
     decoded = decode(renewal.payload, Renewal, MAX_RENEWAL_BYTES)
     if decoded.manifest_name != manifest.hash:
-        raise IntegrityError("a renewal of another manifest")
+        raise IntegrityError("renewal belongs to another manifest")
     existing = manifest.manifest
     never_expires = existing.expires_at is None or decoded.expires_at is None
     expires_at = None if never_expires else max(existing.expires_at or 0, decoded.expires_at or 0)
@@ -255,7 +254,7 @@ def apply_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
 def _merge_referrers(
     existing: tuple[bytes, ...] | None, added: tuple[bytes, ...] | None
 ) -> tuple[bytes, ...] | None:
-    """All that need a task. None, so that it stays, if there are too many to name."""
+    """Merge two referrer lists. Overflow yields None, so that the task is never collected."""
     if existing is None or added is None:
         return None
     merged = tuple(dict.fromkeys((*existing, *added)))
@@ -263,46 +262,46 @@ def _merge_referrers(
 
 
 def verify_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest:
-    """The manifest in `signed`, checked. Raises `IntegrityError` or `ProtocolError`."""
+    """Verify and decode a manifest. Raises `IntegrityError` or `ProtocolError` if invalid."""
     verify_batched(signed, MANIFEST_DOMAIN)
     return decode_trusted_manifest(signed, cluster_id)
 
 
 def decode_trusted_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest:
-    """The same where it is known that the signature of these very bytes holds."""
+    """Decode and validate a manifest whose signature has already been verified."""
     manifest = decode(signed.payload, Manifest, MAX_MANIFEST_BYTES)
     if manifest.cluster_id != cluster_id:
-        raise IntegrityError("a manifest of another cluster")
+        raise IntegrityError("manifest belongs to another cluster")
     if manifest.task_id != derive_task_id(manifest.cid, manifest.tag):
-        raise IntegrityError("a manifest whose task id is not that of its cid and tag")
+        raise IntegrityError("invalid manifest: task id does not match its cid and tag")
     validate_manifest(manifest)
     return SignedManifest(signed, manifest)
 
 
 def validate_manifest(manifest: Manifest) -> None:
-    """Raises `ProtocolError` or `IntegrityError` for a manifest that no node accepts."""
+    """Raise `ProtocolError` or `IntegrityError` if `manifest` is inconsistent or over a limit."""
     max_pieces = MAX_SMALL_PIECES if manifest.piece_size < SMALL_PIECE_BYTES else MAX_PIECES
     if manifest.piece_count > max_pieces:
         raise ProtocolError(
-            f"the task has {manifest.piece_count} pieces, the limit for their size is {max_pieces}",
-            "its publisher must cut it into larger pieces",
+            f"too many pieces: {manifest.piece_count} (limit {max_pieces} for this piece size)",
+            "import the file again with a larger piece size",
         )
     if manifest.listing_size > MAX_LISTING_BYTES:
-        raise ProtocolError(f"a listing of {manifest.listing_size} bytes is too long")
+        raise ProtocolError(f"directory listing too large: {manifest.listing_size} bytes")
     if (manifest.kind == "tree") != manifest.digest.startswith("tree:"):
-        raise ProtocolError("a manifest whose digest is not of its kind")
+        raise ProtocolError("invalid manifest: digest type does not match its kind")
     if manifest.listing_size > manifest.size or (manifest.kind == "file" and manifest.listing_size):
-        raise ProtocolError("a manifest whose listing does not fit its content")
+        raise ProtocolError("invalid manifest: listing size is inconsistent with the content")
     scheme = manifest.cid.partition(":")[0]
     if is_digest_cid(manifest.cid) and manifest.cid != manifest.digest:
-        raise IntegrityError(f"a manifest whose {scheme} cid is not the digest of its content")
+        raise IntegrityError(f"invalid manifest: {scheme} cid does not match the content digest")
 
 
 def is_digest_cid(cid: str) -> bool:
-    """Whether `cid` names its content.
+    """Return whether `cid` is content-addressed.
 
-    Each cid that begins with `sha256:` does. So a digest that was cut short, or written in capital
-    letters, fits no content, instead of naming any content.
+    Any cid with the prefix `sha256:` counts. A truncated or uppercase digest therefore matches no
+    content, rather than becoming an ordinary name that could refer to anything.
     """
     scheme, _, digits = cid.partition(":")
     is_digest = len(digits) == 64 and all(digit in "0123456789abcdef" for digit in digits)
@@ -312,7 +311,7 @@ def is_digest_cid(cid: str) -> bool:
 def sign_tombstone(
     deleted: SignedManifest, identity: Identity, *, policy_number: int, deleted_at: int
 ) -> SignedTombstone:
-    """The deletion of `dead`."""
+    """Create and sign a tombstone for the manifest `deleted`."""
     tombstone = Tombstone(
         cluster_id=deleted.manifest.cluster_id,
         task_id=deleted.manifest.task_id,
@@ -326,9 +325,9 @@ def sign_tombstone(
 
 
 def verify_tombstone(signed: Signed, deleted: Signed, cluster_id: bytes) -> SignedTombstone:
-    """The tombstone in `signed`, checked against the manifest `dead` that it embeds.
+    """Verify a tombstone and check that it refers to the manifest `deleted`.
 
-    Raises `IntegrityError` or `ProtocolError`.
+    Raises `IntegrityError` or `ProtocolError` if either is invalid.
     """
     manifest = verify_manifest(deleted, cluster_id)
     tombstone = decode(verify(signed, TOMBSTONE_DOMAIN), Tombstone, MAX_TOMBSTONE_BYTES)
@@ -338,5 +337,5 @@ def verify_tombstone(signed: Signed, deleted: Signed, cluster_id: bytes) -> Sign
         or tombstone.generation != manifest.manifest.generation
         or tombstone.manifest_name != manifest.hash
     ):
-        raise IntegrityError("a tombstone that does not fit the manifest it names")
+        raise IntegrityError("tombstone does not match its manifest")
     return SignedTombstone(signed, manifest, tombstone)

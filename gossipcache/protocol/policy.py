@@ -1,9 +1,9 @@
-"""What the schedulers of a cluster decide: who takes part, and who may write.
+"""Signed statements that control cluster membership and write access.
 
-An *admission* says that one node may take part, with which roles, and by which invite. The *policy*
-holds the settings and the revocations of the whole cluster. Both are signed by the cluster's
-*signing key*, which every scheduler has. The *root key* says which signing keys count. It lies in
-the recovery file only.
+An *admission* grants one node its roles and records the invite that it used. The *policy* holds the
+cluster's settings and revocations. Both are signed with the cluster's *signing key*, which every
+scheduler holds. The *root key* signs the list of valid signing keys, and is stored only in the
+recovery file.
 """
 
 from __future__ import annotations
@@ -26,19 +26,18 @@ POLICY_DOMAIN = b"gossipcache/policy/1"
 SIGNING_KEYS_DOMAIN = b"gossipcache/signing-keys/1"
 INVITE_ID_BYTES = 5
 MAX_ADMISSION_BYTES = 176
-"""Most bytes of an admission with its signature. Two member records with admissions fit into a
-datagram."""
+"""Small enough for two member records, with their signed admissions, to fit in a datagram."""
 MAX_POLICY_BYTES = 48 * 1024
 MAX_REVOCATIONS = 1024
 MAX_POLICY_NUMBER = 2**32 - 1
 
 InviteId = Annotated[bytes, Meta(min_length=INVITE_ID_BYTES, max_length=INVITE_ID_BYTES)]
 EncodedAdmission = Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES)]
-"""An encoded `SignedAdmission`. Empty in a cluster on loopback that has no keys."""
+"""An encoded `SignedAdmission`. Empty for standalone nodes, which have no cluster keys."""
 
 
 class Admission(CompactRecord, frozen=True):
-    """The node `node_id` may take `roles`. It was admitted by `invite`."""
+    """A grant of `roles` to the node `node_id`, which joined using `invite`."""
 
     cluster_id: ClusterIdBytes
     node_id: NodeIdBytes
@@ -47,15 +46,18 @@ class Admission(CompactRecord, frozen=True):
 
 
 class SignedAdmission(CompactRecord, frozen=True):
-    """An admission's exact bytes and the signature of the cluster's signing key."""
+    """An encoded `Admission` and its signature by the cluster's signing key."""
 
     payload: Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES - 68)]
     signature: Signature
 
 
 class SigningKeys(MapRecord, frozen=True, kw_only=True):
-    """The root key says which signing keys count: the last one, and older ones until all nodes have
-    new certificates. The highest `number` counts."""
+    """The valid signing keys, current key first, as signed by the root key.
+
+    During a rotation the previous key stays valid until all nodes have new certificates. The
+    statement with the highest `number` wins.
+    """
 
     version: Literal[1] = 1
     cluster_id: ClusterIdBytes
@@ -64,26 +66,26 @@ class SigningKeys(MapRecord, frozen=True, kw_only=True):
 
 
 class Policy(MapRecord, frozen=True, kw_only=True):
-    """What holds for the whole cluster. Revocations are only ever added."""
+    """Cluster-wide settings and revocations. The revocation lists are append-only."""
 
     version: Literal[1] = 1
     cluster_id: ClusterIdBytes
     number: Annotated[int, Meta(ge=1, le=MAX_POLICY_NUMBER)]
     write: WritePolicy
-    """Who may delete and replace a task."""
+    """Who may delete or replace a task."""
     encryption: Literal["on", "off"] = "on"
-    """"off": content travels in clear. All else stays encrypted."""
+    """With "off", file content is sent unencrypted. All other traffic remains encrypted."""
     admission: Literal["open", "closed"] = "open"
-    """"closed": no invite admits a new node."""
+    """With "closed", no new node can join, even with a valid invite."""
     revoked_nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     closed_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
-    """These admit nobody any more."""
+    """Invites that can no longer be used to join."""
     revoked_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
-    """The nodes that came by these invites are revoked too."""
+    """Invites whose nodes are revoked as well."""
 
 
 def initial_policy(cluster_id: bytes, write: WritePolicy = "publisher") -> Policy:
-    """The policy of a new cluster."""
+    """Return the policy that a new cluster starts with."""
     return Policy(cluster_id=cluster_id, number=1, write=write)
 
 
@@ -97,7 +99,7 @@ def amend_policy(
     closed_invites: Iterable[bytes] = (),
     revoked_invites: Iterable[bytes] = (),
 ) -> Policy:
-    """The next policy: `policy` with these changes. Raises `UsageError` if it is full."""
+    """Return the next version of `policy`, raising `UsageError` if a revocation list is full."""
     lists = {
         "revoked_nodes": {*policy.revoked_nodes, *revoked_nodes},
         "closed_invites": {*policy.closed_invites, *closed_invites, *revoked_invites},
@@ -105,8 +107,8 @@ def amend_policy(
     }
     if max(map(len, lists.values())) > MAX_REVOCATIONS:
         raise UsageError(
-            f"a cluster holds at most {MAX_REVOCATIONS} revocations of a kind",
-            "revoke an invite with all its nodes instead of single nodes",
+            f"cannot update the policy: revocation list is full ({MAX_REVOCATIONS} entries)",
+            "revoke an invite, which covers all of its nodes, instead of individual nodes",
         )
     return replace(
         policy,
@@ -119,14 +121,15 @@ def amend_policy(
 
 
 def cap_policy_number(policy: Policy) -> Policy:
-    """`policy` with room for higher numbers, for the first decision of a new signing key. A thief
-    of the old key may have signed the highest number, so that nobody could decide any more."""
+    """Lower the policy number, if necessary, before a new signing key first signs the policy.
+
+    Whoever stole the old key may have signed the maximum number to block all further updates.
+    """
     return replace(policy, number=min(policy.number, MAX_POLICY_NUMBER // 2))
 
 
 def merge_revocations(newer: Policy, other: Policy) -> Policy:
-    """`newer` with the revocations of both, if two schedulers changed the policy at once. `newer`
-    itself if it has them all."""
+    """Add the revocations from a concurrent update to `newer`, or return it if it has them all."""
     missing = {
         name: set(getattr(other, name)) - set(getattr(newer, name))
         for name in ("revoked_nodes", "closed_invites", "revoked_invites")
@@ -135,7 +138,7 @@ def merge_revocations(newer: Policy, other: Policy) -> Policy:
 
 
 def sign_admission(admission: Admission, signing_key: Identity) -> bytes:
-    """`admission` with the signature of the signing key."""
+    """Sign `admission` and return the encoded `SignedAdmission`."""
     signed = signing_key.sign(ADMISSION_DOMAIN, encode(admission))
     return encode(SignedAdmission(signed.payload, signed.signature))
 
@@ -143,8 +146,10 @@ def sign_admission(admission: Admission, signing_key: Identity) -> bytes:
 def verify_admission(
     encoded: bytes, keys: Iterable[PublicKey], cluster_id: bytes, node: NodeId
 ) -> tuple[Admission, PublicKey]:
-    """The admission of `node` in `stamped`, and which of the signing `keys` has signed it. Raises
-    `IntegrityError` or `ProtocolError`."""
+    """Verify the admission of `node`, and return it with the key that signed it.
+
+    Raises `IntegrityError` or `ProtocolError` if it is invalid.
+    """
     signed = decode(encoded, SignedAdmission, MAX_ADMISSION_BYTES)
     for key in keys:
         try:
@@ -153,13 +158,13 @@ def verify_admission(
             continue
         admission = decode(signed.payload, Admission)
         if (admission.cluster_id, admission.node_id) != (cluster_id, node):
-            raise IntegrityError("an admission of another node")
+            raise IntegrityError("admission belongs to another node")
         return admission, key
-    raise IntegrityError("an admission that no signing key of the cluster has signed")
+    raise IntegrityError("admission is not signed by a valid signing key")
 
 
 def decode_unverified_admission(encoded: bytes) -> Admission | None:
-    """What `stamped` says. Its signature is checked elsewhere. None if it is no admission."""
+    """Decode an admission without verifying its signature. Return None if it is malformed."""
     try:
         signed = decode(encoded, SignedAdmission, MAX_ADMISSION_BYTES)
         return decode(signed.payload, Admission)
@@ -168,30 +173,29 @@ def decode_unverified_admission(encoded: bytes) -> Admission | None:
 
 
 def sign_policy(policy: Policy, signing_key: Identity) -> Signed:
-    """`policy` with the signature of the signing key."""
     return signing_key.sign(POLICY_DOMAIN, encode(policy))
 
 
 def verify_policy(signed: Signed, keys: Iterable[PublicKey], cluster_id: bytes) -> Policy:
-    """The policy in `signed`. Raises `IntegrityError` or `ProtocolError`."""
+    """Verify and decode a policy. Raises `IntegrityError` or `ProtocolError` if invalid."""
     if signed.key not in keys:
-        raise IntegrityError("a policy that no signing key of the cluster has signed")
+        raise IntegrityError("policy is not signed by a valid signing key")
     policy = decode(verify(signed, POLICY_DOMAIN), Policy, MAX_POLICY_BYTES)
     if policy.cluster_id != cluster_id:
-        raise IntegrityError("a policy of another cluster")
+        raise IntegrityError("policy belongs to another cluster")
     return policy
 
 
 def sign_signing_keys(keys: SigningKeys, root: Identity) -> Signed:
-    """`keys` with the signature of the root key."""
+    """Sign the list of valid signing keys with the root key."""
     return root.sign(SIGNING_KEYS_DOMAIN, encode(keys))
 
 
 def verify_signing_keys(signed: Signed, root_key: PublicKey, cluster_id: bytes) -> SigningKeys:
-    """The signing keys in `signed`. Raises `IntegrityError` or `ProtocolError`."""
+    """Verify and decode a key list. Raises `IntegrityError` or `ProtocolError` if invalid."""
     if signed.key != root_key:
-        raise IntegrityError("signing keys that the cluster's root key has not signed")
+        raise IntegrityError("signing keys are not signed by the cluster's root key")
     keys = decode(verify(signed, SIGNING_KEYS_DOMAIN), SigningKeys, 1024)
     if keys.cluster_id != cluster_id:
-        raise IntegrityError("signing keys of another cluster")
+        raise IntegrityError("signing keys belong to another cluster")
     return keys

@@ -1,10 +1,10 @@
-"""The Ed25519 key of a node, and statements signed with it.
+"""Ed25519 node keys and signed statements (RFC 8032).
 
-A statement is signed and verified over its *exact bytes*, with a domain in front. It is not decoded
-before the signature was checked (RFC 8032; PyNaCl).
+A signature covers the encoded payload, prefixed with a domain separator. Payloads are decoded only
+after their signature has been verified.
 
-Up to 16 manifests can share one signature. It signs the root of a Merkle tree over them. Each
-manifest keeps the path to this root (`_root`), and so proves its signer by itself.
+Up to 16 manifests can share one signature over the root of a Merkle tree. Each carries its own
+inclusion proof, so it can be verified independently of the others.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ SIGNATURE_BYTES = 64
 BATCH_DOMAIN = b"gossipcache/batch/1"
 MAX_BATCH_DEPTH = 4
 MAX_SIGNATURE_BATCH = 2**MAX_BATCH_DEPTH
-"""Most statements with one signature. More would save little, and make each path longer."""
+"""Larger batches would save little time and make every proof longer."""
 _HASH_BYTES = 32
 _EMPTY_LEAF = bytes(_HASH_BYTES)
-"""Fills empty places in a tree."""
+"""Pads a tree to a power of two."""
 _LEAF_PERSONALIZATION = b"gossipcache/leaf"
 _NODE_PERSONALIZATION = b"gossipcache/node"
 _MAX_SIGNATURE_BYTES = SIGNATURE_BYTES + 1 + MAX_BATCH_DEPTH * _HASH_BYTES
@@ -48,8 +48,11 @@ SignatureWithProof = Annotated[
 
 
 class Signed(CompactRecord, frozen=True):
-    """`payload` (CBOR, exact bytes), signed by the holder of `key`. A shared signature is followed
-    by the place of this statement (one byte) and the hashes on its path to the root."""
+    """A CBOR payload with the signer's public key and signature.
+
+    A batch signature is followed by an inclusion proof: the leaf index (one byte) and the sibling
+    hashes from the leaf up to the root.
+    """
 
     payload: Annotated[bytes, Meta(max_length=MAX_MESSAGE_BYTES)]
     key: PublicKey
@@ -57,40 +60,39 @@ class Signed(CompactRecord, frozen=True):
 
     @property
     def signer(self) -> NodeId:
-        """The id of the node that claims to have signed. Not proven before `verify`."""
+        """The node ID of the claimed signer. Do not trust it until the signature is verified."""
         return derive_node_id(self.key)
 
 
 class Identity:
-    """A node's private key."""
+    """An Ed25519 key pair, derived from a secret 32-byte seed."""
 
     def __init__(self, seed: bytes) -> None:
-        """`seed`: 32 secret random bytes."""
         self._key = nacl.signing.SigningKey(seed)
         self.public_key = bytes(self._key.verify_key)
         self.node_id = derive_node_id(self.public_key)
 
     @property
     def seed(self) -> bytes:
-        """The secret half of the key."""
+        """The private key."""
         return bytes(self._key)
 
     def private_pem(self) -> str:
-        """The secret half as `ssl` reads it (PKCS #8, RFC 8410)."""
+        """Return the private key as PKCS #8 PEM (RFC 8410), for the `ssl` module."""
         return _PEM_TEMPLATE.format(base64.b64encode(_PKCS8_PREFIX + self.seed).decode())
 
     def make_box(self, other: PublicKey) -> nacl.public.Box:
-        """Encrypts and authenticates between this node and the one with the public key `other`."""
+        """Create a NaCl box for authenticated encryption with the holder of the key `other`."""
         public_key = nacl.signing.VerifyKey(other).to_curve25519_public_key()
         return nacl.public.Box(self._key.to_curve25519_private_key(), public_key)
 
     def sign(self, domain: bytes, payload: bytes) -> Signed:
-        """Signs `payload` for `domain`. The signature is not valid for other domains."""
+        """Sign `payload`. The signature is valid only for `domain`."""
         signature = self._key.sign(_prefix_domain(domain, payload)).signature
         return Signed(payload, self.public_key, signature)
 
     def sign_batch(self, domain: bytes, payloads: Sequence[bytes]) -> list[Signed]:
-        """Signs many payloads with fewer signatures. Verify each with `verify_batched`."""
+        """Sign payloads with one signature per batch. Verify the results with `verify_batched`."""
         signed: list[Signed] = []
         for start in range(0, len(payloads), MAX_SIGNATURE_BATCH):
             signed += self._sign_merkle_root(domain, payloads[start : start + MAX_SIGNATURE_BATCH])
@@ -109,13 +111,13 @@ class Identity:
 
 
 def verify(signed: Signed, domain: bytes) -> bytes:
-    """The payload, if its signature is valid for `domain`. Raises `IntegrityError`."""
+    """Verify the signature for `domain` and return the payload, or raise `IntegrityError`."""
     _verify_signature(signed.key, _prefix_domain(domain, signed.payload), signed.signature)
     return signed.payload
 
 
 def verify_batched(signed: Signed, domain: bytes) -> bytes:
-    """The same for signatures that may be shared. Raises `IntegrityError`."""
+    """Verify a plain or batch signature and return the payload, or raise `IntegrityError`."""
     if len(signed.signature) == SIGNATURE_BYTES:
         return verify(signed, domain)
     signature, proof = signed.signature[:SIGNATURE_BYTES], signed.signature[SIGNATURE_BYTES:]
@@ -129,22 +131,25 @@ def _verify_signature(key: bytes, message: bytes, signature: bytes) -> None:
     try:
         nacl.signing.VerifyKey(key).verify(message, signature)
     except (nacl.exceptions.CryptoError, ValueError) as error:
-        raise IntegrityError("a signature does not match") from error
+        raise IntegrityError("invalid signature") from error
 
 
 @lru_cache(maxsize=256)
 def _verify_root_signature(key: bytes, root: bytes, signature: bytes) -> None:
-    # Only valid signatures are remembered, not errors.
+    # `lru_cache` does not cache exceptions, so only valid signatures take up entries.
     _verify_signature(key, _prefix_domain(BATCH_DOMAIN, root), signature)
 
 
 def _root_from_proof(leaf: bytes, proof: bytes) -> bytes:
-    """The root at the end of the path `way` from a leaf. The path has the place of the leaf, then
-    one hash for each level. Each bit of the place tells the side of the hash."""
+    """Compute the Merkle root from a leaf and its inclusion proof.
+
+    The proof is the leaf index followed by one sibling hash per level. Bit `i` of the index is set
+    if the sibling at level `i` is on the left.
+    """
     depth, rest = divmod(len(proof) - 1, _HASH_BYTES)
     index = proof[0]
     if rest or not 1 <= depth <= MAX_BATCH_DEPTH or index >> depth:
-        raise IntegrityError("a shared signature of a wrong form")
+        raise IntegrityError("malformed batch signature")
     for height in range(depth):
         sibling = proof[1 + height * _HASH_BYTES : 1 + (height + 1) * _HASH_BYTES]
         leaf = _hash_node(sibling, leaf) if index >> height & 1 else _hash_node(leaf, sibling)
@@ -152,7 +157,7 @@ def _root_from_proof(leaf: bytes, proof: bytes) -> bytes:
 
 
 def _build_merkle_tree(leaves: list[bytes]) -> list[list[bytes]]:
-    """All levels of the tree over `leaves`, filled up to a power of two."""
+    """Return all levels of the tree, bottom up, after padding `leaves` to a power of two."""
     leaves += [_EMPTY_LEAF] * ((1 << (len(leaves) - 1).bit_length()) - len(leaves))
     levels = [leaves]
     while len(levels[-1]) > 1:

@@ -1,4 +1,4 @@
-"""What a download sees of the schedulers: it gets parents from them, and reports to them."""
+"""The interface through which a download obtains parents and reports its progress."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gossipcache.model.ids import NodeId
 
 @dataclass(frozen=True, slots=True)
 class PieceReport:
-    """Pieces that one parent gave since the last report."""
+    """The pieces received from one parent since the last report."""
 
     parent: NodeId
     pieces: tuple[int, ...]
@@ -21,44 +21,40 @@ class PieceReport:
 
 
 STRIPE_COUNT = 8
-"""A task is divided into this many shares if one zone fetches it from others. Share `i` is the
-pieces whose index is `i` modulo this number."""
+"""Cross-zone downloads are split into stripes. Piece `i` belongs to stripe `i % STRIPE_COUNT`."""
 
 
 @dataclass(frozen=True, slots=True)
 class CrossZonePlan:
-    """What a download fetches from other zones, so that each piece crosses only once."""
+    """The part of a download to fetch from other zones, so each piece enters the zone only once."""
 
     parents: tuple[NodeId, ...] = ()
     """The parents in other zones."""
     stripes: int = 0
-    """The shares to fetch there (bit set)."""
+    """A bit mask of the stripes to fetch from them."""
 
 
 NO_CROSS_ZONE_PLAN = CrossZonePlan()
-"""All parents are in the download's own zone."""
+"""The plan of a download whose parents are all in its own zone."""
 
 
 class ParentSource(Protocol):
-    """A *session*: the part of one node in the download of a task. If the owner of the task dies,
-    the session moves to the next replica by itself."""
+    """A download's scheduling session. It fails over to the next replica automatically."""
 
     async def next_parents(self) -> tuple[NodeId, ...]:
-        """Waits for the next assignment and returns it, best parent first.
+        """Wait for the next assignment of parents and return it, best parent first.
 
-        The first call returns as soon as any scheduler has answered. Each assignment replaces the
-        one before. An empty one means that no node is known to have pieces now. Raises
-        `TaskNotFound` if the task was deleted.
+        The first call returns as soon as any scheduler responds. Each assignment replaces the
+        previous one, and is empty if no node is known to have pieces. Raises `TaskNotFound` if the
+        task has been deleted.
         """
 
     @property
     def cross_zone_plan(self) -> CrossZonePlan:
-        """The parents in other zones among the last `parents`, and the pieces to fetch from
-        them."""
+        """The cross-zone plan for the most recent assignment."""
 
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
-        """Reports what came in since the last report. The session sends reports in batches."""
+        """Report the pieces received since the last call. Reports are sent in batches."""
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
-        """Reports that `parent` lied, refused or broke the connection, so that another one is
-        assigned."""
+        """Report that `parent` sent bad data, refused or disconnected, so that it is replaced."""

@@ -49,7 +49,7 @@ def test_a_name_that_is_too_long_for_a_code_is_refused() -> None:
 @pytest.mark.parametrize("place", range(3, len(CODE), 7))
 def test_a_wrong_letter_is_found(place: int) -> None:
     letter = "b" if CODE[place] != "b" else "c"
-    with pytest.raises(UsageError, match="typing error"):
+    with pytest.raises(UsageError, match="mistyped"):
         parse_invite_token(CODE[:place] + letter + CODE[place + 1 :])
 
 
@@ -64,7 +64,7 @@ def test_what_is_no_code_is_refused(text: str) -> None:
 def test_a_token_says_invite_and_roles_until_its_end() -> None:
     token = verify_invite_claims(TOKEN, KEY, NOW + 86399)
     assert (token.invite, token.roles) == (INVITE, ROLE_PEER)
-    with pytest.raises(NotPermitted, match="ended"):
+    with pytest.raises(NotPermitted, match="expired"):
         verify_invite_claims(TOKEN, KEY, NOW + 86461)
     endless = sign_invite_claims(KEY, INVITE, ROLE_SCHEDULER, None)
     assert verify_invite_claims(endless, KEY, 2**33).roles == ROLE_SCHEDULER
@@ -74,8 +74,8 @@ def test_a_changed_token_is_refused() -> None:
     for place in range(len(TOKEN)):
         changed = bytearray(TOKEN)
         changed[place] ^= 1
-        with pytest.raises(NotPermitted, match="not valid"):
+        with pytest.raises(NotPermitted, match="no longer valid"):
             verify_invite_claims(bytes(changed), KEY, NOW)
     for token, key in ((TOKEN, Identity(b"x" * 32)), (b"", KEY), (TOKEN[:-1], KEY)):
-        with pytest.raises(NotPermitted, match="not valid"):
+        with pytest.raises(NotPermitted, match="no longer valid"):
             verify_invite_claims(token, key, NOW)

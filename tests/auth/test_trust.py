@@ -58,7 +58,7 @@ def test_a_node_gets_the_roles_that_it_was_admitted_with(trust: TrustStore) -> N
     "shown", [b"", b"\xff", admission(ROOT), admission(NODE), admission(node=OLD)]
 )
 def test_an_admission_of_another_key_or_node_is_refused(trust: TrustStore, shown: bytes) -> None:
-    with pytest.raises(NotPermitted, match="without a valid admission"):
+    with pytest.raises(NotPermitted, match="no valid admission"):
         trust.authorize_member(NODE.node_id, BOTH, shown)
 
 

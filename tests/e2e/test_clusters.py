@@ -382,7 +382,7 @@ def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
         for machine in (one, two, three):
             run(machine, "members", "--expect", "3", "--timeout", "10s")
 
-        assert "not valid" in run(stolen, "join", made["code"], exit_code=10)
+        assert "no longer valid" in run(stolen, "join", made["code"], exit_code=10)
         wait_until(lambda: can_invite(three), "the other schedulers get the new key")
         code = run(three, "cluster", "invite", "--role", "scheduler")["code"]
         assert "revoked" in run(stolen, "join", code, exit_code=10)

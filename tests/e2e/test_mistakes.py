@@ -54,7 +54,7 @@ MISTAKES = [
     ("--home new node start --listen here", 2, "write HOST:PORT, such as 127.0.0.1:7101"),
     ("--home new node start --join http://127.0.0.1:1", 2, "is not an address"),
     ("--home new join 127.0.0.1:7101", 2, "gossipcache cluster invite"),
-    ("--home new join missing.txt", 2, "this is no code and no file with one"),
+    ("--home new join missing.txt", 2, "invalid invite token"),
     ("--home weights.bin ls", 2, "weights.bin is not a directory"),
     ("--home /proc/new ls", 10, "cannot make the home folder /proc/new"),
 ]

@@ -325,7 +325,7 @@ def test_credentials_read_back(home: Home) -> None:
     "data", [b"", b"[]", b"{}", b'{"version": 1}', b'{"version": 1, "cluster_id": "0"}']
 )
 def test_damaged_credentials_are_refused(data: bytes) -> None:
-    with pytest.raises(UsageError, match="FILE is damaged"):
+    with pytest.raises(UsageError, match="FILE is corrupt"):
         decode_credentials(data, "FILE")
 
 

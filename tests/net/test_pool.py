@@ -278,7 +278,7 @@ async def test_revocation_closes_only_revoked_nodes_connections() -> None:
         assert one.metrics.value("link_revoked") == 2
         with pytest.raises(NotPermitted) as refused:
             await revoked.echo(one)
-        assert "gossipcache join CODE" in refused.value.hint
+        assert "gossipcache join" in refused.value.hint
         assert await other.echo(one, "still here") == "STILL HERE"
         assert other.metrics.value("link_opened") == 1
 

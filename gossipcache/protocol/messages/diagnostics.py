@@ -1,19 +1,23 @@
-"""What happens in the cluster now, and what happened last.
+"""Queries for status output, error messages and `gossipcache doctor`.
 
-        any node                           each scheduler
-        ListTransfers             ->
-                                  <-       TransfersListed
-        ListChanges               ->
-                                  <-       ChangesListed
+    any node                           each scheduler
+    ListTransfersRequest      ->
+                              <-       ListTransfersResponse
+    ListChangesRequest        ->
+                              <-       ListChangesResponse
 
-A scheduler tells what it knows, and the asker puts the answers together.
+    any node                           replica
+    AvailabilityRequest       ->
+                              <-       AvailabilityResponse
 
-What replicas know about a task that cannot be had, or whose copies are to be deleted.
+    any node                           any other node
+    ClockRequest              ->
+                              <-       ClockResponse
+    DialBackRequest           ->
+                              <-       DialBackDatagram, DialBackResponse
 
-Only messages to users depend on these answers.
-
-What a node asks other members about itself: whether its clock is right, and whether they can
-reach it. This is for `gossipcache doctor` and for warnings only.
+Each scheduler lists only what it knows, and the requester merges the results. All responses are
+informational: they affect only what is shown to the user.
 """
 
 from __future__ import annotations
@@ -30,45 +34,44 @@ from gossipcache.protocol.messages.schedule import ParentIds
 
 MAX_LISTED_TRANSFERS = 500
 MAX_CHANGED_TASKS = 100
-"""Most tasks in one answer."""
 
 
 class ListTransfersRequest(Message, frozen=True, kw_only=True, tag="list_transfers"):
-    """Which downloads have a session with you? Answered by `ListTransfersResponse`."""
+    """A request for the downloads that have a session on the receiving scheduler."""
 
 
 class RunningTransfer(CompactRecord, frozen=True):
-    """The download of one task by one node."""
+    """One node's download of one task."""
 
     name: TaskName
     size: Count
     node: NodeIdBytes
     parents: ParentIds
-    """The nodes that should give pieces to it now."""
+    """The parents currently assigned to the node."""
     pieces: Count
-    """How many pieces it has."""
+    """The number of pieces downloaded so far."""
     piece_count: Count
 
 
 class ListTransfersResponse(Message, frozen=True, kw_only=True, tag="transfers_listed"):
-    """Some downloads, if there are many."""
+    """The running downloads. A long list is truncated."""
 
     transfers: Annotated[tuple[RunningTransfer, ...], Meta(max_length=MAX_LISTED_TRANSFERS)]
 
 
 class ListChangesRequest(Message, frozen=True, kw_only=True, tag="list_changes"):
-    """Which records have changed last? Answered by `ListChangesResponse`."""
+    """A request for the most recently changed records on the receiving scheduler."""
 
 
 class ChangedTask(CompactRecord, frozen=True):
-    """The last versions of a task, the present one last."""
+    """A task and its recent revisions, oldest first."""
 
     name: TaskName
     history: Annotated[tuple[RecordRevision, ...], Meta(max_length=MAX_HISTORY_ENTRIES)]
 
 
 class ListChangesResponse(Message, frozen=True, kw_only=True, tag="changes_listed"):
-    """The tasks that have changed last, the latest first."""
+    """The most recently changed tasks, newest first."""
 
     tasks: Annotated[tuple[ChangedTask, ...], Meta(max_length=MAX_CHANGED_TASKS)]
 
@@ -80,29 +83,29 @@ Tag = Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
 
 
 class AvailabilityRequest(Message, frozen=True, kw_only=True, tag="ask_cause"):
-    """Any node, to a replica: what do you know of a task that I cannot get, or want to delete?"""
+    """A request to a replica for details of a task that is unavailable or about to be deleted."""
 
     task_id: TaskIdBytes
     cid: Annotated[str, Meta(max_length=MAX_CID_BYTES)]
 
 
 class OfflineCopy(CompactRecord, frozen=True):
-    """An offline node that had all pieces, as far as the replica knows."""
+    """An offline node that was last known to hold a complete copy."""
 
     node_id: NodeIdBytes
     name: Annotated[str, Meta(max_length=64)]
     address: Annotated[str, Meta(max_length=300)]
     offline_ms: Count
-    """For how long it has been offline."""
+    """How long the node has been offline."""
 
 
 class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"):
-    """Replica: what it knows about the task."""
+    """The replica's information about why a task may be unavailable."""
 
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)] = ()
-    """Tags of live tasks with the same cid. The empty text stands for no tag."""
+    """The tags of live tasks with the same cid. An empty string represents the untagged task."""
     expired_at: Count = 0
-    """When the task expired, in seconds since 1970. 0: it did not expire."""
+    """The Unix time at which the task expired, or 0 if it has not."""
     offline: Annotated[tuple[OfflineCopy, ...], Meta(max_length=MAX_OFFLINE_COPIES)] = ()
 
 
@@ -112,34 +115,37 @@ Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 
 
 class ClockRequest(Message, frozen=True, kw_only=True, tag="ask_clock"):
-    """Any node, to any other: what time is it? Answered by `ClockResponse` at once."""
+    """A request for the receiver's wall-clock time, used to detect clock skew."""
 
 
 class ClockResponse(Message, frozen=True, kw_only=True, tag="clock_reading"):
-    """The wall clock of the node that was asked."""
+    """The responder's wall-clock time."""
 
     wall_time_ms: Annotated[int, Meta(ge=0, lt=2**53)]
-    """Milliseconds since 1970."""
+    """Milliseconds since the Unix epoch."""
 
 
 class DialBackRequest(Message, frozen=True, kw_only=True, tag="ask_call_back"):
-    """Any node, to any other: connect to the address in my member record, and send a `DialBackDatagram`
-    with this `nonce` there. Answered by `DialBackResponse` within `timeout_ms`."""
+    """A request to test whether the sender is reachable at the address in its member record.
+
+    The receiver connects to that address, sends a `DialBackDatagram` with `nonce` to it, and
+    responds within `timeout_ms`.
+    """
 
     nonce: Nonce
     timeout_ms: Annotated[int, Meta(ge=1, le=10_000)]
 
 
 class DialBackResponse(Message, frozen=True, kw_only=True, tag="called_back"):
-    """The result of this connection."""
+    """The result of the connection attempt."""
 
     failure: Annotated[str, Meta(max_length=500)] = ""
-    """Why it failed. Empty: it works."""
+    """The reason for the failure, or empty on success."""
     on_request: bool = False
-    """Whether the sender can still have the asker dial, by `ReverseDialRequest`."""
+    """Whether the responder can still reach the requester through `ReverseDialRequest`."""
 
 
 class DialBackDatagram(Message, frozen=True, kw_only=True, tag="call_back"):
-    """The datagram that `DialBackRequest` asked for."""
+    """The datagram sent for a `DialBackRequest`, to test UDP reachability."""
 
     nonce: Nonce

@@ -1,18 +1,18 @@
-"""What `gossipcache send` and `gossipcache get` say to each other.
+"""Direct transfers between `gossipcache send` and `gossipcache get`.
 
-The two make a cluster of their own, whose root key comes from the secret in the code. So TLS proves
-to each side that the other one has the code. They use one connection like those for pieces
-(`gossipcache-pieces/1`), but without `Hello` and WebSocket. The side that was called speaks first:
-one byte with the version of this protocol, 1, and one that accepts (1) or refuses (0) the caller.
-It refuses every TLS key but that of its first caller.
+The two sides form a private cluster whose root key is derived from the secret in the transfer code,
+so mutual TLS proves that both know the code. They use a single piece connection
+(`gossipcache-pieces/1`), without `Hello` or WebSocket framing. The listening side first sends two
+bytes: the protocol version (1), and whether it accepts (1) or refuses (0) the client. It accepts
+only the TLS key of its first client.
 
-Each message has its length before it (4 bytes). A length of 0 is a heartbeat, which both sides send
-every 5 seconds. A side that waits for 30 seconds without receiving anything disconnects.
+Each message has a 4-byte length prefix. A length of 0 is a heartbeat, which both sides send every 5
+seconds. A side that waits for 30 seconds without receiving anything disconnects.
 
-The sender starts with `TransferOffer`, and the receiver responds with `Held`. The sender then sends the
-parts that are missing or differ, in ascending order, followed by `EndOfTransfer`. Once the output is
-complete, the receiver sends `TransferAck`. If the connection fails before that, the receiver reconnects
-and resumes. Parts are counted from the end of the listing.
+The sender starts with `TransferOffer`, and the receiver responds with `ResumeOffset`. The sender
+then sends the parts that are missing or differ, in ascending order, followed by `EndOfTransfer`.
+Once the output is complete, the receiver sends `TransferAck`. If the connection fails before that,
+the receiver reconnects and resumes. Parts are counted from the end of the listing.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ ByteCount = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
-    """From the sender: what the receiver will get. The listing of a directory follows."""
+    """The sender's description of the content. For a directory, the listing follows."""
 
     name: Annotated[bytes, Meta(min_length=1, max_length=255)]
-    """The name of the file or folder."""
+    """The name of the file or directory."""
     size: ByteCount
-    """Length of the content. That of a folder is a listing, as in the store, and then its files."""
+    """The length of the content. For a directory, this is the listing followed by all files."""
     disk_bytes: ByteCount
-    """Room that the content takes on the sender's disk: less than `size` if files are sparse."""
+    """The disk usage at the sender, which is less than `size` if files are sparse."""
     listing_size: ByteCount
-    """0 for a file."""
+    """The length of the directory listing, or 0 for a file."""
     executable: bool
     times: Annotated[bytes, Meta(max_length=2048)]
-    """The modification times of the files, packed (`transfer.files.times`). Empty if not known."""
+    """Packed file modification times (`transfer.files.times`), or empty if unknown."""
 
 
 class ResumeOffset(Message, frozen=True, kw_only=True, tag="held"):
-    """From the receiver: the number of 4 MiB parts that it holds from an earlier attempt.
+    """The number of 4 MiB parts that the receiver holds from an earlier attempt.
 
     The last one may be shorter. A `PartDigest` follows for each.
     """
@@ -59,26 +59,26 @@ class ResumeOffset(Message, frozen=True, kw_only=True, tag="held"):
 
 
 class PartDigest(Message, frozen=True, kw_only=True, tag="part-digest"):
-    """From the receiver: the BLAKE3-256 digest of the next part that it holds."""
+    """The BLAKE3-256 digest of the next part that the receiver holds."""
 
     digest: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
 
 class PartHeader(Message, frozen=True, kw_only=True, tag="part"):
-    """From the sender: `size` bytes of the content follow, which stand at `offset`."""
+    """The header that the sender puts before `size` bytes of content starting at `offset`."""
 
     offset: ByteCount
     size: Annotated[int, Meta(ge=1, le=PART_BYTES)]
     is_hole: bool
-    """The bytes are all zeros, and do not follow."""
+    """Whether the part is all zeros, in which case no data follows."""
 
 
 class EndOfTransfer(Message, frozen=True, kw_only=True, tag="all-sent"):
-    """From the sender: no more parts follow."""
+    """The sender's signal that no more parts follow."""
 
     problem: Annotated[str, Meta(max_length=8192)]
-    """Why the content is of no use, as when a file changed while it was read. Usually empty."""
+    """Why the content must be discarded, such as a file changing mid-read. Empty on success."""
 
 
 class TransferAck(Message, frozen=True, kw_only=True, tag="taken"):
-    """From the receiver: the output is whole and in its place. The code ends with that."""
+    """The receiver's confirmation that the output is complete. It invalidates the transfer code."""

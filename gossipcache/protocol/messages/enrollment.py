@@ -1,8 +1,8 @@
-"""How a node is admitted, and how the decisions of the schedulers reach all nodes.
+"""Enrollment of new nodes, and distribution of the cluster policy and signing keys.
 
-A newcomer has no certificate yet. On such a connection a node answers `RootCertificateRequest` and `EnrollmentRequest`
-only. Each message has its length before it (4 bytes). All other messages here travel between
-members.
+A joining node has no certificate yet, so it may send only `RootCertificateRequest` and
+`EnrollmentRequest`. Messages on its connection have a 4-byte length prefix. All other messages in
+this group are exchanged between members.
 """
 
 from __future__ import annotations
@@ -25,32 +25,34 @@ KeySeed = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class RootCertificateRequest(Message, frozen=True, kw_only=True, tag="ask-root"):
-    """A newcomer, to any member: which cluster is this? Answered by `RootCertificateResponse`."""
+    """A joining node's request for the root certificate. Any member can respond."""
 
 
 class RootCertificateResponse(Message, frozen=True, kw_only=True, tag="root-held"):
-    """The root certificate. It is no secret. The newcomer compares its hash with the code."""
+    """The cluster's root certificate. The joining node checks its hash against the invite token."""
 
     certificate: Pem
 
 
 class EnrollmentClaim(CompactRecord, frozen=True):
-    """What a newcomer signs, to prove its key: the token of its code, and the cluster's root
-    hash."""
+    """The invite token and root certificate hash, signed by a joining node to prove its key."""
 
     token: Annotated[bytes, Meta(max_length=64)]
     root_hash: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class EnrollmentRequest(Message, frozen=True, kw_only=True, tag="ask-admission"):
-    """A newcomer, to a scheduler: please admit me. `request` is a signed `EnrollmentClaim`.
-    Answered by `EnrollmentResponse`, or by a `HandshakeRefusal`."""
+    """A joining node's request to a scheduler for admission.
+
+    `request` is a signed `EnrollmentClaim`. The response is `EnrollmentResponse` or
+    `HandshakeRefusal`.
+    """
 
     request: Signed
 
 
 class EnrollmentResponse(Message, frozen=True, kw_only=True, tag="admission-given"):
-    """The certificates of a newcomer, and what it has to know of the cluster."""
+    """The node's credentials, and the cluster state that it needs to start."""
 
     chain: Pem
     admission: EncodedAdmission
@@ -58,41 +60,43 @@ class EnrollmentResponse(Message, frozen=True, kw_only=True, tag="admission-give
     signing_keys: Signed
     policy: Signed
     members: Annotated[tuple[Annotated[str, Meta(max_length=80)], ...], Meta(max_length=8)]
-    """Addresses of some members (`HOST:PORT`)."""
+    """Seed addresses, as `HOST:PORT`."""
 
 
 class CertificateRenewalRequest(Message, frozen=True, kw_only=True, tag="ask-certificate"):
-    """A member, to a scheduler, after the signing key was replaced: a new certificate, please.
-    Answered by `EnrollmentResponse`."""
+    """A member's request to a scheduler for a new certificate after a signing key rotation.
+
+    The response is `EnrollmentResponse`.
+    """
 
 
 class SigningKeyRequest(Message, frozen=True, kw_only=True, tag="ask-signing-key"):
-    """A scheduler, to another one: send me the cluster's signing key. Answered by
-    `SigningKeyResponse`."""
+    """One scheduler's request to another for the cluster's signing key."""
 
 
 class SigningKeyResponse(Message, frozen=True, kw_only=True, tag="signing-key-held"):
-    """The secret half of the signing key, and its certificate. Sent to schedulers only."""
+    """The private signing key and its certificate. Only schedulers may receive it."""
 
     seed: KeySeed
     certificate: Pem
 
 
 class PolicyRequest(Message, frozen=True, kw_only=True, tag="ask-decisions"):
-    """Any node, to any member: send me the decisions of the schedulers. Answered by
-    `PolicyResponse`."""
+    """A request to any member for the current policy and list of signing keys."""
 
 
 class PolicyResponse(Message, frozen=True, kw_only=True, tag="decisions-held"):
-    """The newest signing keys and the newest policy that the sender knows."""
+    """The latest policy and list of signing keys known to the responder."""
 
     signing_keys: Signed | None
     policy: Signed | None
 
 
 class PolicyUpdate(Message, frozen=True, kw_only=True, tag="decision-news"):
-    """A new decision. Sent to a few random members, and to a node with older ones after a
-    push/pull. Not answered."""
+    """A notification of a new policy or list of signing keys.
+
+    It is sent to a few random members, and to any node that a push/pull shows to be out of date.
+    """
 
     signing_keys: Signed
     policy: Signed

@@ -1,8 +1,8 @@
-"""Membership: datagrams of SWIM, and push/pull over connections.
+"""Cluster membership: SWIM datagrams, leases and push/pull synchronization.
 
-A datagram is one message, sealed between two nodes, and at most 1,400 bytes long. Its field
-names have one letter, to leave room for gossip. Members sign their own records, and accusers sign
-accusations. So it does not matter which node passes them on.
+A datagram holds one message, is encrypted between two nodes, and is at most 1,400 bytes long. Its
+field names are single letters to leave space for piggybacked gossip. Members sign their own records
+and accusers sign their accusations, so the nodes that relay them need not be trusted.
 """
 
 from __future__ import annotations
@@ -20,23 +20,22 @@ MEMBER_DOMAIN = b"gossipcache/member/1"
 ACCUSATION_DOMAIN = b"gossipcache/accusation/1"
 MAX_PAGE_ENTRIES = 512
 MAX_PAGE_BYTES = 48 * 1024
-"""Most bytes of records and accusations in one page. Less than the 64 KiB of a control message."""
+"""Size budget for the records and accusations in a page, so that it fits in a control message."""
 
 MemberPhase = Literal["joining", "active", "left"]
 Verdict = Literal["suspect", "dead"]
 MemberState = Literal["alive", "suspect", "dead", "left"]
-"""`HOST:PORT`"""
 SequenceNumber = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 NodeIdCursor = Annotated[bytes, Meta(max_length=16)]
-"""A place in the order of node ids. Empty: the start, or the end if it stands for an end."""
+"""A bound of a range of node IDs. An empty value leaves that side of the range open."""
 
 
 class MemberRecord(CompactRecord, frozen=True):
-    """What a node says and signs about itself.
+    """A node's signed description of itself.
 
-    `incarnation` is the version: the boot epoch in the upper 31 bits, a counter in the lower 32.
-    `host` is an IP address, never a name. `name` and `zone` are printable. An empty zone means no
-    particular place. `admission` proves that the schedulers have admitted the node.
+    `incarnation` versions the record, with the boot epoch in the upper 31 bits and a counter in the
+    lower 32. `host` is an IP address, never a host name. `name` and `zone` must be printable, and
+    `zone` is empty if none is configured. `admission` proves that a scheduler admitted the node.
     """
 
     cluster_id: ClusterIdBytes
@@ -53,9 +52,11 @@ class MemberRecord(CompactRecord, frozen=True):
 
 
 class Accusation(CompactRecord, frozen=True):
-    """`accuser` says that `subject` is suspect or dead at exactly this `incarnation`. The
-    signature covers cluster id, subject, incarnation and verdict. The key is the one in the
-    accuser's record."""
+    """A claim by `accuser` that `subject` is suspect or dead at exactly this `incarnation`.
+
+    The signature covers the cluster ID, subject, incarnation and verdict, and is verified with the
+    key in the accuser's member record.
+    """
 
     subject: NodeIdBytes
     incarnation: Count
@@ -69,8 +70,10 @@ Accusations = Annotated[tuple[Accusation, ...], Meta(max_length=MAX_PAGE_ENTRIES
 
 
 class Gossip(Message, frozen=True, kw_only=True, tag="g"):
-    """Sent in each gossip interval to a few random members, while there is news. All other
-    datagrams carry gossip too."""
+    """Membership updates, sent to a few random members per gossip interval while any are pending.
+
+    All other SWIM datagrams piggyback the same fields.
+    """
 
     cluster_id: ClusterIdBytes = field(name="c")
     sender: NodeIdBytes = field(name="s")
@@ -79,9 +82,11 @@ class Gossip(Message, frozen=True, kw_only=True, tag="g"):
 
 
 class Ping(Gossip, frozen=True, kw_only=True, tag="p"):
-    """From the prober to its target, or from a helper: are you there? Only the node named by
-    `target` answers. `incarnation` is the sender's own. `view` is the last 8 bytes of the digest of
-    its member list."""
+    """A direct probe, sent by the prober or by a helper on its behalf.
+
+    Only the node `target` responds. `incarnation` is the sender's own, and `view` is the last 8
+    bytes of the digest of its member list.
+    """
 
     sequence: SequenceNumber = field(name="q")
     target: NodeIdBytes = field(name="n")
@@ -90,17 +95,21 @@ class Ping(Gossip, frozen=True, kw_only=True, tag="p"):
 
 
 class IndirectPing(Gossip, frozen=True, kw_only=True, tag="h"):
-    """From the prober to a helper, if the target did not answer in time: ping it for me. The helper
-    uses the address in its own record of `target`."""
+    """A request that a helper probe `target` after a direct probe timed out (SWIM's ping-req).
+
+    The helper uses the address in its own record of `target`.
+    """
 
     sequence: SequenceNumber = field(name="q")
     target: NodeIdBytes = field(name="n")
 
 
 class Ack(Gossip, frozen=True, kw_only=True, tag="k"):
-    """From the target, or from a helper that passes it on. `outdated`: the answering node does not
-    have the asker's latest record. `differs`: its member list is different, and gossip is not
-    enough, so a push/pull is needed."""
+    """The response to a probe, sent by the target or relayed by a helper.
+
+    `outdated` means that the responder lacks the prober's latest record. `differs` means that the
+    member lists have diverged beyond what gossip will repair, so a push/pull is needed.
+    """
 
     sequence: SequenceNumber = field(name="q")
     outdated: bool = field(name="o", default=False)
@@ -108,7 +117,7 @@ class Ack(Gossip, frozen=True, kw_only=True, tag="k"):
 
 
 class Nack(Gossip, frozen=True, kw_only=True, tag="x"):
-    """From a helper to the prober: the target did not answer me either (Lifeguard)."""
+    """A helper's report that the target did not respond to it either (Lifeguard)."""
 
     sequence: SequenceNumber = field(name="q")
 
@@ -117,26 +126,29 @@ Datagram = Gossip | Ping | IndirectPing | Ack | Nack
 
 
 class TcpPingRequest(Message, frozen=True, kw_only=True, tag="link-ping"):
-    """From a prober over a connection, since datagrams may be lost or blocked. Answered by
-    `TcpPingResponse`."""
+    """A fallback probe over the control connection, in case UDP is lossy or blocked."""
 
 
 class TcpPingResponse(Message, frozen=True, kw_only=True, tag="link-pong"):
-    """Any node, in answer to `TcpPingRequest`."""
+    """The response to `TcpPingRequest`."""
 
 
 class LeaseRenewalRequest(Message, frozen=True, kw_only=True, tag="lease-renewal"):
-    """A peer, to one of its three schedulers after the other: I am alive. `incarnation` is the
-    peer's own, `digest` covers the member list of the peer. Answered by `LeaseRenewalResponse`."""
+    """A peer's liveness heartbeat, sent to each of its three lease schedulers in turn.
+
+    `incarnation` is the peer's own, and `digest` is the digest of its member list.
+    """
 
     incarnation: Count
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class LeaseRenewalResponse(Message, frozen=True, kw_only=True, tag="lease-renewed"):
-    """The scheduler's digest, and if it differs, what has changed lately (at most 48 KiB). Also the
-    accusations of the peer. `is_known`: whether the scheduler has the peer's record. If not, the
-    peer opens a push/pull."""
+    """The digest of the scheduler's member list, with recent changes if the digests differ.
+
+    The changes are limited to 48 KiB. Any accusations against the peer are included too. If
+    `is_known` is false, the scheduler lacks the peer's record and the peer starts a push/pull.
+    """
 
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
     is_known: bool
@@ -145,9 +157,11 @@ class LeaseRenewalResponse(Message, frozen=True, kw_only=True, tag="lease-renewe
 
 
 class SyncOpenRequest(Message, frozen=True, kw_only=True, tag="sync-open"):
-    """Opens a push/pull, and is how a node joins: the digest of the sender's view of live
-    members, its own record, and the number of the last decision that it knows. Answered by
-    `SyncOpenResponse`. `copy` is the record of a node that asked to join with the key of the receiver."""
+    """The first message of a push/pull, which is also how a node joins.
+
+    It carries the digest of the sender's live members, its own record, and its policy version
+    (`decision`). `copy` is the record of another node that tried to join with the receiver's key.
+    """
 
     cluster_id: ClusterIdBytes
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -157,8 +171,10 @@ class SyncOpenRequest(Message, frozen=True, kw_only=True, tag="sync-open"):
 
 
 class SyncOpenResponse(Message, frozen=True, kw_only=True, tag="sync-opened"):
-    """Whether the member lists are equal; then nothing else follows. Also the sender's own record,
-    and the number of the last decision that it knows."""
+    """The responder's own record and policy version (`decision`).
+
+    If `equal` is true, the member lists match and the push/pull is finished.
+    """
 
     equal: bool
     record: Signed
@@ -166,7 +182,7 @@ class SyncOpenResponse(Message, frozen=True, kw_only=True, tag="sync-opened"):
 
 
 class SyncEntry(CompactRecord, frozen=True):
-    """One member in the sender's list."""
+    """A summary of one member in the sender's list."""
 
     node_id: NodeIdBytes
     incarnation: Count
@@ -174,8 +190,7 @@ class SyncEntry(CompactRecord, frozen=True):
 
 
 class SyncRangeRequest(Message, frozen=True, kw_only=True, tag="sync-range"):
-    """All members that the sender knows from the id `start` to before `end`, at most 512. Answered
-    by `SyncRangeResponse`."""
+    """A summary of all members that the sender knows with `start` <= ID < `end`, at most 512."""
 
     start: NodeIdCursor
     end: NodeIdCursor
@@ -183,8 +198,11 @@ class SyncRangeRequest(Message, frozen=True, kw_only=True, tag="sync-range"):
 
 
 class SyncRangeResponse(Message, frozen=True, kw_only=True, tag="sync-diff"):
-    """Records that the asker lacks (at most 48 KiB), and ids that the sender lacks. Covers the ids
-    before `until`, where the asker goes on. Empty: there are no more."""
+    """The records that the requester lacks (at most 48 KiB), and the IDs that the responder wants.
+
+    It covers the IDs below `until`, from which the requester continues. `until` is empty on the
+    last page.
+    """
 
     until: NodeIdCursor
     records: MemberRecords
@@ -193,7 +211,7 @@ class SyncRangeResponse(Message, frozen=True, kw_only=True, tag="sync-diff"):
 
 
 class SyncPush(Message, frozen=True, kw_only=True, tag="sync-push"):
-    """The records that a `SyncRangeResponse` asked for (at most 48 KiB). Not answered."""
+    """A notification with the records that a `SyncRangeResponse` wanted (at most 48 KiB)."""
 
     records: MemberRecords
     accusations: Accusations

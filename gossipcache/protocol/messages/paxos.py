@@ -1,9 +1,9 @@
-"""Messages between schedulers about the records of tasks, and about the ring.
+"""Consensus between schedulers on task records and ring membership.
 
-Each record is a register on three schedulers (CASPaxos: Rystsov, 2018). Each request carries the
-numbered ring of the sender. A scheduler with a newer ring refuses, and answers with its ring; one
-with an older ring takes the newer one first. The next ring is a register too, on all schedulers of
-the present one. Only schedulers may send these messages.
+Each record is a CASPaxos register (Rystsov, 2018) replicated on three schedulers. Every request
+carries the sender's versioned ring. A receiver with a newer ring rejects the request and returns
+that ring; one with an older ring adopts the sender's first. The next ring is also a register,
+replicated on all schedulers of the current ring. Only schedulers may send these messages.
 """
 
 from __future__ import annotations
@@ -22,14 +22,17 @@ MAX_SCHEDULERS = 1000
 
 Lineage = Annotated[bytes, Meta(max_length=8)]
 RegisterKey = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
-"""The id of a task. Empty: the next ring, which is agreed on like a record."""
+"""A task ID, or empty for the register that holds the next ring."""
 RegisterKeys = Annotated[tuple[RegisterKey, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 RingMembers = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_SCHEDULERS)]
 
 
 class Ballot(CompactRecord, frozen=True, order=True):
-    """The number of a proposal. Higher ones win. `ring` and `lineage` name the ring of the
-    proposer. `proposer` is a random name that a scheduler takes at each start."""
+    """A Paxos proposal number. Higher ballots take precedence.
+
+    `ring` and `lineage` identify the proposer's ring. `proposer` is a random ID that a scheduler
+    chooses at startup.
+    """
 
     ring: Count = 0
     counter: Count = 0
@@ -41,7 +44,7 @@ NO_BALLOT = Ballot()
 
 
 class PreviousRing(CompactRecord, frozen=True):
-    """A ring from which new replicas must still copy."""
+    """A superseded ring from which new replicas still have to transfer state."""
 
     number: Count
     lineage: Lineage
@@ -49,11 +52,11 @@ class PreviousRing(CompactRecord, frozen=True):
 
 
 class VersionedRing(CompactRecord, frozen=True):
-    """The schedulers on which the cluster agreed.
+    """The agreed set of schedulers.
 
-    A majority of one ring decides on the next one, which has the same `lineage`. A ring that was
-    made without a majority begins a new lineage. `earlier`: the rings from which new replicas
-    copy, the last one first.
+    A majority of each ring chooses its successor, which inherits its `lineage`. A ring formed
+    without a majority starts a new lineage. `earlier` lists the rings from which new replicas
+    transfer state, most recent first.
     """
 
     number: Count = 0
@@ -63,12 +66,12 @@ class VersionedRing(CompactRecord, frozen=True):
 
     @property
     def ring_id(self) -> tuple[int, bytes]:
-        """Tells this ring from all others. Also the order of foreign rings."""
+        """The ring's unique ID, which also orders rings of different lineages."""
         return self.number, self.lineage
 
     @property
     def as_previous(self) -> PreviousRing:
-        """This ring, as its successors name it."""
+        """This ring as an entry in a successor's `earlier` list."""
         return PreviousRing(self.number, self.lineage, self.members)
 
 
@@ -76,8 +79,7 @@ NO_RING = VersionedRing()
 
 
 class Register(CompactRecord, frozen=True):
-    """What a scheduler stores of one record. `version` is the version of the value. An empty value
-    means that there is no record."""
+    """An acceptor's state for one record. `value` is empty if the record does not exist."""
 
     promised: Ballot = NO_BALLOT
     accepted: Ballot = NO_BALLOT
@@ -86,14 +88,17 @@ class Register(CompactRecord, frozen=True):
 
 
 class PaxosReadRequest(Message, frozen=True, kw_only=True, tag="read_registers"):
-    """What do you store of these records? Answered by `PaxosResponse`, as the next two."""
+    """A request to read registers without making a promise. The response is `PaxosResponse`."""
 
     ring: VersionedRing
     keys: RegisterKeys
 
 
 class PaxosPrepareRequest(Message, frozen=True, kw_only=True, tag="prepare_registers"):
-    """Promise to accept nothing below `ballot`, and say what you store."""
+    """Paxos phase 1: a request to promise `ballot` and return the registers.
+
+    The response is `PaxosResponse`.
+    """
 
     ring: VersionedRing
     keys: RegisterKeys
@@ -101,7 +106,7 @@ class PaxosPrepareRequest(Message, frozen=True, kw_only=True, tag="prepare_regis
 
 
 class Proposal(CompactRecord, frozen=True):
-    """A value to accept. An empty one removes an old tombstone."""
+    """A proposed value for one register. An empty value purges an old tombstone."""
 
     key: RegisterKey
     version: Count
@@ -109,7 +114,10 @@ class Proposal(CompactRecord, frozen=True):
 
 
 class PaxosAcceptRequest(Message, frozen=True, kw_only=True, tag="accept_registers"):
-    """Store these values, unless you have promised a higher ballot."""
+    """Paxos phase 2: a request to accept values unless a higher ballot has been promised.
+
+    The response is `PaxosResponse`.
+    """
 
     ring: VersionedRing
     ballot: Ballot
@@ -117,16 +125,21 @@ class PaxosAcceptRequest(Message, frozen=True, kw_only=True, tag="accept_registe
 
 
 class RegisterResult(CompactRecord, frozen=True):
-    """The answer for one record. Not `is_ok`: this scheduler has not copied the record yet, or has
-    promised the ballot in `register`."""
+    """An acceptor's result for one register.
+
+    `is_ok` is false if the acceptor has not finished transferring the record, or has promised the
+    competing ballot in `register`.
+    """
 
     is_ok: bool
     register: Register
 
 
 class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
-    """Answers for the first records of the request, as many as fit. Or only `ring`, if the sender
-    has another one. `wall_s`: its clock, in seconds since 1970."""
+    """The results for as many leading registers of the request as fit in one message.
+
+    If the responder is on a different ring, it returns `ring` instead. `wall_s` is its Unix time.
+    """
 
     ring: VersionedRing | None = None
     answers: Annotated[tuple[RegisterResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)] = ()
@@ -134,9 +147,11 @@ class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
 
 
 class StateTransferRequest(Message, frozen=True, kw_only=True, tag="copy_registers"):
-    """A new replica asks for its records, those after `after` by id. Answered by `StateTransferResponse`.
-    The receiver has left its old ring before it answers. Records that the asker kept on all rings
-    `since` are not asked for, nor those of versions below `newer_than`."""
+    """A new replica's request for a page of its records, starting after the task ID `after`.
+
+    The receiver leaves its old ring before it responds. It omits records that the requester
+    replicated on all of the rings in `since`, and those with a version below `newer_than`.
+    """
 
     ring: VersionedRing
     since: Annotated[tuple[RingMembers, ...], Meta(max_length=MAX_PREVIOUS_RINGS)] | None = None
@@ -145,7 +160,7 @@ class StateTransferRequest(Message, frozen=True, kw_only=True, tag="copy_registe
 
 
 class TransferredRegister(CompactRecord, frozen=True):
-    """One record as its scheduler stores it."""
+    """One record in a state transfer."""
 
     key: TaskIdBytes
     accepted: Ballot
@@ -154,8 +169,12 @@ class TransferredRegister(CompactRecord, frozen=True):
 
 
 class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_copied"):
-    """Records by id. `until`: ask again from here on; empty if these were the last ones.
-    The last three fields are those of `AcceptorState` in `dht/records/acceptor.py`."""
+    """A page of records in task ID order.
+
+    `until` is the cursor for the next request, and is empty on the last page. `floor` is the
+    highest ballot of any purge, `forgotten` is the highest purged version, and `born` is the number
+    of the responder's first ring.
+    """
 
     ring: VersionedRing | None = None
     rows: tuple[TransferredRegister, ...] = ()
@@ -166,13 +185,13 @@ class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_c
 
 
 class RingExchangeRequest(Message, frozen=True, kw_only=True, tag="greet"):
-    """My ring is this. Answered by `RingExchangeResponse`."""
+    """A request to compare rings, carrying the sender's ring."""
 
     ring: VersionedRing
 
 
 class RingExchangeResponse(Message, frozen=True, kw_only=True, tag="greeted"):
-    """The ring of the receiver. `is_ready`: it has copied all its records."""
+    """The responder's ring. `is_ready` means that it has finished its state transfer."""
 
     ring: VersionedRing
     is_ready: bool

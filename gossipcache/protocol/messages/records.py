@@ -1,23 +1,20 @@
-"""The records of tasks, between any node and a scheduler.
+"""Reading, writing, watching and listing task records.
 
-        any node                           scheduler
-        ReadRecords               ->
-                                  <-       RecordsRead
-        WriteRecords              ->
-                                  <-       RecordsWritten
-        AwaitVersion              ->
-                                  <-       VersionKnown
+    any node                           scheduler
+    ReadRecordsRequest        ->
+                              <-       ReadRecordsResponse
+    WriteRecordsRequest       ->
+                              <-       WriteRecordsResponse
+    WatchRecordRequest        ->
+                              <-       WatchRecordResponse
 
-One message can name many tasks. Each has a result of its own.
+    any node                           each scheduler
+    ListTasksRequest          ->
+                              <-       ListTasksResponse
 
-The names of all tasks, in order and in pages.
-
-        any node                           each scheduler
-        ListTasks                 ->
-                                  <-       TasksListed
-
-A scheduler lists the tasks whose records it keeps. So each task comes from three schedulers, and
-the asker merges their pages.
+Reads and writes are batched, with a separate result for each task. Listings are sorted and
+paginated. Each scheduler lists the records that it replicates, so every task appears three times
+and the requester merges the pages.
 """
 
 from __future__ import annotations
@@ -32,72 +29,69 @@ from gossipcache.protocol.manifest import Count, Digest, NodeIdBytes, TaskIdByte
 from gossipcache.protocol.signing import Signed
 
 MAX_TASKS_PER_MESSAGE = 128
-"""Most tasks in one message."""
 MAX_RECORD_BYTES = 48 * 1024
-"""The longest record. Most have about 700 bytes."""
+"""A typical record is about 700 bytes."""
 MAX_HISTORY_ENTRIES = 8
 WRITE_ID_BYTES = 8
 
 TaskIdBatch = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 EncodedRecord = Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]
-"""An encoded `RecordValue`. Empty: there is no record."""
+"""An encoded `RecordValue`, or empty if the record does not exist."""
 WriteId = Annotated[bytes, Meta(min_length=WRITE_ID_BYTES, max_length=WRITE_ID_BYTES)]
 ErrorCode = Annotated[str, Meta(max_length=40)]
-"""The code of an error; empty if there is none."""
+"""An error code, or empty on success."""
 
 
 class RecordRevision(CompactRecord, frozen=True):
-    """One version of a record. `digest` is that of the content; empty for a deletion."""
+    """An entry in a record's history. `digest` is the content digest, or empty for a deletion."""
 
     version: Count
     at_s: Count
-    """When it was written, in seconds since 1970, by the clock of a scheduler."""
+    """The Unix time of the write, according to a scheduler's clock."""
     publisher: NodeIdBytes
     digest: Annotated[str, Meta(max_length=80)]
     write_id: WriteId
 
 
 class RecordValue(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The record of a task: a manifest, or a tombstone with the deleted manifest.
+    """A task's record: either a manifest, or a tombstone and the manifest that it deletes.
 
-    Fields that this program does not know are ignored, so that newer nodes can add some.
+    Unknown fields are ignored for forward compatibility.
     """
 
     version: Count
-    """The last version + 1, or the milliseconds since 1970 if these are more."""
+    """The previous version plus one, or the Unix time in milliseconds if that is greater."""
     manifest: Signed | None = None
     renewal: Signed | None = None
     tombstone: Signed | None = None
     history: Annotated[tuple[RecordRevision, ...], Meta(max_length=MAX_HISTORY_ENTRIES)] = ()
-    """The last versions, this one last."""
+    """The most recent revisions, ending with this one."""
 
 
 class RecordChange(MapRecord, frozen=True, kw_only=True):
-    """A write to the record of one task: a manifest, the renewal of the present one, or a
-    tombstone."""
+    """A write of a manifest, renewal or tombstone to one task's record."""
 
     task_id: TaskIdBytes
     write_id: WriteId
-    """Random. If the record names it already, an earlier try has succeeded."""
+    """A random idempotency key. If it is in the record's history, an earlier attempt succeeded."""
     manifest: Signed | None = None
     renewal: Signed | None = None
     tombstone: Signed | None = None
     condition: Annotated[str, Meta(max_length=80)] = ""
-    """What may stand there now. Empty: nothing, or the same content. "none": nothing. "any":
-    everything. Otherwise content with this digest. With a tombstone: the version of the record,
-    or empty."""
+    """The precondition. For a manifest: empty (no record, or the same content), "none" (no record),
+    "any" (unconditional), or the expected content digest. For a tombstone: the expected record
+    version, or empty."""
     is_restore: bool = False
-    """A holder restores a record that the schedulers have lost: `manifest`, with its
-    `renewal` if there is one."""
+    """Whether a holder is restoring a lost record from `manifest` and its `renewal`, if any."""
     disproves: Digest | None = None
-    """The name of a false manifest. A scheduler sends this with `is_restore`, after it has verified
-    that the cid names the content of `manifest`."""
+    """The hash of a forged manifest to replace. A scheduler sets this together with `is_restore`
+    after verifying that the cid is the digest of the content of `manifest`."""
     seen: Count | None = None
-    """The version that the sender knew before its first try."""
+    """The record version that the sender knew before its first attempt."""
 
 
 class ReadRecordsRequest(Message, frozen=True, kw_only=True, tag="read_records"):
-    """What are the records of these tasks? Answered by `ReadRecordsResponse`."""
+    """A request for the records of a batch of tasks."""
 
     task_ids: TaskIdBatch
 
@@ -117,26 +111,28 @@ class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"
 
 
 class WatchRecordRequest(Message, frozen=True, kw_only=True, tag="await_version"):
-    """Answer by `WatchRecordResponse` as soon as you store a later version than this of the record, or
-    after 30 s."""
+    """A long poll that returns once the record is newer than `version`, or after 30 s."""
 
     task_id: TaskIdBytes
     version: Count
 
 
 class WatchRecordResponse(Message, frozen=True, kw_only=True, tag="version_known"):
-    """Read the record next: there can be a later version."""
+    """A signal that the record may have changed and should be read again."""
 
 
 class WriteRecordsRequest(Message, frozen=True, kw_only=True, tag="write_records"):
-    """Change these records. Answered by `WriteRecordsResponse`."""
+    """A request to apply a batch of record changes."""
 
     changes: Annotated[tuple[RecordChange, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
 class WriteResult(CompactRecord, frozen=True):
-    """The record after the write, or the reason why it was not changed. `value` is empty if it is
-    what the sender wrote. `version`: the last version of the record."""
+    """The record after a write, or the error that prevented the write.
+
+    `value` is empty if it equals what the requester wrote. `version` is the record's latest
+    version.
+    """
 
     version: Count
     value: EncodedRecord
@@ -145,54 +141,52 @@ class WriteResult(CompactRecord, frozen=True):
 
 
 class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_written"):
-    """Results for the first changes of the request, as many as fit."""
+    """The results for as many leading changes of the request as fit in one message."""
 
     results: Annotated[tuple[WriteResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
 MAX_TASKS_PER_PAGE = 1000
-"""Most tasks on one page."""
 MAX_LISTED_HOLDERS = 8
-"""So many holders of a task are named. The others are only counted."""
+"""Further holders are counted but not listed."""
 
 Cid = Annotated[str, Meta(max_length=MAX_CID_BYTES)]
 Tag = Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
 
 
 class TaskName(CompactRecord, frozen=True, order=True):
-    """The name of a task. Names are in the order of their characters' Unicode numbers."""
+    """A task's cid and tag. Names are ordered by Unicode code point."""
 
     cid: Cid
     tag: Tag
 
 
 class ListTasksRequest(Message, frozen=True, kw_only=True, tag="list_tasks"):
-    """Which tasks do you know whose cid begins with `prefix`, and whose name comes after `after`?
-    Answered by `ListTasksResponse`."""
+    """A request for a page of tasks whose cid starts with `prefix`, following the name `after`."""
 
     prefix: Cid
     after: TaskName | None
 
 
 class ListedTask(CompactRecord, frozen=True):
-    """A task that was not deleted and has not expired."""
+    """A task that has neither been deleted nor expired."""
 
     name: TaskName
     version: Count
-    """The version of its record."""
+    """The version of the task's record."""
     size: Count
     created_at: Count
-    """When it was published, in seconds since 1970, by the clock of the publisher."""
+    """The Unix time of publication, according to the publisher's clock."""
     publisher: NodeIdBytes
     copies: Count
-    """How many alive nodes have all of it."""
+    """The number of live nodes with a complete copy."""
     holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_LISTED_HOLDERS)]
-    """Some of these nodes."""
+    """A subset of those nodes."""
 
 
 class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):
-    """One page, by name."""
+    """A page of tasks, sorted by name."""
 
     tasks: Annotated[tuple[ListedTask, ...], Meta(max_length=MAX_TASKS_PER_PAGE)]
     until: TaskName | None
-    """The page has all tasks up to this name. None: there are no more."""
+    """The last name that this page covers, or None if it is the last page."""

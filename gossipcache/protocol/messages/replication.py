@@ -1,7 +1,4 @@
-"""What nodes ask a holder of a task.
-
-What a scheduler checks before it is drained.
-"""
+"""Creating, verifying and deleting copies of a task, and draining a scheduler."""
 
 from __future__ import annotations
 
@@ -17,10 +14,10 @@ NONCE_BYTES = 16
 
 
 class DeleteCopyRequest(Message, frozen=True, kw_only=True, tag="drop_task"):
-    """From the deleting node to each holder: drop this task.
+    """A request from the deleting node to each holder to delete its copy.
 
-    The holder checks both statements and the delete policy itself. Answered by `DeleteCopyResponse` when
-    the copy is gone.
+    The holder verifies both statements and checks the write policy itself. It responds once the
+    copy has been removed.
     """
 
     tombstone: Signed
@@ -28,53 +25,51 @@ class DeleteCopyRequest(Message, frozen=True, kw_only=True, tag="drop_task"):
 
 
 class DeleteCopyResponse(Message, frozen=True, kw_only=True, tag="task_dropped"):
-    """The holder has no copy of the task."""
+    """Confirmation that the responder no longer has a copy."""
 
 
 class ReplicateRequest(Message, frozen=True, kw_only=True, tag="keep_copy"):
-    """From any node to one that should have a copy of a task: please keep one.
+    """A request that the receiver download and keep a copy of a task.
 
-    The receiver checks the manifest, and asks the replicas whether it is valid. With `wait` it
-    answers when its copy is complete, or after a second. The sender then asks again. Answered
-    by `ReplicateResponse`.
+    The receiver verifies the manifest and checks with the replicas that it is current. If `wait` is
+    true, it responds when the copy is complete or after one second, and the sender polls by
+    repeating the request.
     """
 
     manifest: Signed
     wait: bool
     is_wanted: bool = True
-    """False for a push. Such a copy is only cache, so no last copy is evicted for it."""
+    """False for a push, which only warms the cache and so never evicts a last copy."""
 
 
 class ReplicateResponse(Message, frozen=True, kw_only=True, tag="copy_state"):
-    """The node has so much of the content, and fetches the rest. `is_complete`: all of it is
-    durable."""
+    """The progress of the copy. `is_complete` means that all of it is durably stored."""
 
     done_bytes: Count
     is_complete: bool
 
 
 class StorageProofRequest(Message, frozen=True, kw_only=True, tag="show_copy"):
-    """From a holder that wants to drop its copy, to another one: show that you have all of this
-    content. Answered by `StorageProofResponse`."""
+    """A challenge to prove possession of a task, sent by a holder before it evicts its own copy."""
 
     task_id: TaskIdBytes
     manifest_name: Digest
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
-    """Chooses 32 parts of 1 KiB. Part i begins at the 64-bit BLAKE2b of the nonce and the byte i,
-    modulo the size of the content."""
+    """Selects 32 samples of 1 KiB. Sample `i` starts at the 64-bit BLAKE2b digest of the nonce and
+    the byte `i`, modulo the content size."""
 
 
 class StorageProofResponse(Message, frozen=True, kw_only=True, tag="copy_shown"):
-    """The BLAKE2b-256 of the nonce, the id of the sender, and the chosen parts of the content."""
+    """The BLAKE2b-256 digest of the nonce, the responder's node ID and the selected samples."""
 
     digest: Digest
 
 
 class SuccessorRequest(Message, frozen=True, kw_only=True, tag="successor_request"):
-    """From a draining scheduler to the others, to find one that will remain in the cluster."""
+    """A draining scheduler's query to the others, to find one that will remain in the cluster."""
 
 
 class SuccessorResponse(Message, frozen=True, kw_only=True, tag="successor_response"):
-    """`is_staying`: the responder is on the ring with its records, and is not being drained."""
+    """Whether the responder is on the ring, holds its records and is not being drained."""
 
     is_staying: bool

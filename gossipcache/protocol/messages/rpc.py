@@ -1,12 +1,11 @@
-"""What travels on a connection itself: the greeting, and the envelopes of requests.
+"""Connection setup, RPC envelopes and reverse dialing.
 
-TLS proves who both nodes are. Then the acceptor speaks first: `Hello` or `HandshakeRefusal`, with its length
-before it (2 bytes). All that follows are websocket messages (RFC 6455). On a control connection
-these are the envelopes below, at most 66 KiB each, with the keys of maps in any order.
+After mutual TLS authentication, the server sends `Hello` or `HandshakeRefusal` with a 2-byte length
+prefix. All further traffic consists of WebSocket messages (RFC 6455). On a control connection, each
+is an RPC envelope of at most 66 KiB, with map keys in any order.
 
-How nodes reach a node behind a firewall that lets no connection in: that node dials instead.
-
-Each node of a cluster keeps connections to three schedulers. So a scheduler can pass the wish on.
+A node whose firewall blocks inbound connections is reached by asking it to connect outwards. Every
+node stays connected to three schedulers, which relay such requests.
 """
 
 from __future__ import annotations
@@ -21,51 +20,52 @@ from gossipcache.protocol.manifest import NodeIdBytes
 MAX_GREETING_BYTES = 1024
 RUN_ID_BYTES = 16
 REFUSAL_PREFIX = "the node refused: "
-"""Begins the message of an error that a `HandshakeRefusal` brought."""
+"""The prefix of error messages that originate from a `HandshakeRefusal`."""
 MAX_CALL_ID = 2**63 - 1
 
 ConnectionPurpose = Literal["control", "pieces", "upload", "join"]
-"""`pieces`: the dialler fetches pieces. `upload`: the dialler gives them, since a firewall lets no
-connection to it through."""
+"""With `pieces`, the client downloads. With `upload`, it serves pieces because its firewall blocks
+inbound connections."""
 RefusalCode = Literal["version", "not_permitted", "protocol", "busy"]
 CallId = Annotated[int, Meta(ge=1, le=MAX_CALL_ID)]
 RpcBody = dict[str, Any]
 
 
 class Hello(Message, frozen=True, kw_only=True, tag="hello"):
-    """From the acceptor: the connection is open. `run` is random and new for each run of a node. By
-    this a node that meets its own key knows whether it has dialled itself or a copy."""
+    """The server's acceptance of a connection.
+
+    `run` is a random ID chosen at startup. It lets a node that sees its own key tell a connection
+    to itself from a connection to a clone.
+    """
 
     run: Annotated[bytes, Meta(min_length=RUN_ID_BYTES, max_length=RUN_ID_BYTES)]
 
 
 class HandshakeRefusal(Message, frozen=True, kw_only=True, tag="refusal"):
-    """From the acceptor, before it closes the connection: why."""
+    """The server's reason for refusing a connection, sent just before it closes it."""
 
     code: RefusalCode
     message: Annotated[str, Meta(max_length=256)]
 
 
 class RpcRequest(Message, frozen=True, kw_only=True, tag="request"):
-    """Asks for an answer to `body`. `id` is unique among the sender's requests on this
-    connection."""
+    """A request envelope. `id` is unique among the sender's requests on this connection."""
 
     id: CallId
     body: RpcBody
 
 
 class RpcResponse(Message, frozen=True, kw_only=True, tag="reply"):
-    """The answer to the receiver's request `id`."""
+    """A successful response to the request `id`."""
 
     id: CallId
     body: RpcBody
 
 
 class RpcFailure(Message, frozen=True, kw_only=True, tag="failure"):
-    """The receiver's request `id` failed with the error `code` (see `gossipcache.errors`).
+    """An error response to the request `id`. The codes are defined in `gossipcache.errors`.
 
-    The next step for the user comes from the code, since another node must not give users
-    instructions.
+    The receiver derives any hint from `code`, so that a remote node cannot give users instructions.
     """
 
     id: CallId
@@ -74,13 +74,13 @@ class RpcFailure(Message, frozen=True, kw_only=True, tag="failure"):
 
 
 class RpcNotification(Message, frozen=True, kw_only=True, tag="notice"):
-    """Sends `body` without asking for an answer."""
+    """A one-way message, which gets no response."""
 
     body: RpcBody
 
 
 class RpcCancel(Message, frozen=True, kw_only=True, tag="cancel"):
-    """The answer to the sender's request `id` is no longer needed."""
+    """A notice that the sender no longer needs a response to its request `id`."""
 
     id: CallId
 
@@ -89,19 +89,20 @@ RpcEnvelope = RpcRequest | RpcResponse | RpcFailure | RpcNotification | RpcCance
 
 
 class ReverseDialRequest(Message, frozen=True, kw_only=True, tag="ask_dial"):
-    """Any node, to a scheduler: `node` cannot be dialled, so ask it to dial me. Answered by
-    `ReverseDialResponse`, or by an error if `node` has no connection to the scheduler."""
+    """A request that a scheduler tell the unreachable node `node` to connect to the sender.
+
+    It fails if `node` is not connected to that scheduler.
+    """
 
     node: NodeIdBytes
 
 
 class ReverseDialResponse(Message, frozen=True, kw_only=True, tag="dial_asked"):
-    """The scheduler has sent `ReverseDialNotification`."""
+    """Confirmation that the scheduler has sent `ReverseDialNotification`."""
 
 
 class ReverseDialNotification(Message, frozen=True, kw_only=True, tag="dial_node"):
-    """A scheduler, to a node that is connected to it: dial `node` at this address. `host` is an IP
-    address. Not answered."""
+    """A scheduler's instruction to connect to `node` at the IP address `host` and `port`."""
 
     node: NodeIdBytes
     host: Annotated[str, Meta(max_length=45)]
@@ -109,5 +110,4 @@ class ReverseDialNotification(Message, frozen=True, kw_only=True, tag="dial_node
 
 
 class ReverseUploadNotification(Message, frozen=True, kw_only=True, tag="ask_upload"):
-    """A child, to a parent that it cannot dial: dial me, and give pieces over that connection. Not
-    answered."""
+    """A child's instruction to an unreachable parent to open a piece connection to the child."""

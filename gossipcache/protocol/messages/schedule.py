@@ -1,36 +1,34 @@
-"""What holders tell the replicas of their tasks, and what anyone may ask about it.
+"""Holder announcements and download scheduling.
+
+Holders announce changes in what they store to each task's replicas, in signed batches. Between
+changes, a heartbeat with a digest of all their announcements renews the lease. Heartbeats make no
+new claims, so they are not signed.
 
     holder                             replica
-    Announce                  ->
-                              <-       AnnounceReply
-    Heartbeat                 ->
-                              <-       HeartbeatReply
+    AnnounceRequest           ->
+                              <-       AnnounceResponse
+    HeartbeatRequest          ->
+                              <-       HeartbeatResponse
+    EvictRequest              ->
+                              <-       EvictResponse
 
     any node                           replica
-    AskHolders                ->
-                              <-       HoldersReply
+    HoldersRequest            ->
+                              <-       HoldersResponse
 
-    holder                             replica
-    AskRelease                ->
-                              <-       ReleaseReply
-
-A holder sends each replica what has changed. Between these messages, a heartbeat with a hash over
-all that it has announced there renews everything. Batches are signed. Heartbeats claim nothing new,
-and are not.
-
-One *session*: a child's membership in the swarm of a task, held at one of its replicas.
+A downloading child holds a *session* with one of the task's replicas, which assigns its parents.
 
     child                              replica
-    RegisterPeer              ->
-                              <-       SessionReply
-    ReportPieces (repeated)   ->
-                              <-       SessionReply
-                              <-       AssignParents (whenever better parents are known)
+    RegisterPeerRequest       ->
+                              <-       SessionResponse
+    ReportPiecesRequest       ->       (repeated)
+                              <-       SessionResponse
+                              <-       AssignParents (when better parents are found)
     LeaveTask                 ->
 
-All travel on the authenticated control connection and speak only of the sender itself, so
-nothing here is signed. A replica forgets a session that is silent for a lease; a child that
-gets no answer registers with the next replica, with all the pieces it has by then.
+Session messages are not signed, because they use the authenticated control connection and describe
+only the sender. A replica drops a session that has been idle for a lease period. A child that gets
+no response registers with the next replica, reporting all the pieces that it has.
 """
 
 from __future__ import annotations
@@ -54,9 +52,9 @@ from gossipcache.protocol.swarm import STRIPE_COUNT
 
 ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
 MAX_BATCH_ENTRIES = 800
-"""Most entries in one batch, so that it fits into a control message."""
+"""Keeps a batch within the size limit of a control message."""
 MAX_TOMBSTONES = 32
-"""Most tombstones in one reply. More follow with the next reply."""
+"""The limit per response. Any others are sent with the next response."""
 MAX_HOLDERS = 1000
 MAX_REPLICAS = 16
 SET_DIGEST_BYTES = 16
@@ -67,7 +65,7 @@ ReplicaIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REPLICAS)]
 
 
 class DeletionProof(MapRecord, frozen=True, kw_only=True):
-    """The proof that a task was deleted. The receiver checks both statements itself."""
+    """Proof that a task was deleted. The receiver verifies both statements itself."""
 
     task_id: TaskIdBytes
     tombstone: Signed
@@ -78,7 +76,7 @@ DeletionProofs = Annotated[tuple[DeletionProof, ...], Meta(max_length=MAX_TOMBST
 
 
 class AnnouncedTask(CompactRecord, frozen=True):
-    """ "I hold this many pieces of this manifest of this task"."""
+    """The number of pieces that a holder has of one manifest of a task."""
 
     task_id: TaskIdBytes
     manifest_name: Digest
@@ -87,15 +85,14 @@ class AnnouncedTask(CompactRecord, frozen=True):
 
     @property
     def complete(self) -> bool:
-        """Whether all pieces are there."""
         return self.pieces == self.piece_count
 
 
 class AnnounceBatch(CompactRecord, frozen=True, kw_only=True):
-    """The changes to what a node holds since its previous batch to the same replica."""
+    """The changes to a node's holdings since its previous batch to the same replica."""
 
     fresh: bool = False
-    """Forget all that this node announced to this replica before."""
+    """Whether this batch replaces all of the node's earlier announcements to the replica."""
     held: Annotated[tuple[AnnouncedTask, ...], Meta(max_length=MAX_BATCH_ENTRIES)] = ()
     withdrawn: TaskIds = ()
 
@@ -109,52 +106,51 @@ class Announcement(CompactRecord, frozen=True):
 
 
 class AnnounceRequest(Message, frozen=True, kw_only=True, tag="announce"):
-    """Holder, to each replica of these tasks, after its holdings or the ring have changed.
+    """A holder's update to a replica, sent after its holdings or the ring have changed.
 
     The replica accepts it only on the signer's own connection, and neither stores nor forwards the
     signature.
     """
 
     signed: Signed
-    """An `Announcement`."""
+    """A signed `Announcement`."""
 
 
 class AnnounceResponse(Message, frozen=True, kw_only=True, tag="announce_reply"):
-    """Replica: the result. Tasks in none of the lists were accepted."""
+    """The result of an announcement. Tasks that appear in none of the lists were accepted."""
 
     refused: TaskIds = ()
-    """Not kept here, or no room. Try again later or elsewhere."""
+    """Rejected because this node is not their replica or is full. Retry later or elsewhere."""
     unknown: TaskIds = ()
-    """Accepted, but the record is missing here. The holder restores it."""
+    """Accepted, but the replica has no record of them. The holder should restore the records."""
     mismatched: TaskIds = ()
-    """Not accepted: the record here has another manifest, or another number of pieces."""
+    """Rejected because the record has a different manifest or piece count."""
     deleted: DeletionProofs = ()
 
 
 class HeartbeatRequest(Message, frozen=True, kw_only=True, tag="heartbeat"):
-    """Holder, in each lease interval, to each replica with its announcements: all of them are still
-    true."""
+    """A holder's renewal of all its announcements to a replica, sent once per lease interval."""
 
     entries: Count
     set_digest: Annotated[bytes, Meta(min_length=SET_DIGEST_BYTES, max_length=SET_DIGEST_BYTES)]
-    """The hash of all that the holder has announced to this replica."""
+    """The digest of everything that the holder has announced to this replica."""
 
 
 class HeartbeatResponse(Message, frozen=True, kw_only=True, tag="heartbeat_reply"):
-    """Replica: the lease is renewed. With `resync`, everything must be announced again."""
+    """Confirmation of the renewal. If `resync` is true, the holder must re-announce everything."""
 
     resync: bool = False
     deleted: DeletionProofs = ()
 
 
 class HoldersRequest(Message, frozen=True, kw_only=True, tag="ask_holders"):
-    """Any node, to a replica: who has pieces of this task?"""
+    """A request to a replica for the nodes that have pieces of a task."""
 
     task_id: TaskIdBytes
 
 
 class HolderEntry(CompactRecord, frozen=True):
-    """One alive node that has pieces of a task."""
+    """A live node that has pieces of a task."""
 
     node_id: NodeIdBytes
     pieces: PieceCount
@@ -162,35 +158,36 @@ class HolderEntry(CompactRecord, frozen=True):
 
 
 class HoldersResponse(Message, frozen=True, kw_only=True, tag="holders_reply"):
-    """Replica: the alive holders it knows, complete ones first (at most `MAX_HOLDERS`)."""
+    """The live holders known to the replica, those with complete copies first."""
 
     holders: Annotated[tuple[HolderEntry, ...], Meta(max_length=MAX_HOLDERS)]
     covered: bool = False
-    """Whether the alive holders together have every piece."""
+    """Whether every piece is available from at least one live holder."""
     replicas: ReplicaIds = ()
-    """If this node is not a replica of the task: the replicas on its ring."""
+    """The task's replicas according to the responder's ring, if it is not one of them."""
 
 
 class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
-    """Complete holder, to each replica, before it drops its copy."""
+    """A holder's request to each replica for permission to evict its complete copy."""
 
     task_id: TaskIdBytes
     others: Annotated[tuple[NodeIdBytes, ...], Meta(min_length=1, max_length=MAX_HOLDERS)]
-    """The nodes whose copies remain. They have shown these to the sender (`StorageProofRequest`)."""
+    """The nodes that will still have copies. Each has passed a `StorageProofRequest`."""
 
 
 class EvictResponse(Message, frozen=True, kw_only=True, tag="release_reply"):
-    """Replica: `granted` if all these others are complete and alive holders without a grant.
+    """A replica's vote on an eviction.
 
-    A grant is valid for 30 s. The holder needs grants of more than half of the task's replicas, so
-    that two holders cannot both drop the last copies.
+    It is granted if every node in `others` is a live, complete holder with no grant of its own. A
+    grant lasts 30 s. The holder needs grants from a majority of the task's replicas, so that two
+    holders cannot concurrently evict the last copies.
     """
 
     granted: bool
 
 
 MAX_PIECE_RUNS = 4096
-"""Most runs of pieces in one message. A child sends more in the next report."""
+"""The limit per message. A child sends any others in its next report."""
 MAX_PARENTS = 32
 MAX_PARENT_REPORTS = 64
 
@@ -198,14 +195,14 @@ SessionNumber = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 
 
 class PieceRun(CompactRecord, frozen=True):
-    """`count` consecutive pieces from `first` on."""
+    """A range of `count` consecutive pieces starting at `first`."""
 
     first: PieceIndex
     count: Annotated[int, Meta(ge=1, le=MAX_PIECES)]
 
 
 class ParentReport(CompactRecord, frozen=True):
-    """What one parent gave since the last report."""
+    """Transfer statistics for one parent since the last report."""
 
     parent: NodeIdBytes
     size_bytes: Count
@@ -214,7 +211,7 @@ class ParentReport(CompactRecord, frozen=True):
 
 
 class ParentFailure(CompactRecord, frozen=True):
-    """The child does not use this parent for a while."""
+    """A parent that the child has temporarily stopped using."""
 
     parent: NodeIdBytes
     reason: Annotated[str, Meta(max_length=200)]
@@ -227,51 +224,52 @@ SessionStatus = Literal["assigned", "unregistered", "not_replica", "deleted"]
 
 
 class RegisterPeerRequest(Message, frozen=True, kw_only=True, tag="register_peer"):
-    """Child: opens a session, or moves one here from another replica."""
+    """A child's request to open a session, or to move one from another replica."""
 
     task_id: TaskIdBytes
     manifest_name: Digest
     session: SessionNumber
-    """A number chosen by the child. A new number replaces its earlier session for the task."""
+    """Chosen by the child. A new number replaces the child's previous session for the task."""
     piece_count: PieceCount
     have: PieceRuns
     parents: ParentIds
-    """The child's current parents. The replica leaves them if it knows no better ones."""
+    """The child's current parents, which the replica keeps unless it knows better ones."""
 
 
 class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces"):
-    """Child: sent in each report interval while pieces come in, otherwise in each lease
-    interval."""
+    """A child's progress report.
+
+    It is sent once per report interval while pieces arrive, and once per lease interval otherwise.
+    """
 
     task_id: TaskIdBytes
     session: SessionNumber
     have: PieceRuns
-    """New pieces since the last report."""
+    """The pieces received since the last report."""
     reports: Annotated[tuple[ParentReport, ...], Meta(max_length=MAX_PARENT_REPORTS)]
     failed: Annotated[tuple[ParentFailure, ...], Meta(max_length=MAX_PARENTS)]
 
 
 class SessionResponse(Message, frozen=True, kw_only=True, tag="session_reply"):
-    """Replica: the state of the session, and the current parents, best first."""
+    """The status of a session and its assigned parents, best first."""
 
     status: SessionStatus
     version: Count = 0
-    """Grows with each assignment of a session. Older ones are void."""
+    """Increases with each assignment in the session, so that stale ones can be ignored."""
     parents: ParentIds = ()
     far: ParentIds = ()
-    """The parents in other zones. They are asked for `shares`, and for pieces that they offer,
-    unless a parent in the child's own zone has these."""
+    """The parents in other zones. The child fetches the stripes in `shares` from them, and any
+    pieces that they offer, unless a parent in its own zone has those pieces."""
     shares: StripeMask = 0
-    """Bit `i` stands for the pieces whose index is `i` modulo 8."""
+    """A stripe mask. Bit `i` selects the pieces whose index modulo 8 is `i`."""
     replicas: ReplicaIds = ()
-    """With `not_replica`: the replicas of the task on this node's ring."""
+    """For the status `not_replica`, the task's replicas according to the responder's ring."""
     deleted: DeletionProof | None = None
-    """With `deleted`: the proof of the deletion."""
+    """For the status `deleted`, the proof of deletion."""
 
 
 class AssignParents(Message, frozen=True, kw_only=True, tag="assign_parents"):
-    """Replica, without a request: use these parents from now on. With `deleted`: the task was
-    deleted."""
+    """A replica's notification of a new assignment, or of the task's deletion (`deleted`)."""
 
     task_id: TaskIdBytes
     session: SessionNumber
@@ -283,7 +281,7 @@ class AssignParents(Message, frozen=True, kw_only=True, tag="assign_parents"):
 
 
 class LeaveTask(Message, frozen=True, kw_only=True, tag="leave_task"):
-    """Child: the session ends. A notification. `complete`: it now has every piece."""
+    """A child's notification that its session has ended. `complete` means it has every piece."""
 
     task_id: TaskIdBytes
     session: SessionNumber

@@ -1,28 +1,28 @@
-"""What a child and a parent say on a piece channel.
+"""Piece transfer between a parent and a child, and inline transfer of small tasks.
 
-The child dials, and the channel serves one task for one child:
+A piece channel serves one task to one child:
 
     child                              parent
-    OpenTask                  ->
-                              <-       TaskOpened, then Have… | TaskRefused
-    GetPages                  ->
-                              <-       Page (as many as asked for, in order)
-    RequestPiece              ->
-                              <-       PieceQueued…, while other children come first
-                              <-       the piece itself (`PieceChannel.send_piece`) | PieceRefused
-    Cancel                    ->
-                              <-       Have, as the parent gets or offers more pieces
-    Have, of what others give ->
+    OpenTaskRequest           ->
+                              <-       OpenTaskResponse and Have, or TaskRefused
+    DigestPageRequest         ->
+                              <-       DigestPageResponse (one per page, in order)
+    PieceRequest              ->
+                              <-       PieceQueued (while other children are served first)
+                              <-       the piece, or PieceRefused
+    PieceCancel               ->
+                              <-       Have (when more pieces are available)
+    Have (when super-seeded)  ->
 
-A parent that meets anything else, or more requests at once than the limits below, closes the
-channel. Nothing here needs a signature: the channel is authenticated, the manifest is signed,
-pages are proven by its root and pieces by the pages.
+The parent closes the channel on any other message, or if the child exceeds the request limits.
+These messages are not signed: the channel is authenticated, digest pages are verified against the
+root in the signed manifest, and pieces are verified against the pages.
 
-The content of many small tasks by one message.
+Small tasks are fetched in batches over the control connection instead:
 
-any node                           holder or replica
-GetContents               ->
-                          <-       Contents
+    any node                           holder or replica
+    InlineContentRequest      ->
+                              <-       InlineContentResponse
 """
 
 from __future__ import annotations
@@ -39,29 +39,30 @@ MAX_PAGE_BYTES = 32 * 1024
 MAX_HAVE_BYTES = 32 * 1024
 MAX_PAGES_PER_REQUEST = 16
 MAX_OUTSTANDING_REQUESTS = 64
-"""Requests of one channel that wait for an answer, cancelled ones not counted."""
+"""The limit per channel. Cancelled requests do not count."""
 
 RequestId = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 PieceIndex = Annotated[int, Meta(ge=0, le=MAX_PIECES - 1)]
 TaskRefusalCode = Literal["not_found", "damaged", "unreadable", "busy"]
-"""It lacks the task or the piece · its copy was damaged · its disk gives errors · later."""
+"""The task or piece is missing, the copy is corrupt, the disk failed, or the parent is at
+capacity."""
 
 
 class OpenTaskRequest(Message, frozen=True, kw_only=True, tag="open_task"):
-    """The first message of a child on every channel: opens a task with this manifest."""
+    """The child's first message on a channel, which selects the task and manifest."""
 
     task_id: TaskIdBytes
     manifest_name: Digest
     follow: bool
-    """Whether `Have` is wanted on this channel; a child asks for it on one of its channels."""
+    """Whether to send `Have` updates on this channel. A child sets it on only one channel."""
 
 
 class OpenTaskResponse(Message, frozen=True, kw_only=True, tag="task_opened"):
-    """Parent: pages and pieces may be asked for. `complete`: it has all pieces.
+    """The parent's confirmation that it serves the task. `complete` means it has every piece.
 
-    `super_seeding` (BEP 16): the parent has all pieces, but tells each child by `Have` of different
-    ones, so that the children can exchange them. It gives any other piece as well. A child asks for
-    another piece only if nobody else gives anything soon.
+    With `super_seeding` (BEP 16), the parent has every piece but advertises different ones to each
+    child, so that the children exchange them with each other. It still serves unadvertised pieces,
+    but a child requests those only if no other parent delivers in time.
     """
 
     complete: bool
@@ -69,22 +70,22 @@ class OpenTaskResponse(Message, frozen=True, kw_only=True, tag="task_opened"):
 
 
 class TaskRefused(Message, frozen=True, kw_only=True, tag="task_refused"):
-    """Parent, instead of `OpenTaskResponse` or any time later: it does not serve this task (any more).
+    """The parent's refusal to serve the task, sent instead of `OpenTaskResponse` or later.
 
-    It closes the channel after it. If it is `busy`, the child tries again later, after a pause that
-    grows each time and has a random part.
+    The parent then closes the channel. If the code is `busy`, the child retries with increasing,
+    jittered backoff.
     """
 
     code: TaskRefusalCode
 
 
 class Have(Message, frozen=True, kw_only=True, tag="have"):
-    """Pieces that one has, as a slice of its bitmap. Only ever adds to what was said before.
+    """A slice of the sender's piece bitmap, which adds to all earlier slices.
 
-    In the bit order of BEP 3: the highest bit of the first byte is piece `first`. The parent sends
-    it after `OpenTaskResponse`, and again with new pieces, while it is downloading or super-seeding. The
-    child sends it to a super-seeding parent, on the channel on which it follows: these pieces need
-    not be offered, since the child has them or gets them from others.
+    The bit order follows BEP 3: the most significant bit of the first byte is piece `first`. A
+    parent that is downloading or super-seeding sends it after `OpenTaskResponse` and whenever new
+    pieces become available. A child sends it to a super-seeding parent, on the `follow` channel,
+    for pieces that it has or is fetching elsewhere and so need not be offered.
     """
 
     first: Annotated[int, Meta(ge=0, le=MAX_PIECES - 8, multiple_of=8)]
@@ -92,7 +93,7 @@ class Have(Message, frozen=True, kw_only=True, tag="have"):
 
 
 class DigestPageRequest(Message, frozen=True, kw_only=True, tag="get_pages"):
-    """Child: send `count` pages of one level of the digest tree, from page `first` on."""
+    """A child's request for `count` pages of one digest tree level, starting at page `first`."""
 
     level: Annotated[int, Meta(ge=0, le=7)]
     first: PieceIndex
@@ -100,7 +101,7 @@ class DigestPageRequest(Message, frozen=True, kw_only=True, tag="get_pages"):
 
 
 class DigestPageResponse(Message, frozen=True, kw_only=True, tag="page"):
-    """Parent: one page asked for by `DigestPageRequest`."""
+    """One of the pages requested by `DigestPageRequest`."""
 
     level: Annotated[int, Meta(ge=0, le=7)]
     index: PieceIndex
@@ -108,10 +109,10 @@ class DigestPageResponse(Message, frozen=True, kw_only=True, tag="page"):
 
 
 class PieceRequest(Message, frozen=True, kw_only=True, tag="request_piece"):
-    """Child: send piece `index`. The child chooses `request_id`, and uses it only once on a
-    channel.
+    """A child's request for piece `index`.
 
-    At most `MAX_OUTSTANDING_REQUESTS` requests may be open.
+    The child chooses `request_id` and never reuses it on a channel. At most 64 requests may be
+    outstanding.
     """
 
     request_id: RequestId
@@ -119,11 +120,11 @@ class PieceRequest(Message, frozen=True, kw_only=True, tag="request_piece"):
 
 
 class PieceQueued(Message, frozen=True, kw_only=True, tag="piece_queued"):
-    """Parent: the request still waits, since other children come first. Later requests on the same
-    channel wait behind it.
+    """The parent's notice that a request is queued behind those of other children.
 
-    Sent every two seconds, and a last time with `is_over` when the piece begins. A child keeps its
-    place if it cancels the request and makes another one.
+    Later requests on the same channel wait behind it. The notice is repeated every two seconds, and
+    sent a final time with `is_over` when the upload starts. A child keeps its position in the queue
+    if it cancels the request and sends another.
     """
 
     request_id: RequestId
@@ -131,13 +132,13 @@ class PieceQueued(Message, frozen=True, kw_only=True, tag="piece_queued"):
 
 
 class PieceRefused(Message, frozen=True, kw_only=True, tag="piece_refused"):
-    """Parent, instead of the piece: it does not have the piece."""
+    """The parent's response to a request for a piece that it does not have."""
 
     request_id: RequestId
 
 
 class PieceCancel(Message, frozen=True, kw_only=True, tag="cancel"):
-    """Child: the piece is no longer needed. Not answered. The piece may still come."""
+    """A child's cancellation of a request. It gets no response, and the piece may still arrive."""
 
     request_id: RequestId
 
@@ -154,24 +155,26 @@ PieceMessage = (
     | PieceRefused
     | PieceCancel
 )
-"""All messages that are allowed on a piece channel."""
+"""The messages allowed on a piece channel."""
 
 
 MAX_INLINE_CONTENT_BYTES = 64 * 1024
-"""Most bytes of content in one answer."""
+"""The limit on the total content in one response."""
 MAX_SUGGESTED_HOLDERS = 4
 
 
 class InlineContentRequest(Message, frozen=True, kw_only=True, tag="get_contents"):
-    """Any node, to a replica or holder: send the content of these tasks, if it is small."""
+    """A request to a replica or holder for the content of a batch of small tasks."""
 
     task_ids: TaskIdBatch
 
 
 class InlineContentEntry(CompactRecord, frozen=True):
-    """The whole content of one task, and the name of its manifest. The receiver verifies it by the
-    root in the manifest. Without `data` the content is not here, or not small. A replica then names
-    some complete holders."""
+    """The complete content of one task, and the hash of its manifest.
+
+    The receiver verifies the content against the manifest's root. `data` is None if the task is too
+    large or not cached by the responder, in which case a replica suggests some complete `holders`.
+    """
 
     manifest_name: Digest | None
     data: Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)] | None
@@ -179,6 +182,6 @@ class InlineContentEntry(CompactRecord, frozen=True):
 
 
 class InlineContentResponse(Message, frozen=True, kw_only=True, tag="contents"):
-    """Answers for the first tasks of the request, as many as fit."""
+    """The entries for as many leading tasks of the request as fit in one message."""
 
     contents: Annotated[tuple[InlineContentEntry, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
