@@ -1,4 +1,4 @@
-"""The documentation as a site: `make docs` writes it to `build/docs`."""
+"""Sphinx configuration, used by `make docs`."""
 
 project = "gossipcache"
 extensions = ["myst_parser"]
@@ -6,5 +6,5 @@ html_theme = "furo"
 html_title = "gossipcache"
 exclude_patterns = ["_templates"]
 myst_heading_anchors = 3
-# Files of the source that pages link to are no part of the site.
+# Some pages link to source files, which are not part of the site.
 suppress_warnings = ["myst.xref_missing"]

@@ -1,7 +1,7 @@
-"""Makes the documents that tell what the code says: messages, metrics, settings and errors.
+"""Generate the protocol, metrics, settings and errors reference pages from the code.
 
-python docs/generate.py            rewrites the files
-python docs/generate.py --check    exits 1 if one is out of date
+python docs/generate.py            rewrite the pages
+python docs/generate.py --check    exit with code 1 if a page is out of date
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from gossipcache.system.metrics import METRICS
 DOCS = Path(__file__).resolve().parent
 
 
-def protocol() -> str:
-    """The whole text of the protocol document."""
+def render_protocol() -> str:
+    """Render the wire protocol page from the message definitions."""
     modules = [gossipcache.protocol.manifest, gossipcache.protocol.policy] + [
-        importlib.import_module(f"gossipcache.protocol.messages.{found.name}")
-        for found in pkgutil.iter_modules(gossipcache.protocol.messages.__path__)
+        importlib.import_module(f"gossipcache.protocol.messages.{submodule.name}")
+        for submodule in pkgutil.iter_modules(gossipcache.protocol.messages.__path__)
     ]
-    sections = [section for module in modules for section in _module(module)]
+    sections = [section for module in modules for section in _render_module(module)]
     return (DOCS / "_templates/protocol-head.md").read_text() + "\n" + "\n".join(sections)
 
 
-def metrics() -> str:
-    """The whole text of the document about metrics."""
+def render_metrics() -> str:
+    """Render the metrics page from `METRICS`."""
     lines = ["| metric | kind | labels | meaning |", "|---|---|---|---|"]
     lines += [
         f"| `{metric.full_name}` | {metric.kind} | {', '.join(metric.labels)} | {metric.help} |"
@@ -53,72 +53,77 @@ def metrics() -> str:
     return (DOCS / "_templates/metrics-head.md").read_text() + "\n" + "\n".join(lines) + "\n"
 
 
-def _module(module: ModuleType) -> list[str]:
-    own = [
+def _render_module(module: ModuleType) -> list[str]:
+    structs = [
         kind
         for kind in vars(module).values()
         if inspect.isclass(kind) and issubclass(kind, Struct) and kind.__module__ == module.__name__
     ]
-    if not own:
+    if not structs:
         return []
     title = module.__name__.rpartition(".")[2].replace("_", " ").capitalize()
-    return [f"### {title}\n", _prose(module), *(_struct(kind) for kind in own)]
+    return [
+        f"### {title}\n",
+        _render_docstring(module),
+        *(_render_struct(kind) for kind in structs),
+    ]
 
 
-def _prose(subject: object) -> str:
+def _render_docstring(subject: object) -> str:
     return (inspect.getdoc(subject) or "").replace("\n    ", "\n        ") + "\n"
 
 
-def _struct(kind: type[Struct]) -> str:
+def _render_struct(kind: type[Struct]) -> str:
     info = types.type_info(kind)
     assert isinstance(info, types.StructType)
     form = f'message `"{info.tag}"`' if issubclass(kind, Message) else "part"
     if info.array_like:
         form += ", compact"
-    lines = [f"#### {kind.__name__} ({form})\n", _prose(kind)]
+    lines = [f"#### {kind.__name__} ({form})\n", _render_docstring(kind)]
     if info.fields:
-        notes = _field_notes(kind)
+        docs = _parse_field_docs(kind)
         lines += ["| field | type and limits | meaning |", "|---|---|---|"]
         lines += [
-            f"| `{field.encode_name}` | {_describe(field.type)} | {notes.get(field.name, '')} |"
+            f"| `{field.encode_name}` | {_describe_type(field.type)} | {docs.get(field.name, '')} |"
             for field in info.fields
         ]
     return "\n".join(lines) + "\n"
 
 
-def _field_notes(kind: type) -> dict[str, str]:
+def _parse_field_docs(kind: type) -> dict[str, str]:
     body = ast.parse(inspect.getsource(kind).lstrip()).body[0]
     assert isinstance(body, ast.ClassDef)
-    notes = {}
-    for field, after in zip(body.body, body.body[1:], strict=False):
+    docs = {}
+    for field, following in zip(body.body, body.body[1:], strict=False):
         if (
             isinstance(field, ast.AnnAssign)
             and isinstance(field.target, ast.Name)
-            and isinstance(after, ast.Expr)
-            and isinstance(after.value, ast.Constant)
+            and isinstance(following, ast.Expr)
+            and isinstance(following.value, ast.Constant)
         ):
-            notes[field.target.id] = " ".join(str(after.value.value).split())
-    return notes
+            docs[field.target.id] = " ".join(str(following.value.value).split())
+    return docs
 
 
-def _describe(kind: types.Type) -> str:
+def _describe_type(kind: types.Type) -> str:
     match kind:
         case types.Metadata():
-            return _describe(kind.type)
+            return _describe_type(kind.type)
         case types.BytesType() | types.StrType():
             name = "bytes" if isinstance(kind, types.BytesType) else "text"
-            return f"{name}{_range(kind.min_length, kind.max_length, ' long')}{_shape(kind)}"
+            length = _format_range(kind.min_length, kind.max_length, " long")
+            return f"{name}{length}{_format_pattern(kind)}"
         case types.IntType():
-            return f"integer{_range(kind.ge, kind.le, '')}"
+            return f"integer{_format_range(kind.ge, kind.le, '')}"
         case types.VarTupleType() | types.ListType():
-            size = _range(kind.min_length, kind.max_length, " items")
-            return f"array of {_describe(kind.item_type)}{size}"
+            size = _format_range(kind.min_length, kind.max_length, " items")
+            return f"array of {_describe_type(kind.item_type)}{size}"
         case types.TupleType():
-            return f"array of ({', '.join(_describe(item) for item in kind.item_types)})"
+            return f"array of ({', '.join(_describe_type(item) for item in kind.item_types)})"
         case types.DictType():
-            return f"map of {_describe(kind.key_type)} to {_describe(kind.value_type)}"
+            return f"map of {_describe_type(kind.key_type)} to {_describe_type(kind.value_type)}"
         case types.UnionType():
-            return " or ".join(_describe(item) for item in kind.types)
+            return " or ".join(_describe_type(item) for item in kind.types)
         case types.LiteralType():
             return " or ".join(f"`{value}`" for value in kind.values)
         case types.StructType():
@@ -131,12 +136,12 @@ def _describe(kind: types.Type) -> str:
             return type(kind).__name__.removesuffix("Type").lower()
 
 
-def _shape(kind: types.BytesType | types.StrType) -> str:
+def _format_pattern(kind: types.BytesType | types.StrType) -> str:
     pattern = kind.pattern if isinstance(kind, types.StrType) else None
     return "" if pattern is None else f", `{pattern}`".replace("|", "\\|")
 
 
-def _range(low: int | None, high: int | None, unit: str) -> str:
+def _format_range(low: int | None, high: int | None, unit: str) -> str:
     if low is None and high is None:
         return ""
     if low == high:
@@ -147,13 +152,14 @@ def _range(low: int | None, high: int | None, unit: str) -> str:
     return f", {low or 0} to {bound}{unit}"
 
 
-def settings() -> str:
-    """Each setting with its default and meaning."""
+def render_settings() -> str:
+    """Render the settings page from the fields of `NodeConfig`."""
     lines = [
         "# Settings\n",
         "Set these in `config.toml` in the node's home, or in the environment, where",
-        "`transfer.max_uploads` is `GOSSIPCACHE_TRANSFER_MAX_UPLOADS`. [limits.md](limits.md) has",
-        "what most users need. `gossipcache config show` prints what holds on a machine.\n",
+        "`transfer.max_uploads` is `GOSSIPCACHE_TRANSFER_MAX_UPLOADS`.",
+        "`gossipcache config show` prints the current values. For the most common settings, see",
+        "[Limit bandwidth and disk usage](../how-to/limit-resources.md).\n",
         "A flag overrides the environment, which overrides `config.toml`.",
         "`gossipcache config set KEY VALUE` and `config unset KEY` edit the file and keep its",
         "comments. `node start`, `node restart`, `cluster init` and `join` save their flags in it",
@@ -164,58 +170,60 @@ def settings() -> str:
         "|---|---|---|",
     ]
     flags = {flag.name: flag.help for flag in run_command.params if isinstance(flag, click.Option)}
-    notes = flags | _field_notes(config.NodeConfig)
-    notes["idle_timeout_s"] = "A node that was started automatically exits when idle this long."
+    docs = flags | _parse_field_docs(config.NodeConfig)
+    docs["idle_timeout_s"] = "A node that was started automatically exits when idle this long."
     for item in fields(config.NodeConfig):
         if is_dataclass(item.default_factory):
             group = item.default_factory
-            notes |= {f"{item.name}.{name}": note for name, note in _field_notes(group).items()}
+            docs |= {f"{item.name}.{name}": doc for name, doc in _parse_field_docs(group).items()}
     for setting in load_settings({}, {}, "", ""):
-        default = "" if setting.value in (None, (), "") else f"`{_value(setting.value)}`"
-        lines.append(f"| `{setting.key}` | {default} | {notes.get(setting.key, '')} |")
+        default = "" if setting.value in (None, (), "") else f"`{_format_value(setting.value)}`"
+        lines.append(f"| `{setting.key}` | {default} | {docs.get(setting.key, '')} |")
     return "\n".join(lines) + "\n"
 
 
-def _value(value: object) -> str:
+def _format_value(value: object) -> str:
     return ",".join(sorted(value)) if isinstance(value, frozenset) else str(value)
 
 
-def messages() -> str:
-    """Each kind of error, with its exit code and the usual next step."""
+def render_errors() -> str:
+    """Render the errors page from the subclasses of `GossipcacheError`."""
     lines = [
         "# Errors\n",
-        "A command that fails prints `error: CAUSE` and `hint: NEXT STEP` on stderr. With `--json` it",
-        "prints an object with the code too. In Python, each is a class in `gossipcache.errors`.\n",
-        "| exit | code | class | what it means | usual next step |",
+        "A failed command prints an `error:` line and a `hint:` line to stderr. With `--json`, it",
+        "prints an object that also has the error code. The classes are in `gossipcache.errors`.\n",
+        "| exit | code | class | meaning | default hint |",
         "|---|---|---|---|---|",
     ]
-    found = _subclasses(errors.GossipcacheError)
-    for kind in sorted(found, key=lambda kind: (kind.exit_code, kind.code)):
-        what = " ".join((kind.__doc__ or "").partition("\n\n")[0].split())
+    error_classes = _walk_subclasses(errors.GossipcacheError)
+    for kind in sorted(error_classes, key=lambda kind: (kind.exit_code, kind.code)):
+        summary = " ".join((kind.__doc__ or "").partition("\n\n")[0].split())
         names = f"{kind.exit_code} | `{kind.code}` | `{kind.__name__}`"
-        lines.append(f"| {names} | {what} | {kind.default_hint} |")
+        lines.append(f"| {names} | {summary} | {kind.default_hint} |")
     return "\n".join(lines) + "\n"
 
 
-def _subclasses(kind: type[errors.GossipcacheError]) -> Iterator[type[errors.GossipcacheError]]:
+def _walk_subclasses(
+    kind: type[errors.GossipcacheError],
+) -> Iterator[type[errors.GossipcacheError]]:
     yield kind
-    for each in kind.__subclasses__():
-        yield from _subclasses(each)
+    for subclass in kind.__subclasses__():
+        yield from _walk_subclasses(subclass)
 
 
 def main() -> None:
-    """Rewrites the documents, or with `--check` compares them."""
-    documents = {
-        "protocol": protocol,
-        "metrics": metrics,
-        "settings": settings,
-        "errors": messages,
+    """Rewrite the pages, or with `--check` verify that they are current."""
+    pages = {
+        "protocol": render_protocol,
+        "metrics": render_metrics,
+        "settings": render_settings,
+        "errors": render_errors,
     }
-    for name, make in documents.items():
-        target, made = DOCS / "reference" / f"{name}.md", make()
+    for name, render in pages.items():
+        target, text = DOCS / "reference" / f"{name}.md", render()
         if "--check" not in sys.argv:
-            target.write_text(made)
-        elif target.read_text() != made:
+            target.write_text(text)
+        elif target.read_text() != text:
             sys.exit(f"{target.name} is out of date: run python docs/generate.py")
 
 

@@ -39,7 +39,7 @@ def test_each_metric_that_is_named_exists(path: Path) -> None:
 def test_the_documentation_says_what_to_do_about_each_alert() -> None:
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text())
     assert alerts
-    links = re.findall(r"runbook: docs/operating\.md#(\w+)", RULES.read_text())
+    links = re.findall(r"runbook: docs/how-to/operate-cluster\.md#(\w+)", RULES.read_text())
     assert links == [alert.lower() for alert in alerts]
     text = (ROOT / "docs/how-to/operate-cluster.md").read_text()
     assert re.findall(r"^### (Gossipcache\w+)$", text, re.MULTILINE) == alerts

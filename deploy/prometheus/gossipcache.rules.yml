@@ -1,4 +1,4 @@
-# Alerts for a gossipcache cluster. docs/how-to/operate-cluster.md says what to do about each.
+# Alerts for a gossipcache cluster. The runbooks are in docs/how-to/operate-cluster.md.
 groups:
   - name: gossipcache
     rules:
@@ -7,7 +7,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is down"
           runbook: docs/how-to/operate-cluster.md#gossipcachenodedown
 
       - alert: GossipcacheClusterSplit
@@ -17,7 +17,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "some nodes see {{ $value }} members fewer than others"
+          summary: "some nodes see {{ $value }} fewer members than others"
           runbook: docs/how-to/operate-cluster.md#gossipcacheclustersplit
 
       - alert: GossipcacheCopiesMissing
@@ -25,14 +25,14 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} tasks have fewer copies than wanted"
+          summary: "{{ $value }} files have too few copies"
           runbook: docs/how-to/operate-cluster.md#gossipcachecopiesmissing
 
       - alert: GossipcacheNoSpace
         expr: increase(gossipcache_requests_without_room_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} had no room for an import or export"
+          summary: "{{ $labels.instance }} ran out of space for an import or export"
           runbook: docs/how-to/operate-cluster.md#gossipcachenospace
 
       - alert: GossipcacheDiskFull
@@ -47,21 +47,21 @@ groups:
         expr: increase(gossipcache_requests_without_content_total[15m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot get content that the cluster knows"
+          summary: "{{ $labels.instance }} cannot download a file because no copy is available"
           runbook: docs/how-to/operate-cluster.md#gossipcachecontentunavailable
 
       - alert: GossipcacheDiskDamaged
         expr: increase(gossipcache_pieces_rotten_total[1d]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has read back pieces that were bad"
+          summary: "{{ $labels.instance }} found corrupt pieces on its disk"
           runbook: docs/how-to/operate-cluster.md#gossipcachediskdamaged
 
       - alert: GossipcacheRecordsNotStored
         expr: increase(gossipcache_record_journal_failures_total[15m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "the disk of {{ $labels.instance }} refuses records"
+          summary: "{{ $labels.instance }} cannot write records to disk"
           runbook: docs/how-to/operate-cluster.md#gossipcacherecordsnotstored
 
       - alert: GossipcacheSlowNode
@@ -72,7 +72,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} wakes up {{ $value | humanizeDuration }} late"
+          summary: "{{ $labels.instance }} has an event loop lag of {{ $value | humanizeDuration }}"
           runbook: docs/how-to/operate-cluster.md#gossipcacheslownode
 
       - alert: GossipcacheRestarts
@@ -86,5 +86,5 @@ groups:
         expr: increase(gossipcache_background_bugs_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} met a bug, and goes on"
+          summary: "{{ $labels.instance }} hit an internal error"
           runbook: docs/how-to/operate-cluster.md#gossipcachebug

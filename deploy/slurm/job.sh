@@ -1,13 +1,13 @@
 #!/bin/bash
-# A job that reads one data set on all its machines, which get it from each other.
+# Distribute a dataset to every machine of a job, peer to peer.
 #
-#   sbatch --nodes 16 deploy/slurm/job.sh CODE_FILE CID [TAG]
+#   sbatch --nodes 16 deploy/slurm/job.sh TOKEN_FILE NAME [TAG]
 #
-# CODE_FILE has the output of `gossipcache cluster invite --ttl none`. All machines must see it.
+# Create TOKEN_FILE with `gossipcache cluster invite --ttl none -O`, on a shared file system.
 set -euo pipefail
 export code=$1 cid=$2 tag=${3:-}
 
-# Slurm ends all processes of a job with it. So the node runs in the job, on the local disk.
+# Slurm kills a job's processes when it ends, so each job runs its own nodes on local disk.
 srun --ntasks-per-node=1 --kill-on-bad-exit=1 bash -euo pipefail -c '
     # Each machine removes its home at the end, so the name must be unique even on a shared /tmp.
     GOSSIPCACHE_HOME=$(mktemp -d "/tmp/gossipcache-$SLURM_JOB_ID.XXXXXX")
@@ -16,6 +16,6 @@ srun --ntasks-per-node=1 --kill-on-bad-exit=1 bash -euo pipefail -c '
     gossipcache -q join "$code"
     gossipcache export -i "$cid" -t "$tag" -O "$GOSSIPCACHE_HOME/data" --link
 
-    # Your program stands here.
+    # Replace this with your program.
     ls -l "$GOSSIPCACHE_HOME/data"
 '

@@ -40,7 +40,7 @@ def test_guide_examples_print_documented_output(tmp_path: Path) -> None:
         printed = run(tmp_path, "-W", "error", "-c", "\n".join(STEPS)).splitlines()
     finally:
         run(tmp_path, "-m", "gossipcache", "node", "stop")
-    expected = ["7", *re.findall(r"print\(error\)  # (.*)", "".join(STEPS)), "model"]
+    expected = ["7", *re.findall(r"print\(error\.\w+\)  # (.*)", "".join(STEPS)), "model"]
     assert len(printed) == len(expected)
     for line, comment in zip(printed, expected, strict=True):
         assert re.fullmatch(".*".join(map(re.escape, comment.split("…"))), line)

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: gossipcache
-description: A file cache on every machine of a Kubernetes cluster, without a central server.
+description: A peer-to-peer file cache with one node on every machine.
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -1,16 +1,16 @@
-# The image that deploy/container/Containerfile makes.
+# An image built from deploy/container/Containerfile.
 image: gossipcache:latest
-# A secret whose key `code` has the output of `gossipcache cluster invite`; see docs/how-to/kubernetes.md.
+# A secret with an invite token under the key `code`; see docs/how-to/kubernetes.md.
 inviteSecret: gossipcache-invite
 port: 7101
-# What the cache may take of each machine's disk.
+# The maximum size of the store on each machine.
 quota: 100GiB
-# Machines fetch within their zone if they can.
+# Nodes prefer to download within their zone.
 zone: ""
-# On each machine: the cache, and the socket by which other pods use it.
+# Host directories for the store and for the socket that other pods connect to.
 dataFolder: /var/lib/gossipcache
 socketFolder: /run/gossipcache
-# For Prometheus; see docs/how-to/kubernetes.md.
+# Prometheus metrics; see docs/how-to/kubernetes.md.
 metrics:
   enabled: false
   port: 7812

@@ -68,7 +68,7 @@ spec:
             periodSeconds: 60
           resources: {{ toYaml .Values.resources | nindent 12 }}
           securityContext:
-            # The folders on the machine belong to root.
+            # The hostPath directories are owned by root.
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

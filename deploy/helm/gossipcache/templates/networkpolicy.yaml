@@ -1,4 +1,4 @@
-# Only nodes of the cache talk to each other. Any pod may read the metrics.
+# Restrict cluster traffic to gossipcache pods. Any pod may scrape the metrics.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

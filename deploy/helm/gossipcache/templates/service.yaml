@@ -1,4 +1,4 @@
-# The name by which new nodes find the others. It has an address for each node.
+# New nodes discover the cluster through this name, which resolves to every node.
 apiVersion: v1
 kind: Service
 metadata:
