@@ -1,8 +1,7 @@
-"""The one error tree.
+"""The exception hierarchy.
 
-Every class carries the `code` that stands in JSON output and on the wire, and the
-`exit_code` of the command line. A reply that carries a code is raised again on the other
-side as the same class (`from_code`).
+Each class has a `code`, which identifies it in JSON output and on the wire, and an `exit_code` for
+the CLI. `from_code` turns an error response back into an exception on the receiving side.
 """
 
 from __future__ import annotations
@@ -28,20 +27,20 @@ _FLAG_TO_KEYWORD = {
     "--timeout": "timeout_s",
     "--ttl": "ttl_s",
 }
-"""The flags of commands, as the library calls them."""
+"""CLI flags and the library keyword arguments that replace them in hints."""
 
 
 class GossipcacheError(Exception):
-    """Base of every error a user or a remote node can meet.
+    """Base class for all gossipcache errors.
 
-    `message` names what failed and its cause, `hint` the next step to try. As text, an error has
-    both, and the hint names arguments of the library instead of flags. As the cause in another
-    message, name only `message`.
+    `message` says what failed and why, and `hint` suggests a next step. `str(error)` includes both,
+    with CLI flags in the hint translated to keyword arguments. Use `message` alone when embedding
+    the error in another message.
     """
 
     code: ClassVar[str] = "error"
     exit_code: ClassVar[int] = 1
-    default_hint: ClassVar[str] = "run `gossipcache node status` and look at the node's log"
+    default_hint: ClassVar[str] = "run 'gossipcache node status' and check the node's log"
 
     def __init__(self, message: str, hint: str | None = None) -> None:
         super().__init__(message)
@@ -56,7 +55,7 @@ class GossipcacheError(Exception):
 
 
 class UsageError(GossipcacheError):
-    """A flag, a value or an input file is not what the command takes."""
+    """An option, argument or input file is invalid."""
 
     code = "usage"
     exit_code = 2
@@ -64,178 +63,179 @@ class UsageError(GossipcacheError):
 
 
 class WrongType(UsageError, TypeError):
-    """A program gave the library a value of a type that it does not take."""
+    """A library function was called with an argument of the wrong type."""
 
     code = "wrong_type"
-    default_hint = "see the documentation of the method"
+    default_hint = "see the method's documentation"
 
 
 class TaskNotFound(GossipcacheError):
-    """There is no such task: it was never imported, was deleted, or has expired."""
+    """The file is not in the cache: it was never imported, was deleted, or has expired."""
 
     code = "not_found"
     exit_code = 3
-    default_hint = "`gossipcache ls --all` shows all names, or import the file first"
+    default_hint = "run 'gossipcache ls --all' to list the available files"
 
 
 class NodeUnreachable(GossipcacheError):
-    """No node could be reached: the local one, or any that has a copy of the task."""
+    """The local node, or every node that has a copy of the file, is unreachable."""
 
     code = "unreachable"
     exit_code = 4
-    default_hint = "start one with `gossipcache node start`"
+    default_hint = "run 'gossipcache node start'"
 
 
 class TimedOut(GossipcacheError):
-    """The work did not end within its time limit."""
+    """The operation timed out."""
 
     code = "timeout"
     exit_code = 5
-    default_hint = "try again, or raise --timeout"
+    default_hint = "try again, or increase --timeout"
 
 
 class IntegrityError(GossipcacheError):
-    """Bytes, a digest or a signature are not what they must be; or all copies are damaged."""
+    """Data failed a digest or signature check, or every copy of it is corrupt."""
 
     code = "integrity"
     exit_code = 6
-    default_hint = "the data was not used; check where it comes from"
+    default_hint = "the data was rejected; check its source"
 
 
 class PartialFailure(GossipcacheError):
-    """The work took effect, but not everywhere yet."""
+    """The operation took effect, but has not completed on every node."""
 
     code = "partial"
     exit_code = 7
-    default_hint = "what is pending is done when the missing nodes answer"
+    default_hint = "the operation will complete when the remaining nodes are reachable"
 
 
 class Conflict(GossipcacheError):
-    """Something else already stands in this place."""
+    """The name or path is already in use."""
 
     code = "conflict"
     exit_code = 8
-    default_hint = "use another cid or tag, or delete the old one first"
+    default_hint = "use a different name or tag, or delete the existing entry first"
 
 
 class StaleVersion(Conflict):
-    """A manifest was signed for a version that its record has already."""
+    """The manifest was signed for a version that the record has already reached."""
 
     code = "outdated"
     default_hint = "try again"
     version: int = 0
-    """The version of the record."""
+    """The record's current version."""
 
 
 class PreconditionFailed(Conflict):
-    """Something else stands under a name than the condition of the request allows."""
+    """A conditional request did not match the current state of the entry."""
 
     code = "condition"
-    default_hint = "read it again, and decide anew"
+    default_hint = "read the current version, then try again"
 
 
 class NoSpace(GossipcacheError):
-    """The disk or the quota is full."""
+    """The disk is full or the cache quota is exhausted."""
 
     code = "no_space"
     exit_code = 9
-    default_hint = "free space on the disk"
+    default_hint = "free up disk space"
     required_bytes: int = 0
-    """What this node's store had no room for; 0 if another place is full, or a write failed."""
+    """The space that the local store could not reserve; 0 for a failed write or another disk."""
 
 
 class NotPermitted(GossipcacheError):
-    """The caller may not do this."""
+    """The caller does not have permission for this operation."""
 
     code = "not_permitted"
     exit_code = 10
-    default_hint = "ask the publisher or an operator"
+    default_hint = "ask the publisher or a cluster administrator"
 
 
 class Unauthenticated(NotPermitted):
-    """The request has no valid token."""
+    """The access token is missing or invalid."""
 
     code = "token"
-    default_hint = "ask for a token"
+    default_hint = "ask the node's administrator for an access token"
 
 
 class ClusterMismatch(NotPermitted):
-    """Two nodes belong to different clusters. No waiting mends that."""
+    """The two nodes belong to different clusters, so retrying will not help."""
 
     code = "other_cluster"
     default_hint = (
-        "run `gossipcache cluster invite` on a scheduler there, and `gossipcache join CODE` here"
+        "run 'gossipcache cluster invite' on a scheduler of the other cluster, "
+        "then 'gossipcache join TOKEN' on this machine"
     )
 
 
 class DuplicateNodeKey(Conflict):
-    """Two running nodes have the same key, as after a home or a disk was copied."""
+    """Two running nodes have the same key, usually because a home directory or disk was cloned."""
 
     code = "key_in_use"
     default_hint = (
-        "remove HOME/node.key on one of the two machines, and join again there by a new code"
+        "delete HOME/node.key on one of the two machines, then rejoin it with a new invite token"
     )
 
 
 class Interrupted(GossipcacheError):
-    """The user or the node's shutdown ended the work."""
+    """The operation was interrupted by the user or by a node shutdown."""
 
     code = "interrupted"
     exit_code = 130
-    default_hint = "run the command again; pieces already fetched are kept"
+    default_hint = "run the command again; downloads resume where they stopped"
 
 
 class ClockSkew(GossipcacheError):
-    """By the clock of another node, a task was imported in the future or has expired already."""
+    """The clocks differ so much that another node sees the file as future-dated or expired."""
 
     code = "clocks_differ"
-    default_hint = "set the clocks; `gossipcache doctor` compares them"
+    default_hint = "synchronize the clocks; run 'gossipcache doctor' to compare them"
 
 
 class SourceChanged(GossipcacheError):
-    """A file changed while it was read; nothing was stored."""
+    """The source file was modified while it was being read."""
 
     code = "source_changed"
-    default_hint = "import it again when nothing writes to it"
+    default_hint = "wait until nothing is writing to the file, then try again"
 
 
 class ProtocolError(GossipcacheError):
-    """A remote sent something outside the protocol; it was dropped."""
+    """The remote side violated the protocol."""
 
     code = "protocol"
     default_hint = "check that both nodes run compatible versions"
 
 
 class SelfConnection(ProtocolError):
-    """A node dialled itself."""
+    """The node connected to its own address."""
 
     code = "own_address"
-    default_hint = "name another member"
+    default_hint = "use the address of a different member"
 
 
 class UnsupportedVersion(GossipcacheError):
-    """A store, a config file or a remote speaks a version this program does not know."""
+    """A store, config file or remote node uses an unsupported format or protocol version."""
 
     code = "version"
     default_hint = "upgrade gossipcache on this machine"
 
 
 class HomeInUse(GossipcacheError):
-    """Another node process holds this home folder."""
+    """The home directory is locked by another node process."""
 
     code = "home_in_use"
-    default_hint = "stop the other node, or give another --home"
+    default_hint = "stop the other node, or use a different --home"
 
 
 class Busy(GossipcacheError):
-    """A limit of the remote is reached; the same request may succeed later."""
+    """The remote node is overloaded; the request can be retried later."""
 
     code = "busy"
     default_hint = "try again in a moment"
 
 
 class NotReady(GossipcacheError):
-    """A record replica cannot answer yet: it is recovering, or replicas disagree."""
+    """The record is temporarily unavailable because its replicas are recovering or disagree."""
 
     code = "not_ready"
     default_hint = "try again in a moment"
@@ -249,28 +249,31 @@ def _classes_by_code(cls: type[GossipcacheError]) -> dict[str, type[GossipcacheE
 
 
 def from_code(code: str, message: str, hint: str | None = None) -> GossipcacheError:
-    """The error that a remote or the control API named by `code`; unknown codes give the base."""
+    """Create the exception for an error code, or a plain `GossipcacheError` if it is unknown."""
     return _classes_by_code(GossipcacheError).get(code, GossipcacheError)(message, hint)
 
 
 def normalize_error(error: GossipcacheError | OSError) -> GossipcacheError:
-    """The error itself, or what the operating system refused as an error of this tree."""
+    """Convert an `OSError` with `from_os_error`, and return other errors unchanged."""
     return error if isinstance(error, GossipcacheError) else from_os_error(error)
 
 
 def from_os_error(error: OSError) -> GossipcacheError:
-    """What the operating system refused: `NoSpace`, `NotPermitted` or a plain error."""
+    """Map an `OSError` to `NoSpace`, `NotPermitted` or a plain `GossipcacheError`."""
     name = f" {error.filename!r}" if error.filename else ""
-    message = f"the system refused{name} ({error.strerror or error})"
+    action = f"cannot access{name}" if name else "system call failed"
+    message = f"{action}: {error.strerror or error}"
     if error.errno in _DISK_FULL_ERRNOS:
         return NoSpace(message)
     if error.errno == errno.EROFS:
-        return NotPermitted(message, "mount the disk for writing; the system's log may say why")
+        return NotPermitted(message, "check the system log, then remount the disk read-write")
     if error.errno in _PERMISSION_ERRNOS:
-        return NotPermitted(message, "check the owner and mode of the file and of its folder")
+        return NotPermitted(message, "check the owner and mode of the file and its directory")
     if error.errno == errno.EFBIG:
         return GossipcacheError(
-            f"a file would be larger than the file system or the limit of the node allows{name}",
-            "look at `ulimit -f`; run `gossipcache node stop` where it is unlimited, and try again",
+            f"cannot write{name or ' the file'}: it exceeds the file size limit of the file system "
+            "or the node",
+            "run 'gossipcache node stop', then try again from a shell where 'ulimit -f' is "
+            "unlimited",
         )
     return GossipcacheError(message, "check the path, then the node's log")

@@ -1,4 +1,4 @@
-"""Identifiers of nodes, tasks and digests, and network addresses."""
+"""Node ids, task ids and network addresses."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ TaskId = NewType("TaskId", bytes)
 NODE_ID_BYTES = 16
 TASK_ID_BYTES = 32
 MAX_CID_BYTES = 1280
-"""Enough for the longest key of S3, 1,024 bytes, with its bucket."""
+"""Large enough for the longest S3 key (1,024 bytes) plus its bucket name."""
 MAX_TAG_BYTES = 256
 
 _TASK_DOMAIN = b"gossipcache/task/1"
 _TASK_ID_CACHE_SIZE = 2048
-"""Remembered ids of names, since each is often asked for several times."""
+"""A single request usually derives the same id several times."""
 
 
 def derive_node_id(public_key: bytes) -> NodeId:
-    """The id of the node with this public key (32 bytes)."""
+    """Derive a node id from a 32-byte Ed25519 public key."""
     return NodeId(_blake2b(public_key, NODE_ID_BYTES))
 
 
 def parse_node_id(text: str) -> NodeId | None:
-    """Return the node id that `text` spells in hex, or None if it is not one."""
+    """Parse a hex node id, or return None if `text` is not one."""
     is_id = re.fullmatch(f"[0-9a-fA-F]{{{2 * NODE_ID_BYTES}}}", text)
     return NodeId(bytes.fromhex(text)) if is_id else None
 
@@ -50,41 +50,44 @@ def matches_node(selector: str, node_id_hex: str, *aliases: str) -> bool:
 
 @lru_cache(_TASK_ID_CACHE_SIZE)
 def derive_task_id(cid: str, tag: str) -> TaskId:
-    """The id of the task with this `cid` and `tag`. Length prefixes keep (a, bc) and (ab, c) apart.
-    Raises `UsageError` if the cid is empty or either is too long."""
+    """Derive the task id for `cid` and `tag`.
+
+    The parts are length-prefixed so that ("a", "bc") and ("ab", "c") hash differently. Raises
+    `UsageError` if the cid is empty or either part is too long.
+    """
     parts = (_TASK_DOMAIN, *encode_task_name(cid, tag))
     framed = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
     return TaskId(_blake2b(framed, TASK_ID_BYTES))
 
 
 def encode_task_name(cid: str, tag: str) -> tuple[bytes, bytes]:
-    """A task's name as bytes. Raises `UsageError` if the cid is empty or either is too long."""
+    """Encode `cid` and `tag` as UTF-8, raising `UsageError` if either is invalid."""
     name = (
-        _encode_name_part(cid, "cid", MAX_CID_BYTES),
+        _encode_name_part(cid, "name", MAX_CID_BYTES),
         _encode_name_part(tag, "tag", MAX_TAG_BYTES),
     )
     if not name[0]:
-        raise UsageError("the cid is empty", "name the task with -i CID")
+        raise UsageError("invalid name: must not be empty", "specify a name")
     return name
 
 
 def _blake2b(data: bytes, size: int) -> bytes:
-    from hashlib import blake2b  # a command, which needs no ids, starts without OpenSSL
+    from hashlib import blake2b  # Imported lazily so that the CLI starts without loading OpenSSL.
 
     return blake2b(data, digest_size=size).digest()
 
 
 def _encode_name_part(text: str, label: str, limit_bytes: int) -> bytes:
-    if not isinstance(text, str):  # a caller of the library without type checks
+    if not isinstance(text, str):  # Library callers may not use a type checker.
         raise WrongType(
-            f"the {label} is of type {type(text).__name__}", f"give the {label} as text"
+            f"invalid {label}: expected str, got {type(text).__name__}", f"pass the {label} as str"
         )
     try:
         encoded = text.encode()
     except UnicodeEncodeError as error:
-        raise UsageError(f"the {label} is not valid Unicode text") from error
+        raise UsageError(f"invalid {label}: not valid Unicode") from error
     if len(encoded) > limit_bytes:
-        raise UsageError(f"the {label} is {len(encoded)} bytes long, the limit is {limit_bytes}")
+        raise UsageError(f"invalid {label}: {len(encoded)} bytes long, the limit is {limit_bytes}")
     return encoded
 
 
@@ -93,8 +96,11 @@ DNS_PREFIX = "dns:"
 
 @dataclass(frozen=True, slots=True, order=True)
 class Address:
-    """A host and a port. The host is an IP address, or a name that a user gave. `dns:NAME` stands
-    for all addresses that the name has at a time."""
+    """A host and port.
+
+    The host is an IP address or a user-supplied hostname. `dns:NAME` refers to every address that
+    the name currently resolves to.
+    """
 
     host: str
     port: int
@@ -105,19 +111,19 @@ class Address:
 
     @property
     def is_dns(self) -> bool:
-        """Whether it stands for several nodes."""
+        """Whether this is a `dns:` address, which may resolve to several nodes."""
         return self.host.startswith(DNS_PREFIX)
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it."""
+        """Whether the address is reachable only from this machine."""
         if not is_ip_address(self.host):
             return self.host == "localhost"
         return ipaddress.ip_address(self.host).is_loopback
 
 
 def is_ip_address(host: str) -> bool:
-    """Whether `host` is an IP address (without a zone), so that no resolver is asked for it."""
+    """Return whether `host` is an IP literal without a scope id, and so needs no DNS lookup."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -126,7 +132,7 @@ def is_ip_address(host: str) -> bool:
 
 
 def is_unicast(host: str) -> bool:
-    """Whether `host` is the IP address of a single node."""
+    """Return whether `host` is a unicast IP address."""
     if not is_ip_address(host):
         return False
     address = ipaddress.ip_address(host)
@@ -134,7 +140,7 @@ def is_unicast(host: str) -> bool:
 
 
 def parse_address(text: str) -> Address:
-    """`HOST:PORT` or `[V6]:PORT` as an `Address`. Raises `UsageError`."""
+    """Parse `HOST:PORT` or `[IPV6]:PORT`, raising `UsageError` if it is malformed."""
     host, separator, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if (
@@ -145,5 +151,5 @@ def parse_address(text: str) -> Address:
         or not port.isdigit()
         or int(port) > 65535
     ):
-        raise UsageError(f"{text!r} is not an address", "write HOST:PORT, such as 127.0.0.1:7101")
+        raise UsageError(f"invalid address: {text!r}", "use HOST:PORT, such as 127.0.0.1:7101")
     return Address(host, int(port))

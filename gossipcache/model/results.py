@@ -1,6 +1,7 @@
-"""The results of all verbs: the same fields in JSON, in the library and from `Node`.
+"""Result types shared by `Node`, the Python library and the JSON output.
 
-Fields are never removed. Ids are hex text, sizes bytes, times seconds since 1970.
+Fields may be added but are never removed. Ids are hex strings, sizes are in bytes, and times are
+Unix timestamps.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from gossipcache.errors import GossipcacheError
 
 
 class ImportResult(Struct, frozen=True):
-    """`import`: the task as it is now in the cluster."""
+    """The result of `import`, describing the published entry."""
 
     cid: str
     tag: str
@@ -27,42 +28,40 @@ class ImportResult(Struct, frozen=True):
     already_present: bool
     seconds: float
     skipped: tuple[str, ...] = ()
-    """Paths in a folder that were left out: sockets, pipes, devices, unfinished outputs, and
-    homes of nodes."""
+    """Paths that were not imported: sockets, FIFOs, devices, partial exports and node homes."""
     warnings: tuple[str, ...] = ()
     expires_at: int | None = None
-    """In seconds since 1970. Later than the import asked for if another import needs the task."""
+    """Unix timestamp. May be later than requested if another import keeps the entry alive."""
     copies: int = 1
-    """How many nodes have all of it, as far as the import knows. Fewer than asked for if no other
-    node can take a copy now; a warning then says why."""
+    """Nodes known to have a complete copy. If fewer than requested, `warnings` explains why."""
     method: str = "copy"
-    """`link`, `reflink` or `copy`: how the store got the file."""
+    """How the file was added to the store: `link`, `reflink` or `copy`."""
 
 
 class TaskVersion(Struct, frozen=True):
-    """One version of a task."""
+    """One version in an entry's history."""
 
     version: int
     at: int
-    """When it was written, in seconds since 1970."""
+    """When the version was written, as a Unix timestamp."""
     publisher: str
     name: str
-    """The name of the publisher."""
+    """The publisher's node name."""
     digest: str
-    """Empty: the task was deleted."""
+    """Empty if this version is a deletion."""
 
 
 class WatchResult(Struct, frozen=True):
-    """`watch`: a later version of a task than the one that is known."""
+    """The result of `watch`: a version newer than the one the caller knows."""
 
     cid: str
     tag: str
     version: TaskVersion | None
-    """None: there was none in the given time."""
+    """None if no new version appeared before the timeout."""
 
 
 class HistoryResult(Struct, frozen=True):
-    """`history`: the last versions of a task, the present one last."""
+    """The result of `history`: an entry's recent versions, oldest first."""
 
     cid: str
     tag: str
@@ -70,11 +69,11 @@ class HistoryResult(Struct, frozen=True):
 
 
 class ClusterInfo(Struct, frozen=True):
-    """The settings and the revocations of the whole cluster."""
+    """The cluster policy: cluster-wide settings and revocations."""
 
     cluster_id: str
     number: int
-    """Grows with each change. 0: the node belongs to no cluster."""
+    """Increases with every policy change; 0 on a standalone node."""
     write: str
     encryption: str
     admission: str
@@ -83,30 +82,30 @@ class ClusterInfo(Struct, frozen=True):
     revoked_nodes: tuple[str, ...]
     closed_invites: tuple[str, ...]
     revoked_invites: tuple[str, ...]
-    """The nodes that came by these invites are revoked too."""
+    """Nodes that joined with these invites are revoked as well."""
 
 
 class InviteInfo(Struct, frozen=True):
-    """A code for new nodes."""
+    """An invite token that lets new nodes join the cluster."""
 
     code: str
     invite: str
-    """Its id, for `cluster revoke`."""
+    """The invite id, as accepted by `cluster revoke`."""
     role: str
-    """"auto": the first five nodes of a cluster become schedulers, later ones peers."""
+    """With `auto`, the first five nodes become schedulers and later ones become peers."""
     ends_at: int | None
-    """Seconds since 1970."""
+    """When the invite expires, as a Unix timestamp."""
 
 
 class KeyRotationProgress(Struct, frozen=True):
-    """How many nodes have a new certificate after the signing key was replaced."""
+    """The number of nodes that have renewed their certificate since a signing key rotation."""
 
     renewed: int
     nodes: int
 
 
 class HolderStatus(Struct, frozen=True):
-    """A node that has pieces of a task."""
+    """A node that has some or all pieces of an entry."""
 
     node: str
     name: str
@@ -114,12 +113,14 @@ class HolderStatus(Struct, frozen=True):
     pieces: int
     complete: bool
     reachable: bool
-    """Whether this node can connect to the holder now. `stat` tries this with the first eight
-    holders. All others are alive for the cluster, and count as reachable."""
+    """Whether this node can connect to the holder.
+
+    `stat` probes only the first eight holders. The rest are live members and are assumed reachable.
+    """
 
 
 class LocalCopy(Struct, frozen=True):
-    """What this node has of a task."""
+    """The state of this node's copy of an entry."""
 
     present: bool
     complete: bool
@@ -127,7 +128,7 @@ class LocalCopy(Struct, frozen=True):
 
 
 class StatResult(Struct, frozen=True):
-    """`stat`: the record of a task, with its replicas and holders."""
+    """The result of `stat`: an entry's metadata, record replicas and holders."""
 
     cid: str
     tag: str
@@ -135,7 +136,7 @@ class StatResult(Struct, frozen=True):
     size: int
     digest: str
     generation: int
-    """The version for which the content was published; later content has a higher one."""
+    """The record version at which this content was published. Newer content has a higher one."""
     piece_size: int
     pieces: int
     kind: str
@@ -147,12 +148,11 @@ class StatResult(Struct, frozen=True):
     expires_at: int | None
     warnings: tuple[str, ...] = ()
     names: dict[str, str] = field(default_factory=dict)
-    """The names of the publisher and the replicas, by id. Names that two of them share are left
-    out."""
+    """Node names of the publisher and the replicas, keyed by id. Ambiguous names are omitted."""
 
 
 class DownloadSource(Struct, frozen=True):
-    """A node that gave pieces of an export."""
+    """A node that served part of a download."""
 
     node: str
     name: str
@@ -160,7 +160,7 @@ class DownloadSource(Struct, frozen=True):
 
 
 class FetchResult(Struct, frozen=True):
-    """The content of a task that a node gives as an open file, and where it came from."""
+    """Metadata that accompanies the open file that a node returns for an export."""
 
     size: int
     resumed_bytes: int
@@ -168,20 +168,21 @@ class FetchResult(Struct, frozen=True):
     sources: tuple[DownloadSource, ...] = ()
     warnings: tuple[str, ...] = ()
     listing_size: int = 0
-    """Of a folder: the length of the listing at the head of the content. 0 for a file."""
+    """The length of the directory listing that precedes the content; 0 for a regular file."""
     executable: bool = False
-    """Whether the file is a program."""
     times: bytes = b""
-    """The modification times of the files, packed by `transfer.files.times`."""
+    """File modification times, as packed by `transfer.files.times`."""
     may_link: bool = False
-    """Whether the output may be a hard link to the file. The store knows of this link, and has made
-    the file read-only."""
+    """Whether the caller may hard-link the file.
+
+    If so, the store has recorded the link and made the file read-only.
+    """
     verified_mtime_ns: int | None = None
     """The modification time of the open file when the node verified it. A user can write to the
     file through a hard link, so the caller compares this after copying. None for a private file."""
 
     def to_export_result(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
-        """The result of the export that has put this content at `path`."""
+        """Build the result of exporting this content to `path`."""
         return ExportResult(
             path=path,
             size=self.size,
@@ -196,24 +197,24 @@ class FetchResult(Struct, frozen=True):
 
 
 class ExportResult(Struct, frozen=True):
-    """`export`: the output, and the nodes that gave the content."""
+    """The result of `export`: the output path and the nodes that served the content."""
 
     path: str
     size: int
     seconds: float
     bytes_by_source: dict[str, int]
-    """By the source's node id."""
+    """Bytes downloaded, keyed by node id."""
     resumed_bytes: int
     digest: str
     sources: tuple[DownloadSource, ...] = ()
-    """The same with names."""
+    """Like `bytes_by_source`, with node names."""
     warnings: tuple[str, ...] = ()
     method: str = "copy"
-    """`link`, `reflink` or `copy`: how the output was made of the node's own copy."""
+    """How the output was created from the cached copy: `link`, `reflink` or `copy`."""
 
 
 class DeletedCopy(Struct, frozen=True):
-    """A copy of a deleted task."""
+    """The deletion status of one node's copy."""
 
     node: str
     name: str
@@ -221,22 +222,22 @@ class DeletedCopy(Struct, frozen=True):
     dropped: bool
     """Whether the node confirmed the deletion in time."""
     cause: str = ""
-    """Why it did not confirm."""
+    """Why the deletion was not confirmed."""
 
 
 class DeleteResult(Struct, frozen=True):
-    """`delete`: the nodes that confirmed the deletion, and the others."""
+    """The result of `delete`: the nodes that have and have not confirmed the deletion."""
 
     confirmed: tuple[str, ...]
     pending: tuple[str, ...]
-    """These nodes drop their copy when they hear of the deletion. Some can be offline."""
+    """Nodes, possibly offline, that will drop their copy once they learn of the deletion."""
     record_copies: int
     copies: tuple[DeletedCopy, ...] = ()
-    """The same nodes with names, addresses and causes."""
+    """Details for each node in `confirmed` and `pending`."""
 
 
 class LocalTask(Struct, frozen=True):
-    """`ls`: one task held by this node."""
+    """An entry stored on this node, as listed by `ls`."""
 
     cid: str
     tag: str
@@ -251,90 +252,91 @@ class LocalTask(Struct, frozen=True):
 
 
 class NamedNode(Struct, frozen=True):
-    """A node by id and name. The name is the id if this node does not know it."""
+    """A node id and its name, which falls back to the id if it is unknown."""
 
     node: str
     name: str
 
 
 class DirectoryFile(Struct, frozen=True):
-    """A file in a folder of the cache, or a link to one."""
+    """A file, or a symlink to one, inside a cached directory."""
 
     path: str
     size: int
 
 
 class ClusterTask(Struct, frozen=True):
-    """`ls --all`: one task of the cluster."""
+    """An entry in the cluster, as listed by `ls --all`."""
 
     cid: str
     tag: str
     task_id: str
     size: int
     copies: int
-    """How many alive nodes have all of it."""
+    """The number of live nodes with a complete copy."""
     holders: tuple[NamedNode, ...]
-    """Up to eight of these nodes."""
+    """Up to eight of the nodes counted in `copies`."""
     created_at: int
-    """When it was published."""
+    """When the entry was published, as a Unix timestamp."""
     publisher: NamedNode
 
 
 class ClusterTasks(Struct, frozen=True):
-    """`ls --all`: the tasks of the cluster, by cid and tag."""
+    """One page of `ls --all`, sorted by cid and tag."""
 
     tasks: tuple[ClusterTask, ...]
     silent: tuple[NamedNode, ...]
-    """Schedulers that did not answer. Tasks can be missing because of them."""
+    """Schedulers that did not respond. If there are any, the list may be incomplete."""
     next: tuple[str, str] | None = None
-    """More tasks follow after this cid and tag."""
+    """The (cid, tag) cursor for the next page, or None on the last page."""
 
 
 class TransferInfo(Struct, frozen=True):
-    """A node that fetches a task now. Small tasks arrive so quickly that they are not listed."""
+    """A download in progress. Small files finish too quickly to be listed."""
 
     cid: str
     tag: str
     size: int
     node: NamedNode
     sources: tuple[NamedNode, ...]
-    """The nodes that were assigned as sources."""
+    """The parents that the scheduler assigned."""
     pieces_present: int
     pieces: int
 
 
 class ClusterTransfers(Struct, frozen=True):
-    """The transfers of the cluster. `silent`: see `ClusterTasks`."""
+    """All downloads in progress in the cluster."""
 
     transfers: tuple[TransferInfo, ...]
     silent: tuple[NamedNode, ...]
+    """Schedulers that did not respond."""
 
 
 class ChangeEvent(Struct, frozen=True):
-    """One change of a task, with the node that made it."""
+    """A change to an entry, and the node that made it."""
 
     cid: str
     tag: str
     version: int
     at: int
-    """In seconds since 1970."""
+    """When the change was made, as a Unix timestamp."""
     node: NamedNode
     action: str
     """`published`, `replaced` or `deleted`."""
     digest: str
-    """Of the new content. Empty: the task was deleted."""
+    """The digest of the new content; empty for a deletion."""
 
 
 class ClusterChanges(Struct, frozen=True):
-    """The last changes in the cluster, the latest first. `silent`: see `ClusterTasks`."""
+    """Recent changes in the cluster, newest first."""
 
     changes: tuple[ChangeEvent, ...]
     silent: tuple[NamedNode, ...]
+    """Schedulers that did not respond."""
 
 
 class GcResult(Struct, frozen=True):
-    """`gc`: the removed tasks (with `dry_run`, tasks that would be removed), and how many tasks had
-    to stay."""
+    """The result of `gc`. With `dry_run`, `removed` lists what would have been removed."""
 
     removed: tuple[str, ...]
     freed_bytes: int
@@ -343,29 +345,29 @@ class GcResult(Struct, frozen=True):
 
 
 class StoreLookup(Struct, frozen=True):
-    """Which content the store has of some tasks. Task ids are in hex."""
+    """The result of looking up several tasks in the local store."""
 
     digests: dict[str, str]
-    """The digest of each task of which the store has a complete copy."""
+    """The digest of each task with a complete local copy, keyed by hex task id."""
     quota_bytes: int
     deleted: tuple[str, ...] = ()
-    """The other tasks whose record is known to be a tombstone."""
+    """Ids of the remaining tasks that are known to have been deleted."""
 
 
 class VerifyResult(Struct, frozen=True):
-    """`verify`: the tasks with bad pieces."""
+    """The result of `verify`: the entries that have corrupt pieces."""
 
     checked: int
     bad: dict[str, tuple[int, ...]]
-    """By cid, for all tags together."""
+    """Indexes of corrupt pieces, keyed by cid and merged across tags."""
     repaired: dict[str, tuple[int, ...]]
     rotten: tuple[CorruptTask, ...] = ()
-    """The same by task."""
+    """Details for each corrupt entry."""
     unchecked: tuple[UncheckedTask, ...] = ()
 
 
 class CorruptTask(Struct, frozen=True):
-    """A task with bad pieces; `repaired`: it is whole again."""
+    """An entry in which `verify` found corrupt pieces."""
 
     cid: str
     tag: str
@@ -373,13 +375,13 @@ class CorruptTask(Struct, frozen=True):
     bad: tuple[int, ...]
     repaired: bool
     lost: bool = False
-    """No node can give a good copy of the bad pieces."""
+    """Whether no node has an intact copy of the corrupt pieces."""
     cause: str = ""
-    """Why it is not repaired."""
+    """Why the repair failed."""
 
 
 class UncheckedTask(Struct, frozen=True):
-    """A task that could not be verified, with the code and message of the error."""
+    """An entry that could not be verified, with the error code and message."""
 
     cid: str
     tag: str
@@ -389,12 +391,12 @@ class UncheckedTask(Struct, frozen=True):
 
 
 class LimitsInfo(Struct, frozen=True):
-    """`limits`: rates in bytes a second, None for no limit."""
+    """The result of `limits`. Rates are in bytes per second, and None means unlimited."""
 
     upload_rate: int | None
     download_rate: int | None
     task_upload_rate: int | None
-    """The limit of each task that is not in `tasks`."""
+    """The default for entries that are not listed in `tasks`."""
     task_download_rate: int | None
     max_uploads: int
     uploads_running: int
@@ -403,7 +405,7 @@ class LimitsInfo(Struct, frozen=True):
 
 
 class TaskLimits(Struct, frozen=True):
-    """The limits of one task. Cid and tag are empty if it is not stored here."""
+    """Rate limits for one entry. `cid` and `tag` are empty if it is not stored locally."""
 
     task_id: str
     cid: str
@@ -413,7 +415,7 @@ class TaskLimits(Struct, frozen=True):
 
 
 class MemberInfo(Struct, frozen=True):
-    """One row of `members`."""
+    """A cluster member, as listed by `members`."""
 
     id: str
     name: str
@@ -425,14 +427,13 @@ class MemberInfo(Struct, frozen=True):
     protocol_max: int = 1
     zone: str = ""
     reachable: bool = True
-    """Whether the member answers the probes of the cluster. False as soon as it is suspected."""
+    """Whether the member responds to probes. False as soon as it is suspected."""
     invite: str = ""
-    """The invite by which the member came, in hex."""
+    """The id of the invite that the member joined with."""
 
 
 class ClockOffset(Struct, frozen=True):
-    """How far another member's clock is ahead of this node's (negative: behind), with an error of
-    up to `within_s`."""
+    """A member's clock offset from this node (positive if ahead), accurate to `within_s`."""
 
     node: str
     name: str
@@ -441,8 +442,7 @@ class ClockOffset(Struct, frozen=True):
 
 
 class JoinFailure(Struct, frozen=True):
-    """Why a node cannot join its cluster: the code of an error, its message with the cause, and the
-    next step."""
+    """The error that prevents a node from joining its cluster."""
 
     code: str
     message: str
@@ -450,17 +450,17 @@ class JoinFailure(Struct, frozen=True):
 
 
 class ProbedNode(Struct, frozen=True):
-    """A node that was asked whether it can be reached."""
+    """The result of probing a node for reachability."""
 
     id: str
     name: str
     address: str
     failure: str
-    """Why it gave no answer; empty if it did."""
+    """Why the probe failed; empty on success."""
 
 
 class FailedExport(Struct, frozen=True):
-    """The error of an export, at `at` (seconds since 1970)."""
+    """The error from a failed export, and its Unix timestamp."""
 
     at: int
     code: str
@@ -469,12 +469,12 @@ class FailedExport(Struct, frozen=True):
 
 
 class TaskDiagnosis(Struct, frozen=True):
-    """`doctor -i CID`: the schedulers with the record of a task, and the nodes with its content."""
+    """The state of an entry's schedulers and holders, as reported by `doctor`."""
 
     schedulers: tuple[ProbedNode, ...]
     holders: tuple[ProbedNode, ...]
     failed_export: FailedExport | None
-    """The error of the last export at this node, if any."""
+    """The error from the most recent export on this node, if it failed."""
 
 
 class Reachability(Struct, frozen=True):
@@ -483,15 +483,15 @@ class Reachability(Struct, frozen=True):
     node: str
     name: str
     failure: str
-    """Why it cannot connect by TCP. Empty if it can."""
+    """Why the member cannot connect over TCP; empty if it can."""
     datagrams: bool
     """Whether its UDP datagrams arrive."""
     on_request: bool = False
-    """Whether it gets content all the same: a scheduler asks this node to dial the other one."""
+    """Whether the member can still download from this node through a reverse connection."""
 
 
 class RingShare(Struct, frozen=True):
-    """The fraction of the ring that a scheduler owns, 0 to 1."""
+    """The fraction of the hash ring that a scheduler owns, from 0 to 1."""
 
     id: str
     name: str
@@ -499,7 +499,7 @@ class RingShare(Struct, frozen=True):
 
 
 class RingResult(Struct, frozen=True):
-    """`ring`: the share of each scheduler. With a cid, also the replicas of its record."""
+    """The result of `ring`: each scheduler's share and, given a cid, its record replicas."""
 
     epoch: str
     schedulers: tuple[RingShare, ...]
@@ -508,7 +508,7 @@ class RingResult(Struct, frozen=True):
 
 
 class NodeStatus(Struct, frozen=True):
-    """`node status`."""
+    """The result of `node status`."""
 
     id: str
     name: str
@@ -522,16 +522,18 @@ class NodeStatus(Struct, frozen=True):
     pid: int
     metrics: dict[str, int] = field(default_factory=dict)
     records: int = 0
-    """The number of records at this node."""
+    """The number of records that this node stores."""
     low_limits: dict[str, int] = field(default_factory=dict)
-    """The limits of the process that are too low, and that only root can raise. A negative
-    `PRIORITY` is lower than the priority of other programs."""
+    """Resource limits that are too low and that only root can raise.
+
+    A negative `PRIORITY` means that the node runs at reduced CPU priority.
+    """
     quota_bytes: int = 0
     """The limit on `store_bytes`."""
 
 
 class DrainResult(Struct, frozen=True):
-    """`node drain`: the number of tasks on this node, and what other nodes had to fetch of them."""
+    """The result of `node drain`: the number of local entries, and how much had to be copied."""
 
     tasks: int
     copied: int
@@ -539,19 +541,18 @@ class DrainResult(Struct, frozen=True):
 
 
 class PushedCopy(Struct, frozen=True):
-    """A node that should get a copy."""
+    """The state of the copy on one target node of a push."""
 
     node: str
     name: str
     state: str
-    """`complete`: the node has all of the content. `fetching`: the node fetches the content (only
-    if nobody waits for the copies). `missing`: the node does not fetch the content."""
+    """`complete`, `fetching` (only if the caller did not wait) or `missing` (not downloading)."""
     cause: str = ""
     """Why the copy is missing."""
 
 
 class PushResult(Struct, frozen=True):
-    """`push`: the chosen nodes, by name."""
+    """The result of `push`, with one item in `copies` per target node, sorted by name."""
 
     cid: str
     tag: str
@@ -562,21 +563,24 @@ class PushResult(Struct, frozen=True):
 
 
 class FollowedTask(Struct, frozen=True):
-    """`follow`: a task whose newest content this node keeps."""
+    """An entry whose latest version this node keeps cached, as listed by `follow`."""
 
     cid: str
     tag: str
     state: str
-    """`complete`: the newest content is here. `fetching`: it is on its way. `waiting`: the task has
-    no content now. `missing`: this node cannot get the content, and tries again."""
+    """One of `complete`, `fetching`, `waiting` and `missing`.
+
+    `waiting` means that nothing is published. `missing` means that the download failed and will be
+    retried.
+    """
     digest: str
-    """Of the newest content. Empty: there is none."""
+    """The digest of the latest content; empty if there is none."""
     cause: str = ""
-    """Why it is missing."""
+    """Why the content is missing."""
 
 
 class UnreplicatedTask(Struct, frozen=True):
-    """A task that only this node has."""
+    """An entry whose only copy is on this node."""
 
     cid: str
     tag: str
@@ -584,26 +588,26 @@ class UnreplicatedTask(Struct, frozen=True):
 
 
 class UnreplicatedTasks(Struct, frozen=True):
-    """The tasks without a copy on any other live node, by cid and tag. `unchecked`: how many tasks
-    were not checked for lack of time."""
+    """Entries with no copy on any other live node, sorted by cid and tag."""
 
     tasks: tuple[UnreplicatedTask, ...]
     unchecked: int
+    """The number of entries that were not checked before the timeout."""
 
 
 class Progress(Struct, frozen=True):
-    """The progress of a running verb."""
+    """A progress report for a running operation."""
 
     phase: str
     done_bytes: int
     total_bytes: int
     sources: dict[str, int] = field(default_factory=dict)
     waits_for: str = ""
-    """The nodes that should give but do not, with the reasons. Empty while bytes come in."""
+    """The nodes that the transfer is stalled on, and why. Empty while data is arriving."""
 
 
 BatchItemResult = ImportResult | ExportResult | GossipcacheError
-"""The result or error of one of many imports or exports."""
+"""The outcome of one item in a batch import or export."""
 
 
 ProgressCallback = Callable[[Progress], None]

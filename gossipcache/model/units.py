@@ -1,4 +1,4 @@
-"""Sizes, rates and durations as people write them, and back to text."""
+"""Parse and format human-readable sizes, rates, durations and timestamps."""
 
 from __future__ import annotations
 
@@ -20,81 +20,88 @@ _BIT_FACTORS = {
 _DURATION_FACTORS = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _QUANTITY_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)")
 MIN_RATE = 16 * 1024
-"""Other nodes take a slower sender for stalled."""
+"""The lowest rate limit, in bytes per second. Peers would treat a slower sender as stalled."""
 _MAX_DURATION_S = 100 * 365 * 86400.0
 _MAX_TIMESTAMP_S = 253_402_214_400.0
-"""The last day that `datetime` knows: 9999-12-31."""
+"""9999-12-31, the last day that `datetime` can represent."""
 
 
 def parse_size(text: str) -> int:
-    """Bytes in `text`: `4096`, `64KiB` and `64K` (1024), `1.5GB` (1000). Raises `UsageError`."""
+    """Parse a size such as `4096`, `64KiB` or `1.5GB` into bytes.
+
+    `K` and `KiB` mean 1024, and `KB` means 1000. Raises `UsageError` for invalid input.
+    """
     value = _parse_quantity(text, _SIZE_FACTORS)
     if value is None or value >= 2**63:
-        raise UsageError(f"{text!r} is not a size", "write a number and a unit, such as 64KiB")
+        raise UsageError(f"invalid size: {text!r}", "use a number and a unit, such as 64KiB")
     return int(value)
 
 
 def parse_size_or_percentage(text: str) -> tuple[int, float]:
     """Return `(bytes, 0)` for a size such as `10GiB`, or `(0, fraction)` for one such as `5%`.
 
-    Raises `UsageError`.
+    Raises `UsageError` for invalid input.
     """
     number, percent_sign, rest = text.strip().partition("%")
     value = _parse_quantity(number, {"": 1} if percent_sign else _SIZE_FACTORS)
     if value is None or rest or value > (100 if percent_sign else 2**63):
         raise UsageError(
-            f"invalid size or percentage: {text!r}", "write a size such as 10GiB, or 0% to 100%"
+            f"invalid size or percentage: {text!r}", "use a size such as 10GiB, or 0% to 100%"
         )
     return (0, value / 100) if percent_sign else (int(value), 0)
 
 
 def parse_rate(text: str) -> int:
-    """Bytes a second in `text`, a size with or without `/s`: `100MiB/s`, or bits as networks count
-    them: `25Gbit/s`; 0 for `none`, that is for no limit. Raises `UsageError`."""
+    """Parse a rate such as `100MiB/s` or `25Gbit/s` into bytes per second.
+
+    The `/s` suffix is optional. `none` means unlimited and returns 0. Raises `UsageError` for
+    invalid input.
+    """
     if text.strip() == "none":
         return 0
     # Units are otherwise case-insensitive, but "Mb" and "Mbps" conventionally mean bits.
     quantity = re.sub(r"(?<=[KMG])b(ps)?$", "bit", text.strip().removesuffix("/s"))
     rate = _parse_quantity(quantity, _SIZE_FACTORS | _BIT_FACTORS)
     if rate is None:
-        hint = "write a number and a unit, such as 100MiB/s or 1Gbit/s, or none"
-        raise UsageError(f"{text!r} is not a rate", hint)
+        hint = "use a number and a unit, such as 100MiB/s or 1Gbit/s, or 'none'"
+        raise UsageError(f"invalid rate: {text!r}", hint)
     return validate_rate(rate)
 
 
 def validate_rate(rate: float) -> int:
-    """`rate`, which is 0 or at least `MIN_RATE`. Raises `UsageError`."""
+    """Return `rate` as an int, raising `UsageError` unless it is 0 or at least `MIN_RATE`."""
     if rate and not MIN_RATE <= rate < 2**63:
         raise UsageError(
-            f"{rate} bytes a second is out of range",
-            f"give at least {MIN_RATE // 1024}KiB/s, or none for no limit",
+            f"invalid rate: {rate} bytes per second is out of range",
+            f"use at least {MIN_RATE // 1024}KiB/s, or 'none' for no limit",
         )
     return int(rate)
 
 
 def parse_duration(text: str) -> float:
-    """Seconds in `text`: `30s`, `10m`, `2h`, `7d`, `500ms`, or a bare number. At most 100 years.
+    """Parse a duration such as `500ms`, `30s`, `10m`, `2h` or `7d` into seconds.
 
-    Raises `UsageError`.
+    A bare number means seconds. Raises `UsageError` for invalid input or more than 100 years.
     """
     value = _parse_quantity(text, _DURATION_FACTORS)
     if value is None or value > _MAX_DURATION_S:
-        raise UsageError(f"{text!r} is not a duration", "write a number and a unit, such as 30s")
+        raise UsageError(f"invalid duration: {text!r}", "use a number and a unit, such as 30s")
     return value
 
 
 def parse_lifetime(text: str) -> float:
-    """The same, but a number needs its unit: `24` could mean hours. Raises `UsageError`."""
+    """Parse a duration that must have a unit, because a bare `24` could be meant as hours."""
     if text.strip().isdigit():
         number = text.strip()
         raise UsageError(
-            f"{text!r} has no unit", f"write {number}h for hours, or {number}d for days"
+            f"invalid duration: {text!r} has no unit",
+            f"use {number}h for hours or {number}d for days",
         )
     return parse_duration(text)
 
 
 def format_size(size_bytes: float) -> str:
-    """`count` bytes as a person reads them: `1.5 MiB`."""
+    """Format a byte count with a binary unit, such as `1.5 MiB`."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if size_bytes < 1024:
             return f"{size_bytes:.0f} B" if unit == "B" else f"{size_bytes:.1f} {unit}"
@@ -103,12 +110,12 @@ def format_size(size_bytes: float) -> str:
 
 
 def format_count(count: int, noun: str, plural: str = "") -> str:
-    """A number of things: `1 piece`, `3 pieces`."""
+    """Format a count with a singular or plural noun, such as `1 piece` or `3 pieces`."""
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
 def format_age(seconds: float) -> str:
-    """A time span as a person reads it: `45 s`, `12 min`, `3 h`, `20 d`."""
+    """Format a duration in its largest unit, such as `45 s`, `12 min`, `3 h` or `20 d`."""
     for unit, length_s in (("d", 86400), ("h", 3600), ("min", 60)):
         if seconds >= length_s:
             return f"{seconds / length_s:.0f} {unit}"
@@ -116,9 +123,8 @@ def format_age(seconds: float) -> str:
 
 
 def format_time(timestamp: float, now: float) -> str:
-    """When `at` was (seconds since 1970) in this machine's time zone: `12:03`, with the date if
-    that was not today."""
-    from datetime import datetime  # few commands need it
+    """Format a Unix timestamp as local time, including the date unless it is today."""
+    from datetime import datetime  # Imported lazily because few commands need it.
 
     then, today = (
         datetime.fromtimestamp(_clamp_timestamp(timestamp)),
@@ -128,14 +134,14 @@ def format_time(timestamp: float, now: float) -> str:
 
 
 def format_utc(timestamp: float) -> str:
-    """`at` (seconds since 1970) as `2026-01-31 12:03:00Z`."""
+    """Format a Unix timestamp as UTC, such as `2026-01-31 12:03:00Z`."""
     from datetime import UTC, datetime
 
     return f"{datetime.fromtimestamp(_clamp_timestamp(timestamp), UTC):%Y-%m-%d %H:%M:%SZ}"
 
 
 def _clamp_timestamp(timestamp: float) -> float:
-    """`at`, or the nearest time that has a date. Other nodes name any number."""
+    """Clamp a timestamp to the range of `datetime`, because remote nodes can send any value."""
     return min(max(timestamp, 0.0), _MAX_TIMESTAMP_S)
 
 

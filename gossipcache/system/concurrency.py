@@ -1,11 +1,11 @@
-"""Runs work at the same time: in the background, beside other work, and in threads.
+"""Trio helpers for supervising background tasks and running work concurrently.
 
-A node runs some thirty loops. If one raises, Trio ends all of them, and with them the process. So a
-full disk would stop the node. Therefore each loop runs under `supervise`, and each piece of work
-that a loop starts runs under `attempt`.
+A node runs about thirty background loops. An unhandled exception in one would cancel all the
+others, so even a full disk would crash the node. Each loop therefore runs under `supervise`, and
+each task that it spawns under `run_and_log_errors`.
 
-Refusals of a disk, the network or another node are expected. Any other exception is a bug. The log
-gets the traceback, and the simulator reports the bug.
+OS errors, `NoSpace` and `NotPermitted` are expected and logged as warnings. Any other exception is
+a bug: it is logged with a traceback, which also fails a simulation.
 """
 
 from __future__ import annotations
@@ -34,11 +34,10 @@ async def supervise(
     loop: Callable[[], Awaitable[object]],
     fatal: tuple[type[Exception], ...] = (),
 ) -> None:
-    """Runs `loop` until it returns or is cancelled. After an error, `loop` starts again in 1 to 60
-    seconds.
+    """Run `loop` until it returns, restarting it with exponential backoff if it raises.
 
-    So `loop` must not keep state in local variables that has to survive a failure. Raises the
-    errors in `fatal`, which end the node.
+    State that must survive a restart cannot live in the loop's local variables. Exceptions listed
+    in `fatal` propagate and stop the node.
     """
     delay_s = INITIAL_RESTART_DELAY_S
     while True:
@@ -55,7 +54,7 @@ async def supervise(
 async def run_and_log_errors(
     metrics: Metrics, description: str, work: Callable[..., Awaitable[object]], *args: object
 ) -> None:
-    """Runs `work` once. Its failure ends nothing else."""
+    """Run `work` once, logging any exception instead of propagating it."""
     with log_errors(metrics, description):
         await work(*args)
 
@@ -64,8 +63,7 @@ async def run_and_log_errors(
 def log_errors(
     metrics: Metrics, description: str, fatal: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
-    """An exception ends this block only, unless it is one of `fatal`. `what` names the work in the
-    log."""
+    """Log and suppress exceptions from the block, except for those listed in `fatal`."""
     try:
         yield
     except fatal:
@@ -81,14 +79,14 @@ def log_errors(
 
 
 def log_failure(metrics: Metrics, description: str, error: BaseException) -> None:
-    """Logs and counts an exception that ended some background work."""
+    """Log and count an exception raised by a background task."""
     causes = list(_causes(error))
     if all(isinstance(cause, OSError | NoSpace | NotPermitted) for cause in causes):
         metrics.count("background_refusals")
-        _log.warning("%s stopped (%s); it is tried again", description, causes[0])
+        _log.warning("%s failed, will retry: %s", description, causes[0])
     else:
         metrics.count("background_bugs")
-        _log.error("%s failed, which is a bug; it is tried again", description, exc_info=error)
+        _log.error("unexpected error in %s, will retry", description, exc_info=error)
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -102,7 +100,7 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 async def for_each_concurrent(
     items: Iterable[T], run: Callable[[T], Awaitable[None]], *, limit: int
 ) -> None:
-    """Runs `run` for each item, for some of them at the same time."""
+    """Call `run` on every item, with at most `limit` calls in progress at a time."""
     pending = iter(items)
 
     async def worker() -> None:
@@ -115,7 +113,7 @@ async def for_each_concurrent(
 
 
 async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
-    """The result of `work`, or its error."""
+    """Run `work` and return its result, or the gossipcache or OS error that it raised."""
     try:
         return await work()
     except (GossipcacheError, OSError) as error:
@@ -125,9 +123,9 @@ async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheEr
 async def run_with_background(
     background: Callable[[], Awaitable[object]], work: Callable[[], Awaitable[R]]
 ) -> R:
-    """Runs `work`, with `companion` at the same time. `companion` is cancelled when `work` ends.
+    """Run `work` concurrently with `background`, which is cancelled when `work` finishes.
 
-    An error of `work` is raised itself, not in the group that a nursery makes.
+    An exception from `work` propagates as is, without being wrapped in an exception group.
     """
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
@@ -150,19 +148,23 @@ def only_error(error: BaseException) -> BaseException:
 
 
 class Wakeup:
-    """Lets the loop that drives a core sleep until its deadline, or until the core has changed. One
-    loop waits; any code may ring."""
+    """An auto-resetting event with a single waiter.
+
+    It lets the loop that drives a state machine sleep until its next deadline or a state change.
+    """
 
     def __init__(self) -> None:
         self._event = trio.Event()
 
     def notify(self) -> None:
-        """Ends the current wait. Without one, the next wait ends at once."""
+        """Wake the waiter, or make the next wait return immediately if there is none."""
         self._event.set()
 
     async def wait_until(self, deadline: float | None) -> bool:
-        """Waits for a ring until `deadline` (monotonic s; None: without end). Returns whether it
-        rang."""
+        """Wait for `notify` or until `deadline`, and return whether `notify` was called.
+
+        `deadline` is on Trio's clock. None waits indefinitely.
+        """
         with trio.move_on_at(math.inf if deadline is None else deadline):
             await self._event.wait()
         was_notified = self._event.is_set()
@@ -171,10 +173,10 @@ class Wakeup:
 
 
 async def run_in_thread(work: Callable[[], R]) -> R:
-    """Runs `work` in a thread; a cancellation waits for its end.
+    """Run `work` in a thread, deferring cancellation until it finishes.
 
-    As `trio.to_thread.run_sync`, without its limit, its names for threads and copies of contexts:
-    they hand the interpreter's lock to and fro more often than the work itself.
+    This is `trio.to_thread.run_sync` without the capacity limiter, thread naming and context
+    copying, which cause more GIL handoffs than the work itself.
     """
     task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
 

@@ -1,8 +1,8 @@
-"""Resets what a node in the background has inherited from the program that started the node.
+"""Detach a background node from its caller and reset inherited process attributes.
 
-The first caller may be a job with limits, or a backup at the lowest priority. The node goes on to
-serve other programs. The variables of the environment, the working folder and the descriptors are
-chosen by `gossipcache.client.autostart`.
+The command that starts the node may run with tight resource limits or at idle priority, but the
+node outlives it and serves other programs. `gossipcache.client.autostart` takes care of the
+environment, the working directory and file descriptors.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ import threading
 from contextlib import suppress
 
 DESIRED_OPEN_FILES = 65_536
-"""The usual limit (1,024) is below what peers may open."""
+"""Peers can open more connections than the common default of 1,024 allows."""
 THREAD_STACK_BYTES = 8 * 2**20
-"""The usual size. The system takes that of threads from the caller's limit."""
+"""The usual default, set explicitly because thread stacks otherwise follow RLIMIT_STACK."""
 
 _NO_LIMIT = resource.RLIM_INFINITY
 _LIMITS = {
@@ -30,20 +30,22 @@ _LIMITS = {
     "RLIMIT_NPROC": (_NO_LIMIT, 1024),
     "RLIMIT_STACK": (THREAD_STACK_BYTES, 2**20),
 }
-"""For each limit: the value that a node asks for, and the lowest sufficient value."""
+"""The (desired, minimum) values of each resource limit."""
 _PROC_DEFAULTS = {"oom_score_adj": "0", "timerslack_ns": "50000"}
-"""Files in /proc/self, with the usual content."""
+"""Default contents of files in /proc/self."""
 _IGNORED_BY_PYTHON = frozenset((signal.SIGPIPE, signal.SIGXFSZ))
 SYSCALL_NUMBERS = {"x86_64": (251, 238), "aarch64": (30, 237)}
-"""The numbers of ioprio_set(2) and set_mempolicy(2), for which Python has no functions."""
+"""Syscall numbers of ioprio_set(2) and set_mempolicy(2), which Python does not wrap."""
 
 
 def detach() -> None:
-    """Undoes what this process has inherited, as far as permitted, and goes on in a child process.
-    So the caller never has to wait for the end of the node."""
+    """Reset inherited process attributes where permitted, then fork into a new session.
+
+    The parent exits immediately, so the caller never has to wait for the node to exit.
+    """
     for name, (desired, _) in _LIMITS.items():
         _set_limit(getattr(resource, name), desired)
-    _set_limit(resource.RLIMIT_CORE, 0)  # The memory of a node holds keys.
+    _set_limit(resource.RLIMIT_CORE, 0)  # A core dump would contain private keys.
     threading.stack_size(THREAD_STACK_BYTES)
     for number in signal.valid_signals() - _IGNORED_BY_PYTHON:
         if signal.getsignal(number) is signal.SIG_IGN:
@@ -65,15 +67,17 @@ def detach() -> None:
 
 
 def raise_open_file_limit() -> None:
-    """Raises the limit of open files as far as permitted."""
+    """Raise RLIMIT_NOFILE towards `DESIRED_OPEN_FILES`, as far as permitted."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != _NO_LIMIT and soft < DESIRED_OPEN_FILES:
         _set_limit(resource.RLIMIT_NOFILE, DESIRED_OPEN_FILES)
 
 
 def find_low_hard_limits() -> dict[str, int]:
-    """The limits of this process that are too low for a node, and that only root can raise, by
-    name. `PRIORITY` is a negative number if other programs come first."""
+    """Return the limits that are too low for a node and that only root can raise.
+
+    If the process has been niced, the result includes `PRIORITY` with the negated nice value.
+    """
     low_limits = {}
     for name, (_, minimum) in _LIMITS.items():
         _, hard = resource.getrlimit(getattr(resource, name))
@@ -85,7 +89,7 @@ def find_low_hard_limits() -> dict[str, int]:
 
 
 def _set_limit(limit: int, desired: int) -> None:
-    """Sets a limit to `wanted`, or to the hard limit if only root may raise that."""
+    """Set a resource limit to `desired`, falling back to the hard limit."""
     _, hard = resource.getrlimit(limit)
     for limits in ((desired, hard), (desired, desired), (hard, hard)):
         with suppress(OSError, ValueError):
@@ -94,7 +98,7 @@ def _set_limit(limit: int, desired: int) -> None:
 
 
 def _reset_io_priority_and_memory_policy() -> None:
-    """Undoes ionice(1) and numactl(8)."""
+    """Undo the effects of ionice(1) and numactl(8)."""
     numbers = SYSCALL_NUMBERS.get(platform.machine())
     if numbers is None or sys.maxsize < 2**32:
         return
@@ -102,5 +106,5 @@ def _reset_io_priority_and_memory_policy() -> None:
 
     ioprio_set, set_mempolicy = numbers
     syscall = ctypes.CDLL(None).syscall
-    syscall(ioprio_set, 1, 0, 0)  # of this process: the one that fits its niceness
+    syscall(ioprio_set, 1, 0, 0)  # Derive this process's I/O priority from its nice value.
     syscall(set_mempolicy, 0, None, 0)

@@ -1,7 +1,7 @@
-"""The real file system behind `gossipcache.system.filesystem.Disk`.
+"""The Linux implementation of the `gossipcache.system.filesystem` interfaces.
 
-Every call blocks and runs in a worker. Modes are set explicitly, so that neither a lax nor a
-strict umask changes who can read a node's files.
+All calls block, so run them in a worker thread. Modes are set explicitly so that the umask has no
+effect on who can read a node's files.
 """
 
 from __future__ import annotations
@@ -35,15 +35,18 @@ FILE_MODE = 0o600
 DIR_MODE = 0o700
 
 MAX_WRITE_BYTES = 256 * 1024
-"""What is written at once. For larger writes the page cache takes its memory in large blocks. A
-virtual machine gives free blocks of this size back to its host. To get them again takes up to 15
-times as long as the write."""
+"""The maximum size of one write.
+
+Larger writes make the page cache allocate large contiguous blocks. A virtual machine returns such
+blocks to its host when they are free, and faulting them back in takes up to 15 times as long as the
+write.
+"""
 _RENAME_FLAGS: dict[RenameMode, int] = {"replace": 0, "new": 1, "exchange": 2}
 """RENAME_NOREPLACE and RENAME_EXCHANGE of renameat2(2)."""
 _PUNCH_HOLE_FLAGS = 3
 """FALLOC_FL_PUNCH_HOLE, with FALLOC_FL_KEEP_SIZE."""
 _ACL_USER, _ACL_GROUP, _ACL_MASK, _ACL_OTHER = 1, 4, 16, 32
-"""Tags of the entries of an ACL that correspond to the mode."""
+"""Tags of the POSIX ACL entries that correspond to mode bits."""
 _FICLONE = 0x40049409
 _MFD_CLOEXEC = 1
 _CHMOD_UNSUPPORTED_ERRNOS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
@@ -51,12 +54,11 @@ _DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
 _CLONE_UNSUPPORTED_ERRNOS = frozenset(
     (errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY, errno.ENOSYS, errno.ETXTBSY)
 )
-# O_NONBLOCK keeps a named pipe in the place of a file from stopping the worker for ever.
+# Without O_NONBLOCK, opening a path that turns out to be a FIFO would block the worker forever.
 _OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
 _DIR_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _SYNC_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
 _MAX_CONCURRENT_FSYNCS = 8
-"""`sync_all` uses up to this many threads."""
 _RENAMEAT2_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _LINK_UNSUPPORTED_ERRNOS = frozenset(
     (errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS, errno.EINVAL)
@@ -64,24 +66,23 @@ _LINK_UNSUPPORTED_ERRNOS = frozenset(
 
 
 def create_memory_file() -> int:
-    """A descriptor of a new file that is in memory only (memfd_create(2))."""
+    """Create an anonymous in-memory file with memfd_create(2) and return its descriptor."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("gossipcache")
-    # conda builds its Python for old systems. The system itself has the call.
+    # conda's Python is built against an old glibc and lacks the wrapper.
     return _call_libc("memfd_create", b"gossipcache", _MFD_CLOEXEC)
 
 
 class OsFile:
-    """An open regular file; calls are positional, so that several workers may share it."""
+    """A `DiskFile` backed by a descriptor. I/O is positional, so threads can share it."""
 
     def __init__(self, descriptor: int, path: PurePath) -> None:
         self._descriptor = descriptor
         self._path = path
         self._write_lock = threading.Lock()
-        """The kernel lets one writer into a file at a time. Others would spin until then."""
+        """The kernel serializes writes to a file; without this lock, other writers would spin."""
 
     def read_at(self, offset: int, count: int) -> bytes:
-        """Up to `count` bytes from `offset`; fewer only at the end of the file."""
         data = os.pread(self._require_fd(), count, offset)
         while len(data) < count:
             more = os.pread(self._require_fd(), count - len(data), offset + len(data))
@@ -91,7 +92,6 @@ class OsFile:
         return data
 
     def read_into(self, offset: int, buffer: memoryview) -> int:
-        """Fills `buffer` from `offset`; returns the number of bytes, short only at the end."""
         done = 0
         while done < len(buffer):
             count = os.preadv(self._require_fd(), [buffer[done:]], offset + done)
@@ -101,7 +101,6 @@ class OsFile:
         return done
 
     def write_at(self, offset: int, data: Buffer) -> None:
-        """Writes all of `data` at `offset`. Raises `NoSpace`."""
         view = memoryview(data).cast("B")
         with _PathErrorContext(self._path), self._write_lock:
             while view:
@@ -110,10 +109,10 @@ class OsFile:
                 view = view[count:]
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
-        """Copies a part of `source` here, in the kernel if it can, and leaves out holes."""
+        """Copy a range of `source` with sendfile(2) where possible, skipping holes."""
         descriptor, end = source.fileno(), start + count
-        if source.size() < end:  # What is missing would look like a hole.
-            raise IntegrityError("a file is shorter than it was")
+        if source.size() < end:  # The missing range would be mistaken for a hole.
+            raise IntegrityError("cannot copy the file: it was truncated")
         if descriptor is None:
             self.write_at(at, source.read_at(start, count))
             return
@@ -124,7 +123,7 @@ class OsFile:
                 except OSError as error:
                     if error.errno != errno.ENXIO:
                         raise
-                    data = end  # Only a hole follows.
+                    data = end  # The rest of the file is a hole.
                 at, start = at + min(data, end) - start, min(data, end)
                 hole = os.lseek(descriptor, start, os.SEEK_HOLE) if start < end else end
                 os.lseek(self._require_fd(), at, os.SEEK_SET)
@@ -133,11 +132,10 @@ class OsFile:
                         self._require_fd(), descriptor, start, min(hole, end) - start
                     )
                     if not done:
-                        raise IntegrityError("a file is shorter than it was")
+                        raise IntegrityError("cannot copy the file: it was truncated")
                     start, at = start + done, at + done
 
     def allocate(self, size: int) -> None:
-        """Reserves room for `size` bytes and makes the file that long. Raises `NoSpace`."""
         old_size = self.size()
         try:
             with _PathErrorContext(self._path):
@@ -152,12 +150,10 @@ class OsFile:
         self.truncate(size)
 
     def truncate(self, size: int) -> None:
-        """Makes the file exactly `size` bytes long."""
         with _PathErrorContext(self._path):
             os.ftruncate(self._require_fd(), size)
 
     def punch_hole(self, offset: int, count: int) -> bool:
-        """A hole by fallocate(2); False where the file system makes none."""
         start, length = ctypes.c_int64(offset), ctypes.c_int64(count)
         try:
             with _PathErrorContext(self._path):
@@ -169,53 +165,44 @@ class OsFile:
         return True
 
     def size(self) -> int:
-        """The file's length in bytes."""
         return os.fstat(self._require_fd()).st_size
 
     def stat(self) -> FileStat:
-        """The stamp of the open file, whatever its names are by now."""
         return _to_file_stat(os.fstat(self._require_fd()))
 
     def sync(self) -> None:
-        """Returns when all writes are durable."""
         with _PathErrorContext(self._path):
             os.fdatasync(self._require_fd())
 
     def fileno(self) -> int:
-        """The descriptor, for sendfile."""
         return self._require_fd()
 
     def close(self) -> None:
-        """Releases the file; a second call does nothing."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
 
     def _require_fd(self) -> int:
-        # The number of a closed descriptor may already belong to another file.
+        # After close, the descriptor number may have been reused for another file.
         if self._descriptor < 0:
             raise OSError(errno.EBADF, "the file is closed", str(self._path))
         return self._descriptor
 
 
 class OsDisk:
-    """`gossipcache.system.filesystem.Disk` over the operating system (Linux)."""
+    """A `Disk` backed by the local file system."""
 
     def open(self, path: PurePath, mode: OpenMode) -> OsFile:
-        """Opens a regular file; raises `OSError` for a link or anything else."""
         return _open_regular_file(path, mode)
 
     def open_dir(self, path: PurePath) -> OsDirHandle:
-        """Opens the folder that `path` leads to; links are followed."""
         with _PathErrorContext(path):
             return OsDirHandle(_open_dir_fd(path, _DIR_FLAGS), path)
 
     def stat(self, path: PurePath) -> FileStat | None:
-        """The stamp of `path` itself, never of what a link points to."""
         return _lstat(path)
 
     def make_dirs(self, path: PurePath) -> None:
-        """Makes `path` and its missing parents, mode 0700."""
         try:
             with _PathErrorContext(path):
                 os.mkdir(path, DIR_MODE)
@@ -231,34 +218,27 @@ class OsDisk:
             os.chmod(path, DIR_MODE)
 
     def list_dir(self, path: PurePath) -> list[str]:
-        """The names in `path`, sorted."""
         return sorted(os.listdir(path))
 
     def rename(self, old: PurePath, new: PurePath) -> None:
-        """Atomically puts `old` in the place of `new`."""
         with _PathErrorContext(new):
             os.replace(old, new)
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
-        """Another name for an open file. Raises `OSError` (EXDEV) across file systems."""
         with closing(self.open_dir(new.parent)) as parent:
             parent.link(existing, new.name)
 
     def read_symlink(self, path: PurePath) -> str:
-        """The text of a symbolic link."""
         return os.readlink(path)
 
     def clone(self, source: DiskFile, new: PurePath) -> bool:
-        """A reflink by ioctl FICLONE; False, and nothing at `new`, where there is none."""
         with closing(self.open_dir(new.parent)) as parent:
             return parent.clone(source, new.name)
 
     def set_mode(self, path: PurePath, mode: int) -> None:
-        """chmod(2)."""
         os.chmod(path, mode)
 
     def remove(self, path: PurePath) -> None:
-        """Removes a file, a link, or a folder with all that is in it; absence is fine."""
         try:
             os.unlink(path)
         except (FileNotFoundError, NotADirectoryError):
@@ -273,7 +253,6 @@ class OsDisk:
             shutil.rmtree(path)
 
     def sync_dir(self, path: PurePath) -> None:
-        """Returns when the names in `path` are durable."""
         descriptor = os.open(path, _DIR_FLAGS)
         try:
             with _PathErrorContext(path):
@@ -282,9 +261,10 @@ class OsDisk:
             os.close(descriptor)
 
     def sync_all(self, paths: Iterable[PurePath]) -> None:
-        """Syncs a few files and folders at the same moment. For more of them, syncfs(2) syncs each
-        file system, which also waits for the data of other programs. (Linux reports errors of
-        syncfs since 5.8.)"""
+        """Fsync a few paths in parallel, or use syncfs(2) if there are many.
+
+        syncfs also waits for other programs' data, and only reports errors since Linux 5.8.
+        """
         paths = list(paths)
         if len(paths) > _MAX_CONCURRENT_FSYNCS:
             path_by_device = {os.stat(path).st_dev: path for path in paths}
@@ -295,39 +275,35 @@ class OsDisk:
                 list(threads.map(_fsync_path, paths))
 
     def free_bytes(self, path: PurePath) -> int:
-        """Room left for this user on the file system of `path`, in bytes."""
         stats = os.statvfs(path)
         return stats.f_bavail * stats.f_frsize
 
     def total_bytes(self, path: PurePath) -> int:
-        """Return the size of the file system of `path`."""
         stats = os.statvfs(path)
         return stats.f_blocks * stats.f_frsize
 
 
 class OsDirHandle:
-    """`DirHandle`: a descriptor, and calls relative to it (openat(2))."""
+    """A `DirHandle` backed by a directory descriptor and the openat(2) family of calls."""
 
     def __init__(self, descriptor: int, path: PurePath) -> None:
-        """`path` is for messages only."""
+        """Take ownership of `descriptor`. `path` is only used in error messages."""
         self._descriptor = descriptor
         self._path = path
 
     def open(self, name: str, mode: OpenMode) -> OsFile:
-        """Opens a regular file; raises `OSError` for a link or anything else."""
         return _open_regular_file(self._path / name, mode, self._require_fd())
 
     def open_dir(self, name: str) -> OsDirHandle:
-        """Opens a folder in this one; raises `OSError` for a link or anything else."""
         with _PathErrorContext(self._path, name):
             descriptor = _open_dir_fd(name, _DIR_FLAGS | os.O_NOFOLLOW, self._require_fd())
         return OsDirHandle(descriptor, self._path / name)
 
     def make_dir(self, name: str) -> OsDirHandle:
-        """Makes and opens a folder, mode 0700.
+        """Create and open a subdirectory with mode 0700.
 
-        Another user who may write to this folder could put another folder in its place before it
-        is open. Raises `PermissionError` in this case.
+        Raises `PermissionError` if another user swaps in a different directory between the two
+        steps.
         """
         path = self._path / name
         with _PathErrorContext(path):
@@ -336,34 +312,30 @@ class OsDirHandle:
             try:
                 _set_mode(created._require_fd(), DIR_MODE | _get_setgid_bit(created._require_fd()))
                 if not created.is_owned_by_user() or _list_dir_fd(created._require_fd()):
-                    raise PermissionError(errno.EPERM, "another user changed this folder")
+                    raise PermissionError(errno.EPERM, "directory was modified by another user")
             except BaseException:
                 created.close()
                 raise
         return created
 
     def stat(self, name: str = ".") -> FileStat | None:
-        """The stamp of what stands at `name`, never of what a link points to."""
         return _lstat(name, self._require_fd())
 
     def list_names(self) -> list[str]:
-        """The names in the folder, sorted."""
         return sorted(_list_dir_fd(self._require_fd()))
 
     def is_owned_by_user(self) -> bool:
-        """Whether the folder belongs to this user."""
         owner = os.fstat(self._require_fd()).st_uid
         return owner == os.geteuid() or owner == self._owner_of_new_files()
 
     def _owner_of_new_files(self) -> int:
-        # A network or FAT file system can show another owner than the user who makes a file.
+        # Network and FAT file systems may report an owner other than the file's creator.
         with suppress(OSError), closing(self.open(".owner", "create")) as probe:
             os.unlink(".owner", dir_fd=self._require_fd())
             return os.fstat(probe.fileno()).st_uid
         return -1
 
     def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
-        """Moves a file, link or folder by renameat2(2)."""
         assert isinstance(target_dir, OsDirHandle)
         with _PathErrorContext(target_dir._path, new):
             source, target = self._require_fd(), target_dir._require_fd()
@@ -378,14 +350,12 @@ class OsDirHandle:
                 _rename_without_replacing(source, name, target, new)
 
     def link(self, existing: DiskFile, name: str) -> None:
-        """Another name for an open file. Raises `OSError` (EXDEV) across file systems."""
         with _PathErrorContext(self._path, name):
-            # open(2), O_TMPFILE: the way to name an open file without special rights.
+            # Linking through /proc needs no privileges; see O_TMPFILE in open(2).
             path = f"/proc/self/fd/{existing.fileno()}"
             os.link(path, name, dst_dir_fd=self._require_fd(), follow_symlinks=True)
 
     def clone(self, source: DiskFile, name: str) -> bool:
-        """A reflink by ioctl FICLONE; False, and nothing at `name`, where there is none."""
         origin = source.fileno()
         if origin is None:
             return False
@@ -401,15 +371,14 @@ class OsDirHandle:
         return True
 
     def symlink(self, target: str, name: str) -> None:
-        """Makes a symbolic link whose text is `target`."""
         with _PathErrorContext(self._path, name):
             os.symlink(target, name, dir_fd=self._require_fd())
 
     def creation_mode(self, mode: int, umask: int) -> int:
-        """The mode of a new file or folder in this one (acl(5), object creation)."""
+        """Compute the mode of a new entry as described under "Object creation" in acl(5)."""
         try:
             acl = os.getxattr(self._require_fd(), "system.posix_acl_default")
-        except OSError:  # No default ACL, or none on this file system.
+        except OSError:  # There is no default ACL, or the file system does not support ACLs.
             return mode & ~umask
         entries: Iterable[tuple[int, int, int]] = struct.iter_unpack("<HHI", acl[4:])
         permissions = {tag: permission for tag, permission, _id in entries}
@@ -417,7 +386,6 @@ class OsDirHandle:
         return mode & (permissions[_ACL_USER] << 6 | group << 3 | permissions[_ACL_OTHER])
 
     def set_mode(self, name: str, mode: int) -> None:
-        """fchmod(2); a folder keeps its set-group-id bit."""
         with _PathErrorContext(self._path, name):
             flags = os.O_RDONLY | _OPEN_FLAGS
             descriptor = os.open(name, flags, dir_fd=self._require_fd())
@@ -427,23 +395,22 @@ class OsDirHandle:
                 os.close(descriptor)
 
     def set_mtime(self, name: str, mtime_ns: int) -> None:
-        """utimensat(2); the file counts as read at the same time."""
+        """Set both the access time and the modification time to `mtime_ns`."""
         with _PathErrorContext(self._path, name):
             os.utime(
                 name, ns=(mtime_ns, mtime_ns), dir_fd=self._require_fd(), follow_symlinks=False
             )
 
     def remove(self, name: str) -> None:
-        """Removes a file, a link or an empty folder."""
         with _PathErrorContext(self._path, name):
             if not _unlink_unless_dir(name, self._require_fd()):
                 os.rmdir(name, dir_fd=self._require_fd())
 
     def clear(self) -> None:
-        """Removes all that is in the folder.
+        """Remove everything in the directory.
 
-        A folder in it first gives its own folders to this one. So neither the stack nor the
-        number of open files grows with the depth of a tree.
+        Nested directories are moved up into this one before they are emptied, so neither the stack
+        nor the number of open descriptors grows with the depth of the tree.
         """
         pending, moved, suffix = _list_dir_fd(self._require_fd()), 0, os.urandom(4).hex()
         with _PathErrorContext(self._path):
@@ -457,13 +424,12 @@ class OsDirHandle:
                         if not _unlink_unless_dir(child, inner._require_fd()):
                             _grant_owner_access(child, inner._require_fd())
                             moved += 1
-                            # The first part tells, after a crash, who made the folder.
+                            # Keep the prefix, which identifies the creator after a crash.
                             pending.append(f"{name.partition('~')[0][:100]}~{suffix}-{moved}")
                             inner.rename(child, self, pending[-1], "new")
                 os.rmdir(name, dir_fd=self._require_fd())
 
     def sync(self) -> None:
-        """Returns when the names in the folder are durable."""
         descriptor = self._require_fd()
         with _PathErrorContext(self._path):
             try:
@@ -471,17 +437,16 @@ class OsDirHandle:
             except OSError as error:
                 if error.errno != errno.EBADF:
                     raise
-                os.sync()  # The folder cannot be listed; see `_open_dir_fd`.
+                os.sync()  # O_PATH descriptors cannot be synced; see `_open_dir_fd`.
 
     def close(self) -> None:
-        """Releases the folder; a second call does nothing."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
 
     def _require_fd(self) -> int:
         if self._descriptor < 0:
-            raise OSError(errno.EBADF, "the folder is closed", str(self._path))
+            raise OSError(errno.EBADF, "the directory is closed", str(self._path))
         return self._descriptor
 
 
@@ -489,13 +454,15 @@ def _open_dir_fd(path: PurePath | str, flags: int, dir_fd: int | None = None) ->
     try:
         return os.open(path, flags, dir_fd=dir_fd)
     except PermissionError:
-        # Some folders can be written to, but not listed.
+        # The directory may be writable but not readable.
         return os.open(path, flags | os.O_PATH, dir_fd=dir_fd)
 
 
 def _list_dir_fd(dir_fd: int) -> list[str]:
-    """The names in an open folder. Opens the folder anew, since Btrfs lists only what was there
-    when the descriptor was opened."""
+    """List an open directory.
+
+    The directory is reopened because Btrfs omits entries created after the descriptor was opened.
+    """
     descriptor = os.open(".", _DIR_FLAGS, dir_fd=dir_fd)
     try:
         return os.listdir(descriptor)
@@ -504,7 +471,7 @@ def _list_dir_fd(dir_fd: int) -> list[str]:
 
 
 def _grant_owner_access(name: str, dir_fd: int) -> None:
-    """Gives this user all rights to a folder of their own."""
+    """Give the owner read, write and search permission on a directory."""
     if os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode & 0o700 != 0o700:
         flags = _DIR_FLAGS | os.O_PATH | os.O_NOFOLLOW
         descriptor = os.open(name, flags, dir_fd=dir_fd)
@@ -515,7 +482,7 @@ def _grant_owner_access(name: str, dir_fd: int) -> None:
 
 
 def _open_regular_file(path: PurePath, mode: OpenMode, dir_fd: int | None = None) -> OsFile:
-    """Opens a regular file, by its last name if it is in the open `folder`."""
+    """Open a regular file. If `dir_fd` is given, `path.name` is opened relative to it."""
     access = {"read": os.O_RDONLY, "write": os.O_RDWR, "create": os.O_RDWR}[mode]
     if mode == "create":
         access |= os.O_CREAT | os.O_EXCL
@@ -558,8 +525,7 @@ def _to_file_stat(result: os.stat_result) -> FileStat:
 
 
 def _set_mode(descriptor: int, mode: int) -> None:
-    """fchmod(2) of a file or folder that this user has made. It keeps its mode where the file
-    system has no modes, such as FAT, or the mount fixes them."""
+    """Call fchmod(2), ignoring file systems that have no modes (FAT) or fix them at mount time."""
     try:
         os.fchmod(descriptor, mode)
     except OSError as error:
@@ -568,13 +534,13 @@ def _set_mode(descriptor: int, mode: int) -> None:
 
 
 def _get_setgid_bit(descriptor: int) -> int:
-    """The set-group-id bit of a folder: new files in it belong to the group of the folder."""
+    """Return a directory's setgid bit, which makes new files inherit its group."""
     mode = os.fstat(descriptor).st_mode
     return mode & stat.S_ISGID if stat.S_ISDIR(mode) else 0
 
 
 def _unlink_unless_dir(name: str, dir_fd: int) -> bool:
-    """Removes a file or link; False for a folder."""
+    """Unlink `name` and return True, or return False if it is a directory."""
     try:
         os.unlink(name, dir_fd=dir_fd)
     except FileNotFoundError:
@@ -591,13 +557,13 @@ def _renameat2(source: int, name: str, target: int, new: str, flags: int) -> Non
 
 
 def _rename_without_replacing(source: int, name: str, target: int, new: str) -> None:
-    """For a file system without RENAME_NOREPLACE: a hard link never replaces anything either."""
+    """Emulate RENAME_NOREPLACE with link(2), which also fails if the target exists."""
     try:
         os.link(name, new, src_dir_fd=source, dst_dir_fd=target, follow_symlinks=False)
     except OSError as error:
         if error.errno not in _LINK_UNSUPPORTED_ERRNOS:
             raise
-        # A folder, or a file system without hard links: here another program can be faster.
+        # Directories and some file systems cannot be hard-linked, so accept a race here.
         if _lstat(new, target) is not None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST)) from error
         os.rename(name, new, src_dir_fd=source, dst_dir_fd=target)
@@ -606,7 +572,7 @@ def _rename_without_replacing(source: int, name: str, target: int, new: str) -> 
 
 
 def _fsync_path(path: PurePath) -> None:
-    """Syncs a file or a folder. If this user cannot read the file, syncs the whole file system."""
+    """Fsync a file or directory, or its entire file system if the path is not readable."""
     try:
         descriptor = os.open(path, _SYNC_FLAGS)
     except PermissionError:
@@ -644,8 +610,7 @@ def _file_kind(mode: int) -> Literal["file", "directory", "link", "other"]:
 
 
 class _PathErrorContext:
-    """Names the path, or a `name` in it, in errors of the system. Raises `NoSpace` if the disk is
-    full."""
+    """A context manager that adds the path to an `OSError` and maps a full disk to `NoSpace`."""
 
     __slots__ = ("_name", "_path")
 
@@ -661,13 +626,15 @@ class _PathErrorContext:
             return
         path = self._path / self._name
         if error.errno in _DISK_FULL_ERRNOS:
-            raise NoSpace(f"no room to write {path} ({error.strerror})") from error
+            raise NoSpace(f"cannot write {path}: {error.strerror}") from error
         error.filename = str(path)
 
 
 def _call_libc(name: str, *arguments: object) -> int:
-    """Calls a function of the C library that `os` does not have. Raises `OSError`, with ENOSYS if
-    the library does not have it either."""
+    """Call a libc function that `os` does not wrap.
+
+    Raises `OSError` on failure, with ENOSYS if libc does not have the function.
+    """
     call = getattr(_libc(), name, None)
     if call is None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))

@@ -1,12 +1,11 @@
-"""The seams: all that a node needs from the machine it runs on.
+"""Interfaces through which a node uses the network, disk, threads, clock and randomness.
 
-A node gets one `Env`. `gossipcache.system.sockets` and `gossipcache.system.disk` give the real one,
-the
-simulator gives its own; one contract suite runs on both. Monotonic time is
-`trio.current_time()`, which the simulator's clock drives.
+Each node receives one `Env`. `gossipcache.system.real_env` builds the real one and the simulator
+provides its own; the same contract tests run against both. Monotonic time comes from
+`trio.current_time()`, which the simulator controls.
 
-Functions that use the `Disk` run in a worker (`Env.workers.run`), so that one thread hop covers a
-whole step of work, not one system call.
+Run whole functions that use the `Disk` through `Env.workers.run`, so that one thread switch covers
+many system calls.
 """
 
 from __future__ import annotations
@@ -32,39 +31,41 @@ MAX_CONNECTIONS = 2**15
 
 
 class ByteStream(trio.abc.HalfCloseableStream):
-    """A connected byte stream with the two bulk calls of the fast path."""
+    """A connected byte stream with extra methods for low-copy bulk transfers."""
 
     local: Address
     remote: Address
     undecrypted_bytes = 0
-    """What has come of an encrypted record that is not whole yet."""
+    """The number of buffered bytes that belong to an incomplete encrypted record."""
 
     async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        """Receives at least one byte straight into `buffer`; 0 at the end of the stream.
+        """Receive directly into `buffer` and return the byte count, or 0 at EOF.
 
-        It may wait a moment for more, so as not to wake up for each packet of a large buffer. What
-        is there already of what follows may go to `spare`, and counts too."""
+        This may wait briefly for more data, to avoid a wakeup per packet. Data that is already
+        available beyond `buffer` may be written to `spare`, and is included in the count.
+        """
         raise NotImplementedError
 
     def send_nowait(self, data: bytes | bytearray) -> int:
-        """How many bytes of `data` could be sent without waiting, while nobody else sends.
+        """Send as much of `data` as possible without blocking, and return the byte count.
 
-        Raises what `send_all` raises."""
+        No other task may be sending. Raises the same exceptions as `send_all`.
+        """
         return 0
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-        """Sends `head`, and `count` bytes of `file` from `offset`; sendfile(2) where it can.
+        """Send `head`, then `count` bytes of `file` from `offset`, using sendfile(2) if possible.
 
-        Raises `OSError` if the file ends early; the stream is then unusable.
+        Raises `OSError` if the file is too short, which leaves the stream unusable.
         """
         raise NotImplementedError
 
 
 class DatagramRefused(ConnectionRefusedError):
-    """The host of `address` reported that nobody listens there."""
+    """The remote host reported that nothing is listening on `address`."""
 
     def __init__(self, address: Address) -> None:
-        super().__init__(errno.ECONNREFUSED, "nobody listens", str(address))
+        super().__init__(errno.ECONNREFUSED, "port unreachable", str(address))
         self.address = address
 
 
@@ -72,93 +73,97 @@ class DatagramSocket(Protocol):
     """An unreliable datagram socket."""
 
     def send_to(self, data: bytes, address: Address) -> None:
-        """Sends one datagram, or drops it where there is no room for it: it never waits.
+        """Send a datagram without blocking, dropping it if the send buffer is full.
 
-        May raise `OSError`, never for a datagram to another address.
+        May raise `OSError`, but never because of an earlier datagram to a different address.
         """
 
     async def receive(self) -> tuple[bytes, Address]:
-        """The next datagram and its source.
+        """Return the next datagram and its source address.
 
-        Raises `DatagramRefused` as soon as a host reports that a datagram sent before found
-        nobody; the socket works on.
+        Raises `DatagramRefused` when a host rejects an earlier datagram. The socket remains usable.
         """
 
 
 class BoundPort(Protocol):
-    """One port number for both streams and datagrams."""
+    """A stream listener and a datagram socket that share a port number."""
 
     datagrams: DatagramSocket
 
     @property
     def address(self) -> Address:
-        """As others can dial it. Changes when the machine gets another address."""
+        """The address to advertise to other nodes. It follows changes of the host's address."""
 
     async def accept(self) -> ByteStream:
-        """The next inbound stream."""
+        """Wait for an inbound connection."""
 
     async def aclose(self) -> None:
-        """Stops listening; accepted streams live on."""
+        """Stop listening. Connections that were already accepted stay open."""
 
 
 class Network(Protocol):
-    """Streams and datagrams."""
+    """A factory for stream and datagram sockets."""
 
     async def bind(self, address: Address) -> BoundPort:
-        """Listens on `address`; port 0 picks one number that is free for TCP and UDP."""
+        """Listen on `address`. Port 0 selects a port that is free for both TCP and UDP."""
 
     async def dial(self, address: Address) -> ByteStream:
-        """Connects a stream. Raises `OSError`; `ConnectionRefusedError` is evidence of death."""
+        """Connect to `address`.
+
+        Raises `OSError` on failure. `ConnectionRefusedError` indicates that the node is down.
+        """
 
     async def resolve(self, address: Address) -> list[Address]:
-        """All addresses that the host of `address` has now. Raises `OSError`."""
+        """Resolve `address` to all of its IP addresses, raising `OSError` on failure."""
 
 
 class SerialWorker(Protocol):
-    """Takes work off a worker, one step at a time and in order, on another processor."""
+    """A helper thread to which a worker offloads jobs, one at a time and in order."""
 
     def submit(self, work: Callable[[], object]) -> None:
-        """Begins `work` when the step before has ended. Raises what that one raised."""
+        """Wait for the previous job, re-raising its exception, then start `work`."""
 
     def wait(self) -> None:
-        """Waits for the last step. Raises what it raised."""
+        """Wait for the last job and re-raise its exception, if any."""
 
 
 SerialWorkerFactory = Callable[[], AbstractContextManager[SerialWorker]]
 
 
 class WorkerPool(Protocol):
-    """Where blocking and hashing work runs: threads in production, inline in the simulator."""
+    """An executor for blocking I/O and hashing: threads in production, inline in the simulator."""
 
     async def run(self, work: Callable[[], R]) -> R:
-        """Runs `work` off the event loop. A cancellation is delivered after it has ended."""
+        """Run `work` off the event loop, deferring cancellation until it finishes."""
 
     async def drain_queue(
         self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
     ) -> None:
-        """Runs what stands in `queue` and is added meanwhile, one after the other, off the event
-        loop and without waiting for it in between, until nothing is left or other work waits for
-        a worker. `done`, which may not raise, is called on the event loop with each result, before
-        this returns.
+        """Run the jobs in `queue` back to back, off the event loop.
 
-        Raises what a step raises; those behind it stay in the queue."""
+        Jobs that are appended in the meantime run too. Returns when the queue is empty or other
+        work is waiting for a worker. `on_result` is called on the event loop with each result
+        before this method returns, and must not raise.
+
+        If a job raises, the exception propagates and the remaining jobs stay in the queue.
+        """
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
-        """For a worker that has enough to do for two; at the end its last step has ended."""
+        """Open a helper thread for use by a worker. Leaving the context waits for its last job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Env:
-    """All the seams of one node."""
+    """A node's external dependencies."""
 
     network: Network
     disk: Disk
     workers: WorkerPool
     wall_time: Callable[[], float]
-    """Seconds since 1970, for expiry and display; never for measuring durations."""
+    """Return Unix time. Use it for expiry and display, never to measure durations."""
     entropy: Callable[[int], bytes]
-    """Secret random bytes: nonces, keys, tokens."""
+    """Return cryptographically secure random bytes, for nonces, keys and tokens."""
     rng: random.Random
-    """Jitter and sampling; nothing secret."""
+    """Randomness for jitter and sampling. Not suitable for secrets."""
     max_connections: int = MAX_CONNECTIONS
-    """Most connections with other nodes."""
+    """The maximum number of connections to other nodes."""

@@ -7,25 +7,25 @@ from array import array
 from collections.abc import Callable, Iterable
 
 FD_ANCILLARY_BYTES = socket.CMSG_SPACE(array("i").itemsize)
-"""What recvmsg(2) needs to receive one descriptor."""
+"""The ancillary buffer size that recvmsg(2) needs for one file descriptor."""
 
 AncillaryMessage = tuple[int, int, bytes]
 
 
 def get_peer_uid(getsockopt: Callable[[int, int, int], bytes]) -> int:
-    """The user on the other side of a Unix socket, by its `getsockopt`: unix(7), SO_PEERCRED."""
-    # `struct ucred` has the ids of a process, its user and its group.
+    """Return the uid of a Unix socket's peer (SO_PEERCRED), given its `getsockopt` method."""
+    # struct ucred is (pid, uid, gid).
     size = 3 * array("I").itemsize
     return array("I", getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[1]
 
 
 def pack_fd(fd: int) -> list[AncillaryMessage]:
-    """The ancillary data by which sendmsg(2) passes the open `file` to the other process."""
+    """Build the SCM_RIGHTS ancillary data that passes `fd` through sendmsg(2)."""
     return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [fd]).tobytes())]
 
 
 def unpack_fds(ancillary: Iterable[AncillaryMessage]) -> list[int]:
-    """The descriptors that came with a message, for the caller to close."""
+    """Extract the file descriptors from ancillary data. The caller must close them."""
     fds = array("i")
     for level, kind, content in ancillary:
         if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):

@@ -1,8 +1,8 @@
-"""The file system as all code sees it.
+"""File system interfaces.
 
-`gossipcache.system.disk` gives the real one, the simulator gives its own. One contract suite runs
-on both.
-`Disk` is synchronous: in a node, code that uses it runs in a worker (`Env.workers.run`).
+`gossipcache.system.disk` implements them for Linux and the simulator has its own implementation;
+the same contract tests run against both. All methods block, so a node calls them through
+`Env.workers.run`.
 """
 
 from __future__ import annotations
@@ -18,257 +18,260 @@ RenameMode = Literal["new", "replace", "exchange"]
 
 
 class DiskFile(Protocol):
-    """An open file. Not shared between workers while its position-less calls overlap a close."""
+    """An open file with positional I/O. Do not close it while another thread is using it."""
 
     def read_at(self, offset: int, count: int) -> bytes:
-        """Up to `count` bytes from `offset`; fewer only at the end of the file."""
+        """Read `count` bytes at `offset`, or fewer at EOF."""
 
     def read_into(self, offset: int, buffer: memoryview) -> int:
-        """Fills `buffer` from `offset`; returns the number of bytes, short only at the end."""
+        """Read into `buffer` at `offset` and return the byte count, which is short only at EOF."""
 
     def write_at(self, offset: int, data: Buffer) -> None:
-        """Writes all of `data` at `offset`; not durable before `sync`."""
+        """Write all of `data` at `offset`. The write is not durable until `sync`."""
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
-        """Copies `count` bytes of `source`, from `start` there to `at` here, and leaves out holes.
-        So this part must read as zeros before. Raises `NoSpace`, `IntegrityError`."""
+        """Copy `count` bytes from offset `start` of `source` to offset `at` of this file.
+
+        Holes are skipped, so the destination range must already read as zeros.
+
+        Raises:
+            NoSpace: The disk is full.
+            IntegrityError: `source` is too short.
+        """
 
     def allocate(self, size: int) -> None:
-        """Reserves room for `size` bytes and makes the file that long. Raises `NoSpace`."""
+        """Preallocate disk space and set the file size to `size`, or raise `NoSpace`."""
 
     def truncate(self, size: int) -> None:
-        """Makes the file exactly `size` bytes long."""
+        """Set the file size to `size` bytes."""
 
     def punch_hole(self, offset: int, count: int) -> bool:
-        """Gives back the room of these bytes, which read as zeros then; False where the file
-        system cannot. Not durable before `sync`."""
+        """Deallocate a byte range so that it reads as zeros.
+
+        Returns False if the file system does not support this. Not durable until `sync`.
+        """
 
     def size(self) -> int:
-        """The file's length in bytes."""
+        """Return the file size in bytes."""
 
     def stat(self) -> FileStat:
-        """As `Disk.stat`."""
+        """Return the file's metadata, like fstat(2)."""
 
     def sync(self) -> None:
-        """Returns when all writes are durable."""
+        """Flush all writes to stable storage."""
 
     def fileno(self) -> int | None:
-        """The descriptor for sendfile, or None where there is none (in the simulator)."""
+        """Return the file descriptor, or None if there is none, as in the simulator."""
 
     def close(self) -> None:
-        """Releases the file; a second call does nothing."""
+        """Close the file. Safe to call more than once."""
 
 
 class ReadOnlyFile:
-    """What files without a descriptor of their own have in common. Nothing writes to them."""
+    """A base class for read-only `DiskFile` implementations that have no file descriptor."""
 
     def fileno(self) -> None:
-        """There is none."""
+        return None
 
     def write_at(self, offset: int, data: Buffer) -> None:
-        """Never called."""
-        raise PermissionError("this content is not written to")
+        raise PermissionError("file is read-only")
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
-        """As `write_at`."""
         self.write_at(at, b"")
 
     def allocate(self, size: int) -> None:
-        """As `write_at`."""
         self.write_at(size, b"")
 
     def truncate(self, size: int) -> None:
-        """As `write_at`."""
         self.write_at(size, b"")
 
     def punch_hole(self, offset: int, count: int) -> bool:
-        """As `write_at`."""
         self.write_at(offset, b"")
         return False
 
 
 class BytesFile(ReadOnlyFile):
-    """Bytes in memory as an open file."""
+    """A read-only `DiskFile` backed by an in-memory buffer."""
 
     def __init__(self, data: Buffer) -> None:
         self.data = data
 
     def read_at(self, offset: int, count: int) -> bytes:
-        """As of any file."""
         return bytes(self.data[offset : offset + count])
 
     def read_into(self, offset: int, buffer: memoryview) -> int:
-        """As of any file."""
         part = self.data[offset : offset + len(buffer)]
         buffer[: len(part)] = part
         return len(part)
 
     def size(self) -> int:
-        """As of any file."""
         return len(self.data)
 
     def stat(self) -> FileStat:
-        """Only the size says something."""
+        """Return placeholder metadata in which only the size is meaningful."""
         return FileStat("file", 0, len(self.data), 0, 0, 0o600, len(self.data))
 
     def sync(self) -> None:
-        """Does nothing."""
+        pass
 
     def close(self) -> None:
-        """Does nothing."""
+        pass
 
 
 FileId = tuple[int, int]
-"""Device and inode number of a file or folder."""
+"""The (device, inode) pair that uniquely identifies a file or directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class FileStat:
-    """The fields of stat(2) that show whether a file has changed since it was read."""
+    """A subset of stat(2). Compare two instances to detect whether a file has changed."""
 
     kind: Literal["file", "directory", "link", "other"]
     inode: int
     size: int
     mtime_ns: int
     ctime_ns: int = field(compare=False)
-    """A new hard link changes it too, so it is no sign of new content."""
+    """Excluded from comparisons because creating a hard link also updates it."""
     mode: int
     allocated_bytes: int = field(compare=False)
-    """Room it takes on the disk; file systems allocate late, so it is no sign of a change."""
+    """Disk usage. Excluded from comparisons because of delayed allocation."""
     device: int = 0
-    """The file system that `inode` belongs to."""
     owner: int = 0
-    """The id of the user."""
+    """The owner's uid."""
     links: int = field(default=1, compare=False)
-    """How many names it has."""
+    """The number of hard links."""
 
     @property
     def file_id(self) -> FileId:
-        """Tells one file or folder from all others."""
         return self.device, self.inode
 
 
 class DirHandle(Protocol):
-    """An open folder.
+    """An open directory.
 
-    Each call works in this very folder, even if another one stands at its path by now. `name` is
-    a single name in the folder. No call follows a symbolic link. So a user who may write to the
-    folder cannot direct a call to another place.
+    Operations apply to this directory even if it has since been renamed or replaced. Every `name`
+    is a single path component and symlinks are never followed, so a user with write access to the
+    directory cannot redirect an operation elsewhere.
     """
 
     def open(self, name: str, mode: OpenMode) -> DiskFile:
-        """As `Disk.open`."""
+        """Open a regular file in this directory; see `Disk.open`."""
 
     def open_dir(self, name: str) -> DirHandle:
-        """Opens a folder in this one. Raises `OSError` for a link or anything else."""
+        """Open a subdirectory, raising `OSError` if `name` is a symlink or not a directory."""
 
     def make_dir(self, name: str) -> DirHandle:
-        """Makes and opens a folder, mode 0700. Raises `FileExistsError`."""
+        """Create and open a subdirectory with mode 0700, or raise `FileExistsError`."""
 
     def stat(self, name: str = ".") -> FileStat | None:
-        """As `Disk.stat`; without a name the stamp of the folder itself."""
+        """Return the metadata of `name` (by default, this directory), or None if it is missing."""
 
     def list_names(self) -> list[str]:
-        """The names in the folder, sorted."""
+        """Return the sorted names of the directory's entries."""
 
     def is_owned_by_user(self) -> bool:
-        """Whether the folder belongs to this user."""
+        """Return whether the current user owns the directory."""
 
     def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
-        """Moves a file, link or folder atomically to the name `new` in `folder`.
+        """Atomically move `name` to `new` in `target_dir`.
 
-        `new`: raises `FileExistsError` if something stands there · `replace`: takes the place of
-        a file or link · `exchange`: swaps the two. Raises `OSError` across file systems, and for
-        `exchange` with EINVAL where the file system cannot do it.
+        If the target exists, mode `new` raises `FileExistsError`, `replace` overwrites a file or
+        symlink, and `exchange` swaps the two. Raises `OSError` across file systems, and with EINVAL
+        if the file system does not support `exchange`.
         """
 
     def link(self, existing: DiskFile, name: str) -> None:
-        """As `Disk.link`."""
+        """Create a hard link to an open file; see `Disk.link`."""
 
     def clone(self, source: DiskFile, name: str) -> bool:
-        """As `Disk.clone`."""
+        """Create a reflink of `source`; see `Disk.clone`."""
 
     def symlink(self, target: str, name: str) -> None:
-        """Makes a symbolic link whose text is `target`."""
+        """Create a symlink that points to `target`."""
 
     def creation_mode(self, mode: int, umask: int) -> int:
-        """The mode of a new file or folder in this one: `mode` less what the folder's default ACL
-        takes away, or else the umask (umask(2))."""
+        """Return `mode` masked by the directory's default ACL, or by `umask` if it has none."""
 
     def set_mode(self, name: str, mode: int) -> None:
-        """Sets the mode of a file or folder; a folder keeps its set-group-id bit."""
+        """Change the mode of `name`, preserving a directory's setgid bit."""
 
     def set_mtime(self, name: str, mtime_ns: int) -> None:
-        """Sets when a file was changed last, in nanoseconds since 1970."""
+        """Set the modification time of `name`, in nanoseconds since the epoch."""
 
     def remove(self, name: str) -> None:
-        """Removes a file, a link or an empty folder. Raises `OSError` for a folder in use."""
+        """Remove a file, symlink or empty directory. Raises `OSError` if it is not empty."""
 
     def clear(self) -> None:
-        """Removes all that is in the folder."""
+        """Recursively remove the directory's contents."""
 
     def sync(self) -> None:
-        """Returns when the names in the folder are durable."""
+        """Flush the directory's entries to stable storage."""
 
     def close(self) -> None:
-        """Releases the folder; a second call does nothing."""
+        """Close the directory. Safe to call more than once."""
 
 
 class Disk(Protocol):
-    """The file system, called from workers. Errors of the system are raised as `OSError`,
-    but a full disk or quota as `NoSpace`."""
+    """A blocking file system interface.
+
+    Methods raise `NoSpace` if the disk is full or over quota, and `OSError` for other failures.
+    """
 
     def open(self, path: PurePath, mode: OpenMode) -> DiskFile:
-        """`read`: must exist · `write`: read and write, must exist · `create`: made anew, 0600,
-        must not exist. Never follows a symbolic link in the last part."""
+        """Open a regular file without following a symlink in the last path component.
+
+        Modes `read` and `write` (read-write) require an existing file. `create` creates a file with
+        mode 0600 and fails if one exists.
+        """
 
     def open_dir(self, path: PurePath) -> DirHandle:
-        """Opens the folder that `path` leads to; links are followed."""
+        """Open a directory, following symlinks."""
 
     def stat(self, path: PurePath) -> FileStat | None:
-        """The file's stamp without following links, or None if nothing is there."""
+        """Return the metadata of `path` without following symlinks, or None if it is missing."""
 
     def make_dirs(self, path: PurePath) -> None:
-        """Makes `path` and its missing parents, mode 0700; an existing folder is fine."""
+        """Create `path` and its parents with mode 0700, unless they already exist."""
 
     def list_dir(self, path: PurePath) -> list[str]:
-        """The names in `path`, sorted."""
+        """Return the sorted names of the entries in `path`."""
 
     def rename(self, old: PurePath, new: PurePath) -> None:
-        """Atomically puts `old` in the place of `new`."""
+        """Atomically rename `old` to `new`, replacing any existing file."""
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
-        """Another name for an open file. Raises `OSError` across file systems, and for a file in
-        which this user has no rights."""
+        """Create a hard link to an open file.
+
+        Raises `OSError` across file systems, or if the user lacks permission on the file.
+        """
 
     def read_symlink(self, path: PurePath) -> str:
-        """The text of a symbolic link."""
+        """Return the target of a symlink."""
 
     def clone(self, source: DiskFile, new: PurePath) -> bool:
-        """A copy-on-write copy (reflink) at `new`; False where the file system has none."""
+        """Create a copy-on-write clone (reflink) at `new`, or return False if unsupported."""
 
     def set_mode(self, path: PurePath, mode: int) -> None:
-        """chmod(2)."""
+        """Change the mode of `path`, like chmod(2)."""
 
     def remove(self, path: PurePath) -> None:
-        """Removes a file, a link, or a folder with all that is in it; absence is fine."""
+        """Remove a file, symlink or directory tree, if it exists."""
 
     def sync_dir(self, path: PurePath) -> None:
-        """Returns when the names in `path` are durable."""
+        """Flush the entries of the directory `path` to stable storage."""
 
     def sync_all(self, paths: Iterable[PurePath]) -> None:
-        """Returns when the contents of these files and the names in these folders are durable;
-        where the system can, that costs one wait for all of them."""
+        """Flush several files and directories to stable storage, in one batch if possible."""
 
     def free_bytes(self, path: PurePath) -> int:
-        """Room left for this user on the file system of `path`."""
+        """Return the space available to this user on the file system that contains `path`."""
 
     def total_bytes(self, path: PurePath) -> int:
-        """Return the size of the file system of `path`."""
+        """Return the size of the file system that contains `path`."""
 
 
 def write_file_atomically(disk: Disk, path: PurePath, data: bytes) -> None:
-    """Puts `data` at `path`, whole or not at all, durable on return."""
+    """Write `data` to `path` atomically and durably."""
     temp_path = path.with_name(path.name + ".new")
     disk.remove(temp_path)
     file = disk.open(temp_path, "create")
@@ -282,10 +285,10 @@ def write_file_atomically(disk: Disk, path: PurePath, data: bytes) -> None:
 
 
 def encode_path(text: str) -> bytes:
-    """A path that a `Disk` gave, as the bytes that stand on the disk (PEP 383)."""
+    """Convert a path from a `Disk` to its on-disk bytes (PEP 383)."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def decode_path(raw: bytes) -> str:
-    """The path to give to a `Disk`."""
+    """Convert on-disk path bytes to the string that a `Disk` accepts (PEP 383)."""
     return raw.decode("utf-8", "surrogateescape")

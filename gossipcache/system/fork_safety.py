@@ -1,7 +1,7 @@
-"""Descriptors that a forked child closes at once.
+"""Close selected file descriptors in forked children.
 
-A child shares each open descriptor with its parent. Without this module a lock would last until the
-last child ends, a port would stay taken, and a node would not notice that its client was killed.
+A child inherits every open descriptor. That would keep locks held and ports bound until the last
+child exits, and would prevent a node from noticing that its client was killed.
 """
 
 from __future__ import annotations
@@ -13,30 +13,31 @@ from typing import Protocol
 from weakref import WeakSet
 
 fork_lock = RLock()
-"""Other threads cannot fork while this lock is held. Hold the lock from the opening of a
-descriptor to `close_in_children`, where no child may ever get a copy."""
+"""Blocks fork() in other threads.
+
+Hold it from opening a descriptor until `close_in_children` if the descriptor must never leak.
+"""
 
 
 class Detachable(Protocol):
     """An object that owns a descriptor, such as a socket."""
 
     def detach(self) -> int:
-        """Gives up the descriptor and returns it; -1 if the object is closed."""
+        """Release ownership of the descriptor and return it, or -1 if already closed."""
 
 
 _close_after_fork: WeakSet[Detachable] = WeakSet()
 
 
 def close_in_children(owner: Detachable) -> None:
-    """From now on each forked child closes its copy of the descriptor. `owner` is then closed in
-    the child, and stays as it is in this process."""
+    """Close `owner` in every child forked from now on, leaving it open in this process."""
     _close_after_fork.add(owner)
 
 
 def _close_all() -> None:
     for owner in list(_close_after_fork):
         descriptor = owner.detach()
-        with suppress(OSError):  # -1, or closed behind the back of its owner
+        with suppress(OSError):  # The descriptor is -1, or was closed without its owner knowing.
             os.close(descriptor)
     _close_after_fork.clear()
     fork_lock.release()

@@ -1,13 +1,17 @@
-"""A durable map from keys to values: an append-only log with one fsync a batch.
+"""A durable key-value store backed by an append-only log, with one fsync per batch.
 
-File layout, big-endian. Header: magic, u16 format version. Then entries: marker, u32 length of
-the body, u64 `durable`, 8 bytes BLAKE2b over all the rest, body (u8 kind, u16 length of the
-key, key, value). `durable` is how far the file was synced when the entry was written. It tells
-a torn tail, which a crash may leave and which is dropped, from damage to what was promised to
-be durable: an unreadable entry is damage if a readable one behind it says it had been synced.
+File format (big-endian):
 
-Values stay on disk; memory holds the keys and where their values are. All calls block: use
-them from a worker, one at a time.
+    header: magic, u16 format version
+    entry:  marker, u32 body length, u64 durable, 8-byte BLAKE2b checksum, body
+    body:   u8 kind, u16 key length, key, value
+
+The checksum covers the length, `durable` and the body. `durable` is the offset up to which the file
+had been synced when the entry was written. It distinguishes a torn tail, which a crash can leave
+and which is discarded, from corruption: an unreadable entry is corrupt if a later entry shows that
+it had already been synced.
+
+Only keys and offsets are kept in memory. All methods block and none is thread-safe.
 """
 
 from __future__ import annotations
@@ -27,9 +31,9 @@ FORMAT_VERSION = 1
 MAX_KEY_BYTES = 2**16 - 1
 MAX_VALUE_BYTES = 16 * 2**20
 RESERVE_BYTES = 256 * 1024
-"""Disk space reserved for entries on a full disk, above all for deletions, which free more."""
+"""Disk space held back so that entries, especially deletions, can be written on a full disk."""
 COMPACT_MIN_BYTES = 256 * 1024
-"""Smaller files are not worth a rewrite."""
+"""Smaller logs are not worth compacting."""
 
 _MAGIC = b"gossipcache-log"
 _HEADER = _MAGIC + struct.pack(">H", FORMAT_VERSION)
@@ -37,19 +41,19 @@ _ENTRY_MARKER = b"\xe5\x9bJe"
 _PREFIX = struct.Struct(">4sIQ8s")
 _CHECKSUMMED_FIELDS = struct.Struct(">IQ")
 _CHECKSUMMED_SLICE = slice(len(_ENTRY_MARKER), len(_ENTRY_MARKER) + _CHECKSUMMED_FIELDS.size)
-"""Where `_SUMMED` stands in a prefix."""
+"""The position of `_CHECKSUMMED_FIELDS` within an entry prefix."""
 _PREFIX_BYTES = _PREFIX.size
 _BODY_HEADER = struct.Struct(">BH")
 _BODY_HEADER_BYTES = _BODY_HEADER.size
 _MAX_BODY_BYTES = _BODY_HEADER.size + MAX_KEY_BYTES + MAX_VALUE_BYTES
 _PUT, _DELETE = 0, 1
 MAX_READ_ATTEMPTS = 3
-"""A log that a failing disk does not give back by then counts as damaged."""
+"""The log is treated as corrupt after this many reads fail with EIO."""
 _BLOCK_BYTES = 4096
 _CHUNK_BYTES = 4 * 2**20
 
 JournalChange = tuple[bytes, bytes | None]
-"""A key and its new value; None deletes it."""
+"""A key and its new value, or None to delete the key."""
 
 
 def _ignore_change(_key: bytes, _value: bytes | None) -> None:
@@ -66,7 +70,7 @@ class _Entry(NamedTuple):
 
 
 class Journal:
-    """The open log. Made by `Journal.open`."""
+    """An open journal. Use `Journal.open` to create one."""
 
     def __init__(self, disk: Disk, path: PurePath, file: DiskFile) -> None:
         self._disk = disk
@@ -75,12 +79,12 @@ class Journal:
         self._end = len(_HEADER)
         self._durable = len(_HEADER)
         self._spans: dict[bytes, tuple[int, int]] = {}
-        """Key to (offset, end) of its last entry, in the order of the file."""
+        """The (offset, end) of each key's latest entry, in file order."""
         self._live_bytes = 0
         self._must_rewrite = False
-        """Whether the state on disk is unknown after a failed sync."""
+        """Set when a failed sync has left the on-disk state unknown."""
         self._compaction_threshold_bytes = COMPACT_MIN_BYTES
-        """A shorter file is not compacted; grows when there was no room for that."""
+        """The minimum file size for compaction. Raised after a failed attempt, to back off."""
         self._reserve_path: PurePath | None = None
         self._has_reserve = False
 
@@ -93,15 +97,16 @@ class Journal:
         *,
         reserve: bool = False,
     ) -> Journal:
-        """Opens the log at `path`, or makes it with the missing folders.
+        """Open the journal at `path`, creating it and its parent directories if necessary.
 
-        `take` is given what was written, change by change (None: a deletion): whoever needs all
-        values has them at the price of one reading, that of `items` comes on top. `reserve`: some
-        room beside the log is set aside, so that a full disk takes some more entries.
+        `on_change` is called for every replayed change (with None for a deletion), which saves
+        callers that need all values a second pass through `items`. With `reserve`, disk space is
+        held back so that some writes still succeed on a full disk.
 
-        Raises `UnsupportedVersion` for a newer format, and `IntegrityError` if entries that had
-        been durable are damaged: the file is then moved to `PATH.bad`, so that the next open
-        starts anew, and the caller chooses how to rebuild.
+        Raises:
+            UnsupportedVersion: The file has a newer format.
+            IntegrityError: Synced entries are corrupt. The file is moved to `PATH.bad`, so the
+                next call creates an empty journal, which the caller must repopulate.
         """
         disk.make_dirs(path.parent)
         disk.remove(_append_suffix(path, ".new"))
@@ -151,7 +156,7 @@ class Journal:
         return key in self._spans
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of `key`, read from disk. Raises `IntegrityError` if it has gone bad."""
+        """Read the value of `key` from disk, raising `IntegrityError` if it is corrupt."""
         span = self._spans.get(key)
         if span is None:
             return None
@@ -159,27 +164,27 @@ class Journal:
         return self._parse_verified(self._file.read_at(offset, end - offset), offset, key).value
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """All keys with their values, in the order of their last writes.
+        """Yield all (key, value) pairs, least recently written first.
 
-        Raises `IntegrityError` if a value has gone bad. Not to be mixed with writes.
+        Do not write while iterating. Raises `IntegrityError` if an entry is corrupt.
         """
         for entry, _ in self._iter_live_entries():
             yield entry.key, entry.value
 
     def put(self, key: bytes, value: bytes, sync: bool = True) -> None:
-        """Sets `key`; durable on return, or with `sync=False` at the next sync."""
+        """Set `key` to `value`. With `sync=False`, this is not durable until the next sync."""
         self.write(((key, value),), sync)
 
     def delete(self, key: bytes, sync: bool = True) -> None:
-        """Drops `key`; an absent one is fine."""
+        """Delete `key` if it exists."""
         self.write(((key, None),), sync)
 
     def write(self, changes: Iterable[JournalChange], sync: bool = True) -> None:
-        """Applies `changes` in order with one write and one sync.
+        """Apply `changes` in order, with a single write and at most one sync.
 
-        After a crash in the midst a prefix of them may stand. Raises `NoSpace`, `OSError`, or
-        `UsageError` for a key or value beyond its limit; then none of them counts. After a
-        failed sync it is not known what the disk holds, so the next write makes the log anew.
+        A crash may persist only a prefix of the changes. On `NoSpace`, `OSError` or `UsageError`
+        (oversized key or value), none is applied. A failed sync leaves the on-disk state unknown,
+        so the next write rewrites the log.
         """
         if self._must_rewrite:
             self.compact()
@@ -208,13 +213,13 @@ class Journal:
                 self._has_reserve = False
                 self._file.write_at(self._end, blob)
         except (NoSpace, OSError):
-            # Whole entries may be there. They must not follow the next ones.
+            # A partial write may include valid entries, which must not be replayed later.
             with suppress(NoSpace, OSError):
                 self._file.truncate(self._end)
             raise
 
     def _ensure_reserve(self) -> None:
-        """Makes the reserve, or on a nearly full disk what is left of it."""
+        """Create the reserve file, shrinking it to fit if the disk is nearly full."""
         if self._reserve_path is None or self._has_reserve:
             return
         try:
@@ -229,7 +234,7 @@ class Journal:
                 self._disk.remove(self._reserve_path)
 
     def _try_compact(self) -> None:
-        """The changes count already, so a full disk must not make their write fail."""
+        """Compact the log, ignoring failures because the triggering write has succeeded."""
         try:
             self.compact()
             self._compaction_threshold_bytes = COMPACT_MIN_BYTES
@@ -237,27 +242,27 @@ class Journal:
             self._compaction_threshold_bytes = 2 * self._end
 
     def sync(self) -> None:
-        """Makes all writes durable."""
+        """Flush all writes to stable storage."""
         if self._durable < self._end:
             self._sync_to(self._end)
 
     @property
     def write_position(self) -> tuple[DiskFile, int]:
-        """The file as it is now, for `record_external_sync`."""
+        """The current file and end offset, to pass to `record_external_sync`."""
         return self._file, self._end
 
     def record_external_sync(self, position: tuple[DiskFile, int]) -> None:
-        """Somebody else has synced the file of this log since it was as `written` says."""
+        """Record that the caller has synced the file up to an earlier `write_position`."""
         file, end = position
         if file is self._file:
             self._durable = max(self._durable, end)
 
     def record_sync_failure(self) -> None:
-        """Somebody else could not sync the file of this log. The next write makes the log anew."""
+        """Record that an external sync failed, so that the next write rewrites the log."""
         self._must_rewrite = True
 
     def compact(self) -> None:
-        """Rewrites the log without what is outdated; a crash leaves the old or the new one."""
+        """Atomically rewrite the log without its superseded entries."""
         new_path = _append_suffix(self._path, ".new")
         self._disk.remove(new_path)
         file = self._disk.open(new_path, "create")
@@ -268,9 +273,9 @@ class Journal:
         except BaseException:
             file.close()
             with suppress(OSError):
-                self._disk.remove(new_path)  # it may hold the last room of the disk
+                self._disk.remove(new_path)  # It may be using the last free space on the disk.
             raise
-        # From here on the new file is the log, even if something fails.
+        # The rename is the commit point: use the new file even if a later step fails.
         self._file.close()
         self._file, self._spans = file, spans
         self._end = self._durable = end
@@ -280,7 +285,7 @@ class Journal:
         self._must_rewrite = False
 
     def close(self) -> None:
-        """Makes all writes durable and releases the file; a second call does nothing."""
+        """Sync and close the journal. Safe to call more than once."""
         try:
             if not self._must_rewrite:
                 self.sync()
@@ -314,7 +319,7 @@ class Journal:
         self._durable = end
 
     def _update_index(self, key: bytes, span: tuple[int, int] | None) -> None:
-        # Popping first keeps the order of the dict that of the file.
+        # Pop before inserting so that the dict stays in file order.
         old = self._spans.pop(key, None)
         if old is not None:
             self._live_bytes -= old[1] - old[0]
@@ -328,7 +333,8 @@ class Journal:
             raise self._quarantine(0)
         if (version := int.from_bytes(header[len(_MAGIC) :], "big")) > FORMAT_VERSION:
             raise UnsupportedVersion(
-                f"{self._path} has format {version}, this program knows up to {FORMAT_VERSION}"
+                f"cannot open {self._path}: format version {version} is not supported "
+                f"(the maximum is {FORMAT_VERSION})"
             )
         for entry in _scan_entries(self._file, len(_HEADER)):
             is_put = entry.kind == _PUT
@@ -339,7 +345,7 @@ class Journal:
             return
         if self._end < self._file.size():
             self._truncate_torn_tail()
-        # A killed process may have left entries that are not durable, or the name of the file.
+        # A killed process may have left unsynced entries or an unsynced directory entry.
         self._must_rewrite = True
         with suppress(OSError):
             self._file.sync()
@@ -359,14 +365,14 @@ class Journal:
         self._disk.rename(self._path, bad)
         self._disk.sync_dir(self._path.parent)
         return IntegrityError(
-            f"{self._path} is damaged at byte {offset}",
-            f"it was kept as {bad}; what it held is rebuilt where that can be done",
+            f"{self._path} is corrupt at byte {offset}",
+            f"the file was moved to {bad}; its contents will be rebuilt where possible",
         )
 
     def _parse_verified(self, data: bytes, offset: int, key: bytes) -> _Entry:
         entry = _parse_entry(data, 0, offset)
         if entry is None or entry.key != key:
-            raise IntegrityError(f"{self._path} has gone bad at byte {offset}")
+            raise IntegrityError(f"{self._path} is corrupt at byte {offset}")
         return entry
 
     def _iter_live_entries(self) -> Iterator[tuple[_Entry, bytes]]:
@@ -383,7 +389,7 @@ class Journal:
         pending, start = bytearray(_HEADER), 0
         for entry, _ in self._iter_live_entries():
             offset = start + len(pending)
-            # `durable` counts bytes of the old file, so the entry is written anew.
+            # Re-encode the entry because `durable` is an offset into the old file.
             pending += _encode_entry(entry.key, entry.value, 0)
             spans[entry.key] = (offset, start + len(pending))
             if len(pending) >= _CHUNK_BYTES:
@@ -413,7 +419,10 @@ def _create_empty_log(disk: Disk, path: PurePath) -> DiskFile:
 
 def _encode_entry(key: bytes, value: bytes | None, durable: int) -> bytes:
     if len(key) > MAX_KEY_BYTES or (value is not None and len(value) > MAX_VALUE_BYTES):
-        raise UsageError(f"a journal entry beyond {MAX_KEY_BYTES} or {MAX_VALUE_BYTES} bytes")
+        raise UsageError(
+            f"invalid journal entry: the limits are {MAX_KEY_BYTES} bytes for a key and "
+            f"{MAX_VALUE_BYTES} for a value"
+        )
     kind = _DELETE if value is None else _PUT
     body = b"".join((_BODY_HEADER.pack(kind, len(key)), key, value or b""))
     fields = _CHECKSUMMED_FIELDS.pack(len(body), durable)
@@ -425,7 +434,7 @@ def _checksum(fields: bytes, body: bytes) -> bytes:
 
 
 def _parse_entry(window: bytes, at: int, offset: int) -> _Entry | None:
-    """The entry at `at` in `window`, which stands at `offset` in the file, if it is sound."""
+    """Parse the entry at `window[at:]` (file offset `offset`), or return None if it is invalid."""
     prefix = window[at : at + _PREFIX_BYTES]
     if len(prefix) < _PREFIX_BYTES:
         return None
@@ -444,7 +453,7 @@ def _parse_entry(window: bytes, at: int, offset: int) -> _Entry | None:
 
 
 def _claimed_entry_size(window: bytes, at: int) -> int:
-    """How many bytes the entry at `at` takes, as far as its prefix can be believed."""
+    """Return the size of the entry at `at` according to its unverified prefix."""
     if at + _PREFIX.size > len(window):
         return _PREFIX.size
     length: int = _PREFIX.unpack_from(window, at)[1]
@@ -452,7 +461,7 @@ def _claimed_entry_size(window: bytes, at: int) -> int:
 
 
 def _scan_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
-    """The sound entries from `start` on, up to the first that is not."""
+    """Yield consecutive entries from `start`, stopping at the first invalid one."""
     window, base, at = b"", start, 0
     while True:
         entry = _parse_entry(window, at, base + at)
@@ -472,7 +481,7 @@ def _scan_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
 
 
 def _search_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
-    """Every sound entry behind `start`, wherever it begins."""
+    """Yield every valid entry after `start`, skipping over invalid data."""
     size = file.size()
     while start < size:
         window = file.read_at(start, _CHUNK_BYTES)

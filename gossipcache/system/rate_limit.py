@@ -1,14 +1,14 @@
-"""Token buckets, which limit rates.
+"""Token-bucket rate limiters for bandwidth and for work triggered by remote nodes.
 
-A bucket is filled at a rate and has a maximum. A taker can overdraw it, and then waits until the
-debt is paid (like the token bucket of RFC 2697). Debts are paid in the order in which they were
-made, so all takers get their turn. Sans-IO: times are monotonic seconds.
+`TokenBucket` (compare RFC 2697) lets a consumer overdraw and then wait for the debt to be repaid.
+Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimits` combines such buckets into
+per-node and per-task transfer limits.
 
-Limits the work that one source can cause this node: checks of signatures above all.
+`PerSourceRateLimiter` bounds the CPU time that one remote source can consume, mainly through
+signature checks, which take about 100 µs each. Invalid signatures cost extra, and nothing from a
+source is checked while its budget is exhausted.
 
-A check takes some 100 µs. So a node that sends many signatures, above all invalid ones, could keep
-a processor busy. Each source has a budget (token bucket): checks use it up, invalid signatures use
-more, and time fills it again. While it is empty, nothing from this source is checked.
+This module does no I/O. Callers pass in the monotonic time, in seconds.
 """
 
 from __future__ import annotations
@@ -19,25 +19,24 @@ from weakref import WeakValueDictionary
 from gossipcache.model.ids import TaskId
 
 MAX_BURST_S = 0.25
-"""After a pause, this many seconds of unused rate can be caught up."""
+"""The burst allowance after an idle period, in seconds' worth of the rate."""
 THROTTLED_SLICE_BYTES = 64 * 1024
-"""With a rate limit, pieces are sent in slices of this size, so that a slow parent does not look
-stalled."""
+"""Rate-limited pieces are sent in slices of this size so that the parent does not look stalled."""
 
 
 class TokenBucket:
-    """`rate` tokens per second (None: no limit), and at most `burst`."""
+    """A bucket of `burst` tokens that refills at `rate` per second (None for unlimited)."""
 
     def __init__(self, rate: float | None, burst: float) -> None:
         self.rate = rate
         self.consumed = 0.0
-        """The sum of all that was ever taken. It marks the end of a taker's debt."""
+        """The total ever consumed. Consumers save it as a watermark for `ready_at`."""
         self._burst = burst
         self._refilled = burst
         self._refilled_at: float | None = None
 
     def consume(self, amount: float, now: float) -> float:
-        """Takes `amount`. Returns the seconds until the bucket is no longer overdrawn."""
+        """Consume `amount` tokens and return the seconds until the bucket is out of debt."""
         self._refill(now)
         self.consumed += amount
         if self.rate is None:
@@ -45,18 +44,17 @@ class TokenBucket:
         return max(0.0, self.ready_at(self.consumed) - now)
 
     def ready_at(self, watermark: float) -> float:
-        """When everything up to `mark` (an earlier `taken`) is paid."""
+        """Return the time at which all consumption up to `watermark` will be repaid."""
         owed = watermark - self._refilled
         if owed < 1e-6 or self.rate is None or self._refilled_at is None:
             return float("-inf")
         return self._refilled_at + owed / self.rate
 
     def is_overdrawn(self, now: float) -> bool:
-        """Whether something that was taken is not paid yet."""
         return self.ready_at(self.consumed) > now
 
     def set_rate(self, rate: float | None, burst: float, now: float) -> None:
-        """Sets another rate. Debts stay."""
+        """Change the rate and burst size, keeping any outstanding debt."""
         self._refill(now)
         self.rate, self._burst = rate, burst
         if rate is None:
@@ -70,7 +68,7 @@ class TokenBucket:
 
 
 class RateLimiter:
-    """The rate of one transfer: the slowest of its buckets."""
+    """The limiter for one transfer, which proceeds at the rate of its slowest bucket."""
 
     def __init__(self, *buckets: TokenBucket) -> None:
         self._buckets = buckets
@@ -78,39 +76,39 @@ class RateLimiter:
 
     @property
     def is_limited(self) -> bool:
-        """Whether any bucket has a rate."""
+        """Whether any bucket has a rate limit."""
         return any(bucket.rate is not None for bucket in self._buckets)
 
     def consume(self, size_bytes: int, now: float) -> None:
-        """Takes `size_bytes` from every bucket."""
+        """Consume `size_bytes` tokens from every bucket."""
         for position, bucket in enumerate(self._buckets):
             bucket.consume(size_bytes, now)
             self._watermarks[position] = bucket.consumed
 
     def ready_at(self) -> float:
-        """When this transfer has paid for all it took. Later if a limit is lowered in the
-        meantime."""
+        """Return the time at which the transfer may continue, given the current rates."""
         marked = zip(self._buckets, self._watermarks, strict=True)
         return max((bucket.ready_at(mark) for bucket, mark in marked), default=float("-inf"))
 
 
 class BandwidthLimits:
-    """The limits for sending, or for receiving: one bucket for the node, and one for each task.
-    Rates are bytes per second, None for no limit."""
+    """Node-wide and per-task bandwidth limits for one direction (upload or download).
+
+    Rates are in bytes per second, and None means unlimited.
+    """
 
     def __init__(self, rate: int | None = None, task_rate: int | None = None) -> None:
-        """`task_rate`: the rate of each task without its own limit."""
         self.task_rates: dict[TaskId, int | None] = {}
-        """The limits of single tasks."""
+        """Per-task overrides of `task_rate`."""
         self.rate = rate
-        """The limit of all tasks together. Change it by `set_rate`."""
+        """The limit for all tasks combined. Use `set_rate` to change it."""
         self.task_rate = task_rate
-        """The limit of each task that is not in `task_rates`."""
+        """The default per-task limit."""
         self._node_bucket = TokenBucket(rate, _burst_bytes(rate))
         self._task_buckets: WeakValueDictionary[TaskId, TokenBucket] = WeakValueDictionary()
 
     def create_limiter(self, task_id: TaskId) -> RateLimiter:
-        """The pace of a new transfer of `task_id`."""
+        """Create the limiter for a new transfer of `task_id`."""
         bucket = self._task_buckets.get(task_id)
         if bucket is None:
             rate = self.get_task_rate(task_id)
@@ -118,28 +116,28 @@ class BandwidthLimits:
         return RateLimiter(self._node_bucket, bucket)
 
     def set_rate(self, rate: int | None, now: float) -> None:
-        """Sets the limit of all tasks together, also for running transfers."""
+        """Set the node-wide limit, including for transfers in progress."""
         self.rate = rate
         self._node_bucket.set_rate(rate, _burst_bytes(rate), now)
 
     def set_default_task_rate(self, task_rate: int | None, now: float) -> None:
-        """Sets the limit of each task without its own one."""
+        """Set the limit for tasks that have no override."""
         self.task_rate = task_rate
         for task_id in list(self._task_buckets):
             self._update_task_bucket(task_id, now)
 
     def set_task_rate(self, task_id: TaskId, rate: int | None, now: float) -> None:
-        """Sets the limit of one task; None: no limit."""
+        """Override the limit for one task. None means unlimited."""
         self.task_rates[task_id] = rate
         self._update_task_bucket(task_id, now)
 
     def clear_task_rate(self, task_id: TaskId, now: float) -> None:
-        """Removes the limit of one task. The general one holds again."""
+        """Remove a task's override so that the default applies again."""
         self.task_rates.pop(task_id, None)
         self._update_task_bucket(task_id, now)
 
     def get_task_rate(self, task_id: TaskId) -> int | None:
-        """The limit of one task."""
+        """Return the effective limit for a task."""
         return self.task_rates.get(task_id, self.task_rate)
 
     def _update_task_bucket(self, task_id: TaskId, now: float) -> None:
@@ -154,17 +152,17 @@ def _burst_bytes(rate: int | None) -> float:
 
 
 SIGNATURE_CHECK_BURST = 8192
-"""Enough for a push/pull of some thousand members at once."""
+"""Large enough for one push/pull exchange of a few thousand members."""
 SIGNATURE_CHECKS_PER_S = 512.0
 INVALID_SIGNATURE_COST = 16
-"""What an invalid signature costs: 512 of them at once, then 32 per second."""
+"""Allows a burst of 512 invalid signatures, then 32 per second."""
 NON_MEMBER_SOURCE = b"strangers"
-"""All nodes that are no members share this budget."""
+"""The source key that all non-members share."""
 _MIN_PRUNE_THRESHOLD = 4096
 
 
 class PerSourceRateLimiter:
-    """The budgets of all sources for one kind of work. Full ones are not stored."""
+    """Per-source budgets for one kind of work. Only sources that are in debt use memory."""
 
     def __init__(
         self, burst: int = SIGNATURE_CHECK_BURST, per_s: float = SIGNATURE_CHECKS_PER_S
@@ -175,24 +173,24 @@ class PerSourceRateLimiter:
 
     @property
     def has_charged_sources(self) -> bool:
-        """Whether any budget may be less than full."""
+        """Whether any source may have used part of its budget."""
         return bool(self._debts)
 
     def is_exhausted(self, source: Hashable, now: float) -> bool:
-        """Whether `source` must wait."""
+        """Return whether `source` has used up its budget."""
         debt = self._current_debt(source, now)
         if not debt:
             self._debts.pop(source, None)
         return debt >= self._burst
 
     def charge(self, source: Hashable, checks: int, now: float) -> None:
-        """Takes `checks` out of the budget of `source`."""
+        """Deduct `checks` from the budget of `source`."""
         self._debts[source] = (self._current_debt(source, now) + checks, now)
         if len(self._debts) > self._prune_threshold:
             self._prune(now)
 
     def penalize(self, source: Hashable, invalid_count: int, now: float) -> None:
-        """Charges for invalid signatures."""
+        """Charge `source` extra for sending invalid signatures."""
         self.charge(source, invalid_count * INVALID_SIGNATURE_COST, now)
 
     def _prune(self, now: float) -> None:
@@ -201,7 +199,7 @@ class PerSourceRateLimiter:
             for source, debt in self._debts.items()
             if self._current_debt(source, now) > 0
         }
-        # Twice as many as are left, so that the cost of this stays constant for each charge.
+        # Doubling keeps the amortized cost of pruning constant.
         self._prune_threshold = max(_MIN_PRUNE_THRESHOLD, 2 * len(self._debts))
 
     def _current_debt(self, source: Hashable, now: float) -> float:

@@ -1,4 +1,4 @@
-"""The real network behind `gossipcache.system.env.Network`: TCP streams and UDP datagrams."""
+"""The TCP and UDP implementation of `gossipcache.system.env.Network`."""
 
 from __future__ import annotations
 
@@ -26,23 +26,24 @@ from gossipcache.system.fork_safety import close_in_children
 
 R = TypeVar("R")
 _TCP_NOTSENT_LOWAT = 25
-"""An option of tcp(7) that conda's Python does not name."""
+"""Missing from the socket module in conda's Python; see tcp(7)."""
 SEND_CHUNK_BYTES = 4 << 20
-"""What is looked for in memory, and sent, at once."""
+"""The size of each page cache check and sendfile(2) call."""
 READ_CHUNK_BYTES = 1 << 20
-"""What is read of a file at once where sendfile cannot be used, or its pages come from the disk."""
+"""The read size when sendfile(2) is unavailable, and the stride for read-ahead."""
 RECEIVE_LOW_WATERMARK_BYTES = 4 << 20
-"""So many bytes of a large buffer are waited for, if they come soon: a step of the event loop for
-each packet costs more than the copy of its bytes."""
+"""The most data to wait for before reading into a large buffer.
+
+An event loop iteration per packet would cost more than copying the data.
+"""
 THREADED_RECEIVE_MIN_BYTES = 1 << 20
-"""What goes to a buffer of this size is copied while the event loop goes on; a copy of less costs
-no more than the change of threads."""
+"""Reads of at least this size run in a thread. Smaller ones cost less than the thread switch."""
 LOW_WATERMARK_TIMEOUT_S = 0.1
-"""How long they are waited for before what is there is taken."""
+"""How long to wait for the low watermark before reading whatever is available."""
 MAX_UNSENT_BYTES = 4 << 20
-"""What the kernel takes of a file before it is sent: by reference, not as copies."""
+"""TCP_NOTSENT_LOWAT for file transfers. The kernel queues page references, not copies."""
 CONNECT_FALLBACK_DELAY_S = 1.0
-"""If an address of a name has not answered by then, the next one is dialled."""
+"""How long to try one of a hostname's addresses before moving on to the next."""
 
 _DEFAULT_RECEIVE_BYTES = 64 << 10
 _SIOCGIFADDR = 0x8915
@@ -51,7 +52,7 @@ _MAX_BIND_ATTEMPTS = 64
 _ACCEPT_RETRY_S = 0.1
 _SENDFILE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _RESOURCE_EXHAUSTED_ERRNOS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
-# Errors of a client that has gone again, which accept(2) passes on.
+# accept(2) reports these when the client has already disconnected.
 _TRANSIENT_ACCEPT_ERRNOS = frozenset(
     (
         errno.ECONNABORTED,
@@ -70,10 +71,12 @@ _TRANSIENT_ACCEPT_ERRNOS = frozenset(
 _MAX_DATAGRAM_BYTES = 65_535
 _DATAGRAM_BUFFER_BYTES = 4 << 20
 _DATAGRAM_BATCH_SIZE = 16
-"""One for each pass of a busy loop would leave its answers so late that others take this node for
-dead."""
+"""Datagrams read per wakeup.
+
+Reading only one would delay acks on a busy event loop until other members suspect this node.
+"""
 _MAX_QUEUED_REFUSALS = 1024
-# What linux/in.h and linux/in6.h name, and Python's socket module does not everywhere.
+# From linux/in.h and linux/in6.h; not every build of the socket module defines them.
 _IP_RECVERR = 11
 _IPV6_RECVERR = 25
 _RECVERR_CMSG_TYPES = frozenset(
@@ -83,9 +86,12 @@ _ICMP_ORIGINS = frozenset((2, 3))  # linux/errqueue.h: SO_EE_ORIGIN_ICMP, SO_EE_
 
 
 class TcpStream(ByteStream):
-    """A connected TCP socket. Errors of trio's streams: `BrokenResourceError` when the
-    connection fails, `ClosedResourceError` after `aclose`, `BusyResourceError` for two senders
-    or two receivers at once."""
+    """A connected TCP socket.
+
+    Like Trio's streams, it raises `BrokenResourceError` if the connection fails,
+    `ClosedResourceError` after `aclose`, and `BusyResourceError` for concurrent sends or concurrent
+    receives.
+    """
 
     def __init__(self, connected: trio.socket.SocketType) -> None:
         self._socket = connected
@@ -98,37 +104,32 @@ class TcpStream(ByteStream):
         self._send_guard = ConflictDetector("sending to this stream")
         self._fd: int = connected.fileno()
         self._active_threads = 0
-        """How many threads use the descriptor now."""
+        """The number of threads that are using the descriptor."""
         self._threads_idle = trio.Event()
-        """Set while there are none."""
         self._threads_idle.set()
         self._receive_low_watermark = 1
         self._unsent_bytes = 0
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Sends all of `data`."""
         with self._send_guard:
             await self._stream.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Returns when the kernel takes more."""
         with self._send_guard:
             await self._stream.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
-        """Ends this direction of the stream."""
         with self._send_guard:
             await self._stream.send_eof()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """At least one byte, at most `max_bytes`; b"" at the end."""
         limit = _DEFAULT_RECEIVE_BYTES if max_bytes is None else operator.index(max_bytes)
         if limit < 1:
             raise ValueError("max_bytes must be at least 1")
         with self._receive_guard, _StreamErrorTranslator():
             self.set_receive_low_watermark(1)
             while True:
-                # The wait is also the checkpoint, and saves a call that would find nothing.
+                # Waiting first serves as the checkpoint and avoids a read that returns EAGAIN.
                 await trio.lowlevel.wait_readable(self._require_fd())
                 try:
                     return os.read(self._require_fd(), limit)
@@ -136,7 +137,6 @@ class TcpStream(ByteStream):
                     continue
 
     async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        """Receives at least one byte straight into `buffer`; 0 at the end of the stream."""
         if not buffer:
             raise ValueError("the buffer is empty")
         with self._receive_guard, _StreamErrorTranslator():
@@ -158,14 +158,15 @@ class TcpStream(ByteStream):
                     await trio.lowlevel.wait_readable(self._require_fd())
 
     async def wait_readable(self) -> None:
-        """Returns when as much has come in as `set_receive_low_watermark` says, or the stream has ended."""
+        """Wait until the receive low watermark is reached or the stream ends."""
         with _StreamErrorTranslator():
             await trio.lowlevel.wait_readable(self._require_fd())
 
     async def run_with_fd(self, work: Callable[[int], R]) -> R:
-        """Runs `work` in a thread, with the descriptor of the socket, which does not block.
+        """Call `work` in a thread with the socket's non-blocking descriptor.
 
-        The socket stays open as long. A cancellation waits for the end of `work`."""
+        Cancellation and closing the socket are both deferred until `work` returns.
+        """
         fd = self._require_fd()
         if not self._active_threads:
             self._threads_idle = trio.Event()
@@ -178,8 +179,10 @@ class TcpStream(ByteStream):
                 self._threads_idle.set()
 
     def set_receive_low_watermark(self, size_bytes: int) -> None:
-        """From how many bytes on the kernel calls the stream readable (socket(7), SO_RCVLOWAT);
-        its end and its failure always do."""
+        """Set SO_RCVLOWAT, the number of bytes that make the socket readable.
+
+        EOF and errors always make it readable.
+        """
         if size_bytes != self._receive_low_watermark:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
             self._receive_low_watermark = size_bytes
@@ -190,10 +193,6 @@ class TcpStream(ByteStream):
         return self._fd
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-        """Sends `head`, and `count` bytes of `file` by sendfile(2), or through a thread.
-
-        Raises `OSError` if the file ends early; the stream is then unusable.
-        """
         with self._send_guard:
             await trio.lowlevel.checkpoint_if_cancelled()
             descriptor = file.fileno()
@@ -213,7 +212,6 @@ class TcpStream(ByteStream):
                 offset += len(chunk)
 
     def send_nowait(self, data: bytes | bytearray) -> int:
-        """How many bytes of `data` the kernel took at once."""
         with self._send_guard:
             return self._write(data)
 
@@ -225,19 +223,19 @@ class TcpStream(ByteStream):
                 return 0
 
     def set_unsent_limit(self, size_bytes: int) -> None:
-        """How much the kernel takes before it is sent (tcp(7), TCP_NOTSENT_LOWAT)."""
+        """Set TCP_NOTSENT_LOWAT, which limits the unsent data that the kernel accepts."""
         if size_bytes != self._unsent_bytes:
             self._unsent_bytes = size_bytes
             self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
     async def _sendfile(self, descriptor: int, offset: int, end: int) -> int:
-        """Sends up to `end`; the offset reached, below `end` only where sendfile is unknown."""
+        """Send up to `end` and return the offset reached, which is less only if unsupported."""
         checked_until = offset
         while offset < end:
             if offset >= checked_until:
                 checked_until = min(end, offset + SEND_CHUNK_BYTES)
                 if not _is_in_page_cache(descriptor, offset, checked_until):
-                    # sendfile would wait for the disk, and with it the whole event loop.
+                    # sendfile would block the event loop on disk I/O.
                     await trio.to_thread.run_sync(_read_ahead, descriptor, offset, end)
             count = min(SEND_CHUNK_BYTES, end - offset)
             try:
@@ -248,24 +246,23 @@ class TcpStream(ByteStream):
             except OSError as error:
                 if error.errno in _SENDFILE_UNSUPPORTED_ERRNOS:
                     return offset
-                if error.errno == errno.EIO:  # the disk's failure, not the connection's
+                if error.errno == errno.EIO:  # The disk failed, not the connection.
                     raise
-                raise trio.BrokenResourceError(f"the connection failed ({error})") from error
+                raise trio.BrokenResourceError(f"connection lost: {error}") from error
             if sent == 0:
                 raise _short_file_error(offset, end)
             offset += sent
         return offset
 
     async def aclose(self) -> None:
-        """Closes the socket; a second call does nothing."""
         self._fd = -1
         with trio.CancelScope(shield=True):
-            await self._threads_idle.wait()  # another file may have the number next
+            await self._threads_idle.wait()  # The descriptor number could be reused under them.
         await self._stream.aclose()
 
 
 class TrioPort:
-    """A listening TCP socket and a UDP socket on one port number."""
+    """A TCP listener and a UDP socket that share a port number."""
 
     def __init__(self, listener: trio.socket.SocketType, datagrams: UdpSocket) -> None:
         self._listener = listener
@@ -280,8 +277,10 @@ class TrioPort:
 
     @property
     def address(self) -> Address:
-        """As others can dial it. Another one only if this machine has lost the last one: a VPN that
-        begins does not count."""
+        """The address to advertise to other nodes.
+
+        It changes only when the host loses the current one, not when, say, a VPN comes up.
+        """
         if self._address != self._bound and not _is_local_address(self._address.host, self._family):
             address = advertised_address(self._bound, self._family)
             if not address.is_loopback:
@@ -289,7 +288,7 @@ class TrioPort:
         return self._address
 
     async def accept(self) -> TcpStream:
-        """The next inbound stream. Raises `ClosedResourceError` after `aclose`."""
+        """Wait for an inbound connection. Raises `ClosedResourceError` after `aclose`."""
         while True:
             try:
                 with ClosedSocketTranslator():
@@ -302,20 +301,19 @@ class TrioPort:
                     raise
 
     async def aclose(self) -> None:
-        """Stops listening; accepted streams live on."""
         self._listener.close()
         self._datagrams.close()
         await trio.lowlevel.checkpoint()
 
 
 class TrioNetwork:
-    """`gossipcache.system.env.Network` over the operating system's sockets."""
+    """A `Network` backed by operating system sockets."""
 
     async def bind(self, address: Address) -> TrioPort:
-        """Listens on `address`; port 0 picks one number that is free for TCP and UDP. The port
-        of `0.0.0.0` or `::` names the address by which this machine leaves for the network.
+        """Listen on `address`. Port 0 selects a port that is free for both TCP and UDP.
 
-        Raises `OSError` (EADDRINUSE if either is taken).
+        A port bound to `0.0.0.0` or `::` advertises the host's outbound address. Raises `OSError`,
+        with EADDRINUSE if either the TCP or the UDP port is in use.
         """
         family, host = (await resolve_host(address))[0]
         for attempt in range(1, _MAX_BIND_ATTEMPTS + 1):
@@ -327,9 +325,9 @@ class TrioNetwork:
         raise AssertionError("the last attempt returns or raises")
 
     async def dial(self, address: Address) -> TcpStream:
-        """Connects to `address`; of a name's addresses the first that answers.
+        """Connect to `address`, trying each of its IP addresses in turn.
 
-        Raises the last attempt's `OSError`, such as `ConnectionRefusedError`.
+        If all attempts fail, raises the last `OSError`.
         """
         failure: OSError | None = None
         candidates = await resolve_host(address)
@@ -342,22 +340,21 @@ class TrioNetwork:
                     await candidate.connect((host, address.port))
                     return _wrap_connected_socket(candidate)
             except OSError as error:
-                candidate.close()  # a cancelled one is closed by trio
+                candidate.close()  # Trio closes the socket itself on cancellation.
                 failure = error
         if failure is None:
-            raise OSError(errno.EADDRNOTAVAIL, f"{address} has no address")
-        # Trio's own text repeats the address.
+            raise OSError(errno.EADDRNOTAVAIL, f"{address} did not resolve to any address")
+        # Replace Trio's message, which repeats the address.
         raise OSError(failure.errno, os.strerror(failure.errno)) if failure.errno else failure
 
     async def resolve(self, address: Address) -> list[Address]:
-        """All addresses that the host of `address` has now. Raises `OSError`."""
         return [Address(host, address.port) for _, host in await resolve_host(address)]
 
 
 def _wrap_connected_socket(established: trio.socket.SocketType) -> TcpStream:
     try:
         return TcpStream(established)
-    except OSError:  # already disconnected: it has no peer name
+    except OSError:  # getpeername() fails if the peer has already disconnected.
         established.close()
         raise
 
@@ -384,32 +381,32 @@ def _bind_tcp_and_udp(family: int, host: str, port: int) -> TrioPort:
 
 
 def _is_in_page_cache(descriptor: int, start: int, end: int) -> bool:
-    """Whether both ends of a range can be read without the disk (preadv2(2), RWF_NOWAIT)."""
-    if not hasattr(os, "RWF_NOWAIT"):  # as in conda's Python
+    """Return whether the first and last bytes of a range are cached (RWF_NOWAIT)."""
+    if not hasattr(os, "RWF_NOWAIT"):  # Missing in conda's Python.
         return False
     try:
         for offset in (start, end - 1):
             os.preadv(descriptor, [bytearray(1)], offset, os.RWF_NOWAIT)
     except BlockingIOError:
         return False
-    except OSError:  # not known here, or for sendfile to report
+    except OSError:  # Either RWF_NOWAIT is unsupported, or sendfile will report the error.
         return True
     return True
 
 
 def _read_ahead(descriptor: int, start: int, end: int) -> None:
-    """Returns when a range stands in the page cache; nothing of it is copied."""
+    """Load a range into the page cache without copying it to user space."""
     os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_WILLNEED)
     for offset in (*range(start, end, READ_CHUNK_BYTES), end - 1):
         os.pread(descriptor, 1, offset)
 
 
 def _short_file_error(offset: int, end: int) -> OSError:
-    return OSError(errno.EIO, f"the file ends {end - offset} bytes early")
+    return OSError(errno.EIO, f"unexpected end of file: {end - offset} bytes missing")
 
 
 class ConflictDetector:
-    """Raises `BusyResourceError` for a second user at the same time."""
+    """A context manager that raises `BusyResourceError` if it is entered concurrently."""
 
     def __init__(self, activity: str) -> None:
         self._activity = activity
@@ -425,7 +422,10 @@ class ConflictDetector:
 
 
 class ClosedSocketTranslator:
-    """Tells that a socket was closed as trio does; a generator costs three times as much."""
+    """A context manager that converts EBADF to `ClosedResourceError`.
+
+    This is a class because `contextlib.contextmanager` is three times slower.
+    """
 
     __slots__ = ()
 
@@ -438,29 +438,29 @@ class ClosedSocketTranslator:
 
 
 class _StreamErrorTranslator(ClosedSocketTranslator):
-    """Raises the errors of a socket as trio's streams do."""
+    """A context manager that converts socket errors to Trio's stream exceptions."""
 
     __slots__ = ()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, OSError):
             super().__exit__(kind, error, trace)
-            raise trio.BrokenResourceError(f"the connection failed ({error})") from error
+            raise trio.BrokenResourceError(f"connection lost: {error}") from error
 
 
 async def resolve_host(address: Address) -> list[tuple[int, str]]:
-    """(family, numeric host) of each address of a host, in the resolver's order."""
+    """Resolve a host to (family, IP address) pairs, in the resolver's order."""
     try:
-        if "\0" in address.host:  # the resolver would stop there
+        if "\0" in address.host:  # getaddrinfo would silently truncate the name.
             raise ValueError
         results = await trio.socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except ValueError as error:
-        raise OSError(errno.EINVAL, f"{address.host!r} is no name of a host") from error
+        raise OSError(errno.EINVAL, f"invalid hostname: {address.host!r}") from error
     return [(int(family), str(sockaddr[0])) for family, _, _, _, sockaddr in results]
 
 
 def advertised_address(address: Address, family: int) -> Address:
-    """`address` as others can dial it: in place of any address, one of this machine's own."""
+    """Return `address` with a wildcard host replaced by one of this machine's addresses."""
     if not ipaddress.ip_address(address.host).is_unspecified:
         return address
     host = find_external_ip(family) or ("::1" if family == socket.AF_INET6 else "127.0.0.1")
@@ -468,7 +468,7 @@ def advertised_address(address: Address, family: int) -> Address:
 
 
 def _is_local_address(host: str, family: int) -> bool:
-    """Whether this machine has the address `host`, and others can use it."""
+    """Return whether `host` is a non-loopback address of this machine."""
     if ipaddress.ip_address(host).is_loopback:
         return False
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -480,12 +480,14 @@ def _is_local_address(host: str, family: int) -> bool:
 
 
 def find_external_ip(family: int) -> str | None:
-    """The source address on the default route, else that of the first interface that has one. None
-    without an address that other machines can use."""
+    """Return an IP address at which other machines can reach this one, or None.
+
+    Prefers the source address of the default route, then the first interface with an address.
+    """
     remote_host = "2001:db8::1" if family == socket.AF_INET6 else "192.0.2.1"  # RFC 5737, RFC 3849
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect((remote_host, 9))  # sends nothing
+            probe.connect((remote_host, 9))  # Connecting a UDP socket sends no packets.
             return str(probe.getsockname()[0])
         except OSError:
             pass
@@ -495,7 +497,7 @@ def find_external_ip(family: int) -> str | None:
 
 
 def _iter_global_ipv6_addresses() -> Iterator[str]:
-    """The IPv6 addresses of this machine that are valid beyond one link (proc(5), if_inet6)."""
+    """Yield this machine's global-scope IPv6 addresses."""
     with suppress(OSError), open("/proc/net/if_inet6", encoding="ascii") as table:
         for line in table:
             digits, _, _, scope, *_ = line.split()
@@ -504,7 +506,7 @@ def _iter_global_ipv6_addresses() -> Iterator[str]:
 
 
 def iter_interface_addresses() -> Iterator[tuple[str, ipaddress.IPv4Address]]:
-    """The network interfaces of this machine, each with its first IPv4 address."""
+    """Yield the name and primary IPv4 address of each network interface."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):
@@ -513,10 +515,10 @@ def iter_interface_addresses() -> Iterator[tuple[str, ipaddress.IPv4Address]]:
 
 
 class UdpSocket(DatagramSocket):
-    """A UDP socket that says which destination refused a datagram.
+    """A UDP socket that reports which destination refused a datagram.
 
-    By IP_RECVERR (ip(7)) the kernel queues the ICMP errors of an unconnected socket with the
-    destination they are about, and wakes whoever receives.
+    With IP_RECVERR (see ip(7)), the kernel queues ICMP errors for an unconnected socket along with
+    their destination, and wakes the reader.
     """
 
     def __init__(self, bound: socket.socket) -> None:
@@ -525,20 +527,18 @@ class UdpSocket(DatagramSocket):
         self._received: deque[tuple[bytes, Address]] = deque()
 
     def send_to(self, data: bytes, address: Address) -> None:
-        """Sends one datagram, or drops it if the kernel has no room for it. Raises `OSError`."""
         target = _to_sockaddr(address, self._socket.family)
         try:
             self._socket.sendto(data, target)
         except BlockingIOError:
             return
         except OSError:
-            # The kernel reports the error of an earlier datagram here, once. The receiver is told.
+            # This may be a pending error for an earlier datagram, which `receive` will report.
             with suppress(BlockingIOError):
                 self._socket.sendto(data, target)
 
     async def receive(self) -> tuple[bytes, Address]:
-        """The next datagram and its source; at once, if it was read with another one. Raises
-        `DatagramRefused`, or `OSError`."""
+        """Return the next datagram and its source, without a checkpoint if one is buffered."""
         while not (self._refusals or self._received):
             if self._socket.fileno() < 0:
                 raise trio.ClosedResourceError("this socket is closed")
@@ -556,20 +556,19 @@ class UdpSocket(DatagramSocket):
                 self._drain_error_queue()
                 return
             except OSError:
-                # The kernel tells it once; what it is about waits in the queue of errors.
+                # The error is raised only once; its details are in the error queue.
                 if not self._drain_error_queue():
                     raise
                 return
             self._received.append((data, sockaddr_to_address(source)))
 
     def close(self) -> None:
-        """Releases the socket."""
         self._received.clear()
         trio.lowlevel.notify_closing(self._socket)
         self._socket.close()
 
     def _drain_error_queue(self) -> bool:
-        """Empties the kernel's queue of errors; False if nothing was there."""
+        """Drain the socket's error queue and return whether it held anything."""
         found = False
         while True:
             try:
@@ -584,7 +583,7 @@ class UdpSocket(DatagramSocket):
 
 
 def configure_udp_socket(datagram: socket.socket) -> None:
-    """Gives a socket its buffers, and makes it report refusals."""
+    """Enlarge a UDP socket's buffers and enable ICMP error reporting."""
     for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
         datagram.setsockopt(socket.SOL_SOCKET, option, _DATAGRAM_BUFFER_BYTES)
     if datagram.family == socket.AF_INET6:
@@ -594,22 +593,21 @@ def configure_udp_socket(datagram: socket.socket) -> None:
 
 
 def sockaddr_to_address(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
-    """The address in a socket's name."""
     return Address(sockaddr[0], sockaddr[1])
 
 
 @lru_cache(maxsize=4096)
 def _to_sockaddr(address: Address, family: int) -> tuple[str, int]:
-    # A name is not looked up here: all other datagrams would wait for the answer.
+    # A DNS lookup here would delay all other datagrams.
     if not is_ip_address(address.host):
         raise OSError(errno.EINVAL, f"{address.host!r} is not a numeric address")
     if (":" in address.host) != (family == socket.AF_INET6):
-        raise OSError(errno.EAFNOSUPPORT, f"{address} is of another address family")
+        raise OSError(errno.EAFNOSUPPORT, f"{address} does not match the socket's address family")
     return (address.host, address.port)
 
 
 def _extract_icmp_errno(control: list[tuple[int, int, bytes]]) -> int:
-    """The errno in a `struct sock_extended_err` that came by ICMP, 0 if there is none."""
+    """Return the errno of an ICMP `sock_extended_err` in `control`, or 0 if there is none."""
     for level, kind, data in control:
         if (level, kind) in _RECVERR_CMSG_TYPES:
             code, origin = struct.unpack_from("=IB", data)

@@ -95,7 +95,7 @@ class SimStream(ByteStream):
         """Read file data for sending and apply any tampering. Raises `OSError` on a short read."""
         data = file.read_at(offset, count)
         if len(data) < count:
-            raise OSError(errno.EIO, f"the file ends {count - len(data)} bytes early")
+            raise OSError(errno.EIO, f"unexpected end of file: {count - len(data)} bytes missing")
         self._host.on_serve(file, offset, data)
         for tamper in self._host.tamperers:
             data = tamper(data)

@@ -461,7 +461,7 @@ class SimDisk(DiskFaultState):
             self._hit_defects(lambda defect: needed > defect.capacity_bytes) or needed > own
         ):
             self.record_hit("no_space")
-            raise NoSpace(f"no room to write {path} (the simulated disk is full)")
+            raise NoSpace(f"cannot write {path}: the simulated disk is full")
         if inode.link_count:
             self.used_bytes += growth
 

@@ -152,7 +152,7 @@ def test_import_file_rejects_buffer_as_path(cache: Cache) -> None:
 
 def test_get_rejects_non_string_cid(cache: Cache) -> None:
     result = cache.import_bytes(b"data", "x")
-    with pytest.raises(TypeError, match="the cid is of type ImportResult"):
+    with pytest.raises(TypeError, match="expected str, got ImportResult"):
         cache.get(result)  # type: ignore[arg-type]
 
 

@@ -70,7 +70,7 @@ async def test_an_empty_digest_fits_no_content(cache: AsyncCache) -> None:
         await cache.read("x", publisher="")
     with pytest.raises(Conflict):
         await cache.import_bytes(b"mine", "x", replace=True, if_digest="")
-    with pytest.raises(UsageError, match="the cid is empty"):
+    with pytest.raises(UsageError, match="empty"):
         await cache.import_bytes(b"mine", "")
 
 

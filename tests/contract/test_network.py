@@ -307,7 +307,7 @@ async def test_send_file_says_when_the_file_is_too_short(two: Two) -> None:
     file = two.disk.open(two.home / "file", "create")
     file.write_at(0, b"short")
     one, other = await two.connected()
-    with pytest.raises(OSError, match="ends 5 bytes early"):
+    with pytest.raises(OSError, match="5 bytes missing"):
         await one.send_file(file, 0, 10)
     file.close()
     await one.aclose()

@@ -36,7 +36,7 @@ MISTAKES = [
     ("export plain weights.bin", 8, "add --overwrite"),
     ("export plain new/folder/x", 2, "new/folder does not exist"),
     # Values
-    ("import --ttl 24 weights.bin", 2, "write 24h for hours, or 24d for days"),
+    ("import --ttl 24 weights.bin", 2, "24h for hours or 24d for days"),
     (
         "import --copies 5 weights.bin",
         0,
@@ -51,8 +51,8 @@ MISTAKES = [
     # Nodes
     ("node start", 0, "ready node="),
     ("node start --listen 127.0.0.1:1", 1, "node restart"),
-    ("--home new node start --listen here", 2, "write HOST:PORT, such as 127.0.0.1:7101"),
-    ("--home new node start --join http://127.0.0.1:1", 2, "is not an address"),
+    ("--home new node start --listen here", 2, "HOST:PORT, such as 127.0.0.1:7101"),
+    ("--home new node start --join http://127.0.0.1:1", 2, "invalid address"),
     ("--home new join 127.0.0.1:7101", 2, "gossipcache cluster invite"),
     ("--home new join missing.txt", 2, "invalid invite token"),
     ("--home weights.bin ls", 2, "weights.bin is not a directory"),

@@ -27,7 +27,7 @@ def test_rate_counts_bits_when_b_is_lowercase() -> None:
 
 
 def test_a_rate_without_its_unit_is_not_taken_for_no_limit() -> None:
-    with pytest.raises(UsageError, match="bytes a second is out of range"):
+    with pytest.raises(UsageError, match="out of range"):
         parse_rate("0.5")
 
 

@@ -94,7 +94,7 @@ async def test_a_file_without_a_descriptor_that_is_too_short_is_an_error(tmp_pat
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     stream = await TrioNetwork().dial(port.address)
     file = disk.open(tmp_path / "file", "read")
-    with closing(file), pytest.raises(OSError, match="1 bytes early"):
+    with closing(file), pytest.raises(OSError, match="1 bytes missing"):
         await stream.send_file(file, 0, 6)
     for end in (stream, port):
         await end.aclose()
