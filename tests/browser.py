@@ -1,4 +1,4 @@
-"""Debian's chromium without a window, driven by its DevTools protocol over a pipe."""
+"""Drive headless Chromium over a pipe with the DevTools protocol."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ READ_BYTES = 2**20
 
 
 class Page:
-    """The only page of a browser."""
+    """The browser's single tab."""
 
     def __init__(self, folder: Path, orders: IO[bytes], news: IO[bytes]) -> None:
         self.folder = folder
-        """Where the browser saves files."""
+        """The download directory."""
         self._orders, self._news = orders, news
         self._came = bytearray()
         self._numbers = count(1)
         self._session: dict[str, str] = {}
         self.problems: list[str] = []
-        """Errors of scripts, and what the policy of the page forbade."""
+        """Uncaught script errors and Content Security Policy violations."""
         targets = self.ask("Target.getTargets")["targetInfos"]
         page = next(one["targetId"] for one in targets if one["type"] == "page")
         attached = self.ask("Target.attachToTarget", targetId=page, flatten=True)
@@ -43,7 +43,7 @@ class Page:
             self.ask(f"{domain}.enable")
 
     def ask(self, method: str, **params: Any) -> Any:
-        """Calls a method of the protocol."""
+        """Call a DevTools method and return its result."""
         number = next(self._numbers)
         message = {"id": number, "method": method, "params": params, **self._session}
         self._orders.write(json.dumps(message).encode() + b"\0")
@@ -68,17 +68,17 @@ class Page:
         return message
 
     def open(self, url: str) -> None:
-        """Goes to another address. Returns before the page is whole."""
+        """Navigate to `url` without waiting for the page to load."""
         self.ask("Page.navigate", url=url)
 
     def run(self, script: str) -> Any:
-        """The value of an expression in the page."""
+        """Evaluate a JavaScript expression in the page and return its value."""
         found = self.ask("Runtime.evaluate", expression=script, returnByValue=True)
         assert "exceptionDetails" not in found, found["exceptionDetails"]
         return found["result"].get("value")
 
     def until(self, script: str) -> None:
-        """Waits until an expression is true. Meanwhile it may fail, since parts are not there."""
+        """Wait until a JavaScript expression is truthy, treating exceptions as false."""
         holds = f"(() => {{ try {{ return Boolean({script}) }} catch {{ return false }} }})()"
         deadline = time.monotonic() + LIMIT_S
         while not self.run(holds):
@@ -88,11 +88,11 @@ class Page:
             time.sleep(POLL_S)
 
     def shows(self, text: str) -> None:
-        """Waits until the page shows a text."""
+        """Wait until `text` is visible on the page."""
         self.until(f"document.body.innerText.includes({json.dumps(text)})")
 
     def press(self, *keys: str) -> None:
-        """Presses keys, such as "Tab" or "a"."""
+        """Press and release each key, such as `Tab` or `a`."""
         for key in keys:
             fields = {"key": key, "windowsVirtualKeyCode": KEY_CODES.get(key, 0)}
             text = "\r" if key == "Enter" else key if len(key) == 1 else ""
@@ -100,11 +100,11 @@ class Page:
             self.ask("Input.dispatchKeyEvent", type="keyUp", **fields)
 
     def write(self, text: str) -> None:
-        """Types a text into the field that has the focus."""
+        """Type `text` into the focused field."""
         self.ask("Input.insertText", text=text)
 
     def click(self, text: str) -> None:
-        """Clicks the button or link that shows this text, in a dialog if one is open."""
+        """Click the button or link labeled `text`, within the open dialog if there is one."""
         found = (
             "[...(document.querySelector('dialog') ?? document).querySelectorAll('button, a')]"
             f".find(one => one.checkVisibility() && one.innerText.trim() === {json.dumps(text)})"
@@ -113,37 +113,39 @@ class Page:
         self.run(f"{found}.click()")
 
     def fill(self, name: str, value: str) -> None:
-        """Writes into a field of the open dialog."""
+        """Set the value of a field in the open dialog."""
         self.run(f"document.querySelector('dialog [name={name}]').value = {json.dumps(value)}")
 
     def tick(self, value: str) -> None:
-        """Ticks a box of the open dialog."""
+        """Click a checkbox in the open dialog."""
         box = f"document.querySelector('dialog [value={value}]')"
         self.until(box)
         self.run(f"{box}.click()")
 
     def choose(self, path: Path) -> None:
-        """Gives a file to the open dialog."""
+        """Select `path` in the file input of the open dialog."""
         root = self.ask("DOM.getDocument")["root"]["nodeId"]
         field = self.ask("DOM.querySelector", nodeId=root, selector="dialog input[type=file]")
         self.ask("DOM.setFileInputFiles", files=[str(path)], nodeId=field["nodeId"])
 
     def look(self, width: int, height: int, *, dark: bool = False) -> None:
-        """Sets the size of the page in pixels, and its colours."""
+        """Set the viewport size in pixels and the preferred color scheme."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.ask("Emulation.setDeviceMetricsOverride", **size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.ask("Emulation.setEmulatedMedia", features=[scheme])
 
     def shoot(self, path: Path) -> None:
-        """Writes a PNG of what the page shows."""
+        """Save a PNG screenshot to `path`."""
         path.write_bytes(b64decode(self.ask("Page.captureScreenshot")["data"]))
 
 
 @contextmanager
 def browser(folder: Path) -> Iterator[Page]:
-    """Runs chromium, whose profile and downloads stand in `folder`. Skips the test if chromium is
-    not installed."""
+    """Run Chromium with its profile and downloads in `folder`.
+
+    Skip the test if Chromium is not installed.
+    """
     if (program := shutil.which("chromium")) is None:
         pytest.skip("chromium is not installed")
     command = [

@@ -1,4 +1,4 @@
-"""The console in a real browser. Run by `make console`, which also makes `docs/images/`."""
+"""Browser tests for the web console. `make console` runs them and updates `docs/images/`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ZONES = {"gpu-01": "oslo", "gpu-02": "oslo", "gpu-03": "oslo", "build-1": "rome"
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]:
-    """Five nodes in two zones, with some tasks. The first one has a gateway."""
+    """Start five nodes in two zones with sample files. The first node runs a gateway."""
     folder = tmp_path_factory.mktemp("nodes")
     with cluster_in(folder) as cluster:
         found: dict[str, Node] = {}
@@ -51,14 +51,14 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]
 
 @pytest.fixture(scope="module")
 def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
-    """One browser for all tests, since it starts slowly."""
+    """Share one browser between all tests, because it is slow to start."""
     with browser(tmp_path_factory.mktemp("browser")) as page:
         yield page
 
 
 @pytest.fixture
 def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
-    """The console of the first node."""
+    """Open the console of the first node."""
     running = nodes["gpu-01"].home.read_running_node()
     assert running is not None
     address = parse_ready_line(running.ready)["gateway"]
@@ -71,13 +71,13 @@ def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
 
 
 def shoot(page: Page, name: str) -> None:
-    """Makes an image for the documentation."""
+    """Save a screenshot for the documentation."""
     path = IMAGES / f"{name}.png"
     page.shoot(path)
     assert path.stat().st_size < MAX_IMAGE_BYTES
 
 
-def test_images(page: Page) -> None:
+def test_capture_documentation_screenshots(page: Page) -> None:
     shoot(page, "tasks")
     page.click("models/llama-8b")
     page.shows("Copies (3)")
@@ -92,9 +92,7 @@ def test_images(page: Page) -> None:
     shoot(page, "changes")
 
 
-def test_a_name_is_text_and_never_a_part_of_the_page(
-    page: Page, nodes: dict[str, Node], tmp_path: Path
-) -> None:
+def test_names_are_escaped(page: Page, nodes: dict[str, Node], tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"data")
     for cid in ("<img src=x onerror=alert(1)>", "\u202egnp.exe"):
         nodes["build-2"].import_file(tmp_path / "file", cid)
@@ -103,7 +101,9 @@ def test_a_name_is_text_and_never_a_part_of_the_page(
     assert page.run("document.querySelectorAll('main img').length") == 0
 
 
-def test_from_import_to_delete(page: Page, nodes: dict[str, Node], tmp_path: Path) -> None:
+def test_import_replace_push_download_and_delete(
+    page: Page, nodes: dict[str, Node], tmp_path: Path
+) -> None:
     path = tmp_path / "mine.bin"
     path.write_bytes(b"first")
     page.click("Import…")
@@ -137,7 +137,7 @@ def test_from_import_to_delete(page: Page, nodes: dict[str, Node], tmp_path: Pat
     page.until("![...document.querySelectorAll('tbody a')].some(a => a.innerText === 'dir/mine')")
 
 
-def test_an_error_stays_in_the_form(page: Page, tmp_path: Path) -> None:
+def test_import_error_is_shown_in_dialog(page: Page, tmp_path: Path) -> None:
     path = tmp_path / "other"
     path.write_bytes(b"other")
     page.click("Import…")
@@ -148,7 +148,7 @@ def test_an_error_stays_in_the_form(page: Page, tmp_path: Path) -> None:
     page.click("Cancel")
 
 
-def test_the_keyboard_suffices(page: Page) -> None:
+def test_keyboard_navigation(page: Page) -> None:
     page.press("/")
     page.write("LLAMA")
     page.shows("2 of ")
@@ -160,7 +160,7 @@ def test_the_keyboard_suffices(page: Page) -> None:
     assert page.run("document.activeElement.hash.endsWith('tag=v2')")
 
 
-def test_transfers_and_changes_of_all_nodes(page: Page, nodes: dict[str, Node]) -> None:
+def test_transfers_and_changes_include_other_nodes(page: Page, nodes: dict[str, Node]) -> None:
     holders = {one["name"] for one in nodes["gpu-03"].stat("checkpoints/run-42/last")["holders"]}
     fetching = next(name for name in nodes if name not in holders)
     for name in holders:
@@ -173,7 +173,7 @@ def test_transfers_and_changes_of_all_nodes(page: Page, nodes: dict[str, Node]) 
     page.shows("replaced")
 
 
-def test_the_token_decides_what_can_be_done(window: Page, tmp_path: Path) -> None:
+def test_token_determines_available_actions(window: Page, tmp_path: Path) -> None:
     write_token_file(tmp_path / "tokens")
     tokens = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tmp_path / "tokens")}
     with cluster(nodes=1, settings=tokens) as (node,):
@@ -191,7 +191,7 @@ def test_the_token_decides_what_can_be_done(window: Page, tmp_path: Path) -> Non
         assert window.run("sessionStorage.length + localStorage.length") == 0
 
 
-def test_a_narrow_screen_shows_the_list_or_one_task(page: Page) -> None:
+def test_narrow_screen_shows_either_list_or_details(page: Page) -> None:
     page.look(*NARROW)
     page.click("images/base.tar")
     page.shows("Copies (1)")
@@ -201,7 +201,7 @@ def test_a_narrow_screen_shows_the_list_or_one_task(page: Page) -> None:
     page.until("document.querySelector('.list').checkVisibility()")
 
 
-def test_a_task_whose_only_copy_is_gone_can_be_deleted(page: Page, nodes: dict[str, Node]) -> None:
+def test_unavailable_task_can_be_deleted(page: Page, nodes: dict[str, Node]) -> None:
     nodes["build-1"].kill()
     page.click("images/base.tar")
     page.shows("No copy of 'images/base.tar' can be had")

@@ -1,4 +1,4 @@
-"""The control API over its real Unix socket, asked by the real client."""
+"""Tests for the control API, using the real client over a Unix socket."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ def put(fake: Served, data: bytes, cid: str = "x", tag: str = "") -> None:
     fake.node.tasks[cid, tag] = data
 
 
-def test_the_socket_is_for_the_owner_only(fake: Served) -> None:
+def test_socket_is_accessible_only_to_owner(fake: Served) -> None:
     assert stat.S_IMODE(fake.home.control_path.stat().st_mode) == 0o600
     assert stat.S_IMODE(fake.home.path.stat().st_mode) == 0o700
 
 
-def test_another_user_may_look_and_not_administer(
+def test_unprivileged_user_cannot_call_admin_routes(
     fake: Served, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.api._unprivileged_uid", lambda _request: 1000)
@@ -85,19 +85,21 @@ def test_another_user_may_look_and_not_administer(
             client.call(method, f"/v1/{path}")
 
 
-def test_a_socket_path_that_is_too_long_for_an_address_works(tmp_path: Path) -> None:
+def test_socket_path_may_exceed_sun_path_limit(tmp_path: Path) -> None:
     home = Home(tmp_path / ("long" * 20) / ("er" * 40))
     with served(home):
         assert ControlClient(home).call("GET", "/health") == {"status": "ok"}
 
 
 @pytest.mark.parametrize("cid", ["x", "a/b?c#d", "../..", ".", "ünï 漢字", "%2F", "a b+c"])
-def test_any_cid_reaches_the_node_as_it_is(fake: Served, client: ControlClient, cid: str) -> None:
+def test_cid_with_special_characters_round_trips(
+    fake: Served, client: ControlClient, cid: str
+) -> None:
     put(fake, b"data", cid, "t/1")
     assert client.call("GET", task_path(cid), query={"tag": "t/1"})["cid"] == cid
 
 
-def test_errors_come_back_as_their_classes(client: ControlClient) -> None:
+def test_client_raises_original_error_class(client: ControlClient) -> None:
     with pytest.raises(TaskNotFound, match="no task missing") as caught:
         client.call("GET", task_path("missing"))
     assert caught.value.hint
@@ -105,7 +107,7 @@ def test_errors_come_back_as_their_classes(client: ControlClient) -> None:
         client.call("GET", "/v1/members", query={"expect": 3, "timeout_s": 1})
 
 
-def test_import_of_a_path_tells_progress_and_result(client: ControlClient, tmp_path: Path) -> None:
+def test_import_reports_progress_and_result(client: ControlClient, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"hello")
     seen: list[dict[str, object]] = []
     result = client.import_path(ImportRequest(tmp_path / "f"), seen.append)
@@ -113,7 +115,7 @@ def test_import_of_a_path_tells_progress_and_result(client: ControlClient, tmp_p
     assert [(event["phase"], event["done_bytes"]) for event in seen] == [("hash", 5)]
 
 
-def test_upload_streams_the_parts(fake: Served, client: ControlClient) -> None:
+def test_upload_streams_body(fake: Served, client: ControlClient) -> None:
     parts = (bytes([n]) * 100_000 for n in range(20))
     result = client.upload("/v1/tasks", query={"cid": "x", "pin": True}, parts=parts)
     assert result["size"] == 2_000_000
@@ -121,8 +123,8 @@ def test_upload_streams_the_parts(fake: Served, client: ControlClient) -> None:
     assert fake.node.requests[-1].pin  # type: ignore[attr-defined]
 
 
-@pytest.mark.parametrize("waits", [True, False], ids=["after an invitation", "at once"])
-def test_an_upload_may_have_chunks_of_any_size(
+@pytest.mark.parametrize("waits", [True, False], ids=["expect-continue", "immediate"])
+def test_upload_accepts_chunks_of_any_size(
     fake: Served, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.httpd.body.BODY_FILL_TIMEOUT_S", 60.0)
@@ -146,7 +148,7 @@ def test_an_upload_may_have_chunks_of_any_size(
     connection.close()
 
 
-def test_an_upload_that_breaks_off_is_cancelled(fake: Served, client: ControlClient) -> None:
+def test_interrupted_upload_cancels_import(fake: Served, client: ControlClient) -> None:
     def parts() -> Iterator[bytes]:
         yield b"first"
         fake.wait_for(fake.node.importing)
@@ -158,7 +160,7 @@ def test_an_upload_that_breaks_off_is_cancelled(fake: Served, client: ControlCli
     assert not fake.node.tasks
 
 
-def test_content_comes_framed_and_whole(fake: Served, client: ControlClient) -> None:
+def test_stream_content_returns_all_bytes(fake: Served, client: ControlClient) -> None:
     put(fake, bytes(range(256)) * 20)
     assert (
         b"".join(client.stream_content(task_path("x", "content"), query={}))
@@ -166,9 +168,7 @@ def test_content_comes_framed_and_whole(fake: Served, client: ControlClient) -> 
     )
 
 
-def test_content_that_turns_bad_in_the_middle_ends_in_a_typed_error(
-    fake: Served, client: ControlClient
-) -> None:
+def test_stream_content_raises_integrity_error_midway(fake: Served, client: ControlClient) -> None:
     put(fake, bytes(5000))
     fake.node.fail_after = 2000
     parts = iter(client.stream_content(task_path("x", "content"), query={}))
@@ -177,7 +177,7 @@ def test_content_that_turns_bad_in_the_middle_ends_in_a_typed_error(
         next(parts)
 
 
-def test_a_reader_that_is_too_slow_gets_the_error_and_no_false_bytes(
+def test_slow_reader_gets_intact_data_then_timeout(
     fake: Served, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = bytes(range(256)) * 2**15
@@ -194,7 +194,7 @@ def test_a_reader_that_is_too_slow_gets_the_error_and_no_false_bytes(
 @pytest.mark.parametrize(
     ("start", "stop"), [(0, 1), (0, 10), (995, 1005), (4990, 6000), (0, 5000), (5000, 5001)]
 )
-def test_ranges_give_what_a_slice_gives(
+def test_range_request_matches_slice(
     fake: Served, client: ControlClient, start: int, stop: int
 ) -> None:
     data = bytes(n % 251 for n in range(5000))
@@ -214,7 +214,7 @@ def get_content(fake: Served, headers: dict[str, str]) -> tuple[int, bytes]:
     return found
 
 
-def test_ranges_of_different_content_are_never_mixed(fake: Served) -> None:
+def test_conditional_requests_check_etag(fake: Served) -> None:
     put(fake, b"new content")
     etag = f'"{FakeReader(b"", None).digest}"'
     assert get_content(fake, {"Range": "bytes=4-", "If-Range": etag}) == (206, b"content")
@@ -234,7 +234,7 @@ def test_ranges_of_different_content_are_never_mixed(fake: Served) -> None:
         ("GET", "/v1/tasks/x?timeout_s=nan", 400),
     ],
 )
-def test_bad_requests_are_refused_with_a_status(
+def test_invalid_request_returns_error_status(
     fake: Served, method: str, path: str, status: int
 ) -> None:
     connection = raw_connection(fake)
@@ -252,7 +252,7 @@ def raw_connection(fake: Served) -> http.client.HTTPConnection:
     return connection
 
 
-def test_a_connection_serves_request_after_request(fake: Served) -> None:
+def test_connection_is_reused_across_requests(fake: Served) -> None:
     connection = raw_connection(fake)
     for _ in range(3):
         connection.request("GET", "/health")
@@ -264,7 +264,7 @@ def test_a_connection_serves_request_after_request(fake: Served) -> None:
     connection.close()
 
 
-def test_garbage_is_answered_and_the_server_lives(fake: Served, client: ControlClient) -> None:
+def test_server_survives_malformed_requests(fake: Served, client: ControlClient) -> None:
     connection = raw_connection(fake)
     connection.sock.sendall(b"\x00\xff garbage\r\n\r\n")
     assert connection.sock.recv(100).startswith(b"HTTP/1.1 400")
@@ -276,14 +276,14 @@ def test_garbage_is_answered_and_the_server_lives(fake: Served, client: ControlC
     assert client.call("GET", "/health")
 
 
-def test_unknown_fields_of_a_body_are_refused(client: ControlClient) -> None:
+def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
     with pytest.raises(UsageError, match="'overwrit'"):
         client.run(task_path("x", "fetch"), body={"overwrit": True})
     with pytest.raises(UsageError, match="no content"):
         client.run("/v1/tasks", body={"cid": "x"})
 
 
-def test_a_request_reaches_the_node_as_its_fields_say(fake: Served, client: ControlClient) -> None:
+def test_request_fields_round_trip(fake: Served, client: ControlClient) -> None:
     put(fake, b"data")
     fetched = FetchRequest(TaskQuery("x", digest="blake3:00"), link=True, umask=0o022)
     client.fetch(fetched._replace(timeout_s=0.0))
@@ -306,18 +306,20 @@ def test_a_request_reaches_the_node_as_its_fields_say(fake: Served, client: Cont
     ],
     ids=lambda fields: str(fields)[:20],
 )  # fmt: skip
-def test_unfit_fields_are_refused(client: ControlClient, fields: dict[str, object]) -> None:
+def test_invalid_field_values_are_rejected(
+    client: ControlClient, fields: dict[str, object]
+) -> None:
     with pytest.raises(UsageError, match=next(iter(fields))):
         client.run("/v1/tasks", body=fields)
 
 
-def test_a_tag_names_no_task_without_its_cid(client: ControlClient) -> None:
+def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
     for method, path in (("GET", "/v1/ring"), ("POST", "/v1/verify")):
         with pytest.raises(UsageError, match="cid"):
             client.call(method, path, query={"tag": "v1"})
 
 
-def test_recovery_takes_a_whole_key_and_names_with_spaces(
+def test_recovery_validates_key_and_accepts_names_with_spaces(
     fake: Served, client: ControlClient
 ) -> None:
     client.call("POST", "/v1/recovery", body={"root_key": "0a" * 32, "without": ["build 7", "b"]})
@@ -332,7 +334,9 @@ def batch(sizes: list[int], line: dict[str, object]) -> Iterator[tuple[dict[str,
         yield line | {"cid": f"x{number}", "bytes": size}, b"\n{}"
 
 
-def test_each_import_of_a_batch_comes_with_its_content(fake: Served, client: ControlClient) -> None:
+def test_batch_import_pairs_content_with_requests_and_enforces_limits(
+    fake: Served, client: ControlClient
+) -> None:
     ended = list(client.run_batch("/v1/imports", batch([3] * 250, {"pin": True})))
     assert [line["result"]["cid"] for line, _ in ended] == [f"x{number}" for number in range(250)]
     assert set(fake.node.tasks.values()) == {b"\n{}"}
@@ -341,7 +345,7 @@ def test_each_import_of_a_batch_comes_with_its_content(fake: Served, client: Con
             list(client.run_batch("/v1/imports", batch(sizes, {})))
 
 
-def test_limits_are_shown_changed_and_reset(fake: Served, client: ControlClient) -> None:
+def test_limits_can_be_read_changed_and_reset(fake: Served, client: ControlClient) -> None:
     assert client.call("GET", "/v1/limits")["upload_rate"] == 10 * 2**20
     body = {"upload_rate": "100MiB/s", "download_rate": "none", "max_uploads": 8}
     client.call("PUT", "/v1/limits", body=body)
@@ -356,12 +360,12 @@ def test_limits_are_shown_changed_and_reset(fake: Served, client: ControlClient)
 
 
 @pytest.mark.parametrize("rate", ["fast", "1KiB/s", 5, -1, True])
-def test_a_rate_that_is_none_is_refused(client: ControlClient, rate: object) -> None:
+def test_invalid_rate_is_rejected(client: ControlClient, rate: object) -> None:
     with pytest.raises(UsageError):
         client.call("PUT", "/v1/limits", body={"upload_rate": rate})
 
 
-def test_metrics_are_prometheus_text(fake: Served) -> None:
+def test_metrics_use_prometheus_text_format(fake: Served) -> None:
     fake.on_loop(lambda: fake.node.metrics.count("pieces_bad", 3))
     connection = raw_connection(fake)
     connection.request("GET", "/metrics")
@@ -369,7 +373,7 @@ def test_metrics_are_prometheus_text(fake: Served) -> None:
     connection.close()
 
 
-def test_a_client_that_goes_away_cancels_its_verb(fake: Served, client: ControlClient) -> None:
+def test_client_disconnect_cancels_command(fake: Served, client: ControlClient) -> None:
     put(fake, b"data")
     fake.node.hang = True
     reply: list[dict[str, object]] = []
@@ -383,7 +387,7 @@ def test_a_client_that_goes_away_cancels_its_verb(fake: Served, client: ControlC
     fake.wait_for(fake.node.cancelled)
 
 
-def test_abort_from_another_thread_breaks_the_call_off(fake: Served, client: ControlClient) -> None:
+def test_abort_cancels_running_call(fake: Served, client: ControlClient) -> None:
     put(fake, b"data")
     fake.node.hang = True
     with pytest.raises(NodeUnreachable):
@@ -391,7 +395,7 @@ def test_abort_from_another_thread_breaks_the_call_off(fake: Served, client: Con
     fake.wait_for(fake.node.cancelled)
 
 
-async def test_a_stopping_node_tells_running_verbs_so(tmp_path: Path) -> None:
+async def test_shutdown_interrupts_running_commands(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
     node = FakeNode()
@@ -420,7 +424,7 @@ async def test_a_stopping_node_tells_running_verbs_so(tmp_path: Path) -> None:
     assert isinstance(caught[0], Interrupted)
 
 
-def test_open_files_go_both_ways_and_none_stays_open(client: ControlClient, tmp_path: Path) -> None:
+def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     (tmp_path / "f").write_bytes(b"data")
     for _ in range(20):
@@ -438,10 +442,10 @@ def test_open_files_go_both_ways_and_none_stays_open(client: ControlClient, tmp_
     assert len(os.listdir("/proc/self/fd")) <= before + 3, "a connection stays open"
 
 
-def test_the_file_of_a_caller_is_closed_before_the_answer(
+def test_passed_descriptor_is_closed_before_response(
     fake: Served, client: ControlClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next command may be `umount`."""
+    """An open descriptor would make a following `umount` fail."""
 
     async def close_late(close: Callable[[], object]) -> None:
         await trio.sleep(0.1)
@@ -458,16 +462,14 @@ def test_the_file_of_a_caller_is_closed_before_the_answer(
         assert open_links(os.getpid()).count(str(path)) == 1
 
 
-def test_stop_is_asked_over_the_api(fake: Served, client: ControlClient) -> None:
+def test_stop_request_shuts_down_node(fake: Served, client: ControlClient) -> None:
     assert client.call("POST", "/v1/stop") == {"stopping": True}
     assert fake.stopped.wait(10)
     with pytest.raises(NodeUnreachable, match="no node is running"):
         client.call("GET", "/health")
 
 
-def test_a_node_that_works_does_not_stop_where_only_an_idle_one_should(
-    fake: Served, client: ControlClient
-) -> None:
+def test_stop_if_idle_is_refused_while_node_is_busy(fake: Served, client: ControlClient) -> None:
     def parts() -> Iterator[bytes]:
         answer = ControlClient(fake.home).call("POST", "/v1/stop", body={"if_idle": True})
         assert answer == {"stopping": False}
@@ -486,16 +488,14 @@ def test_a_node_that_works_does_not_stop_where_only_an_idle_one_should(
         (7180, "evil.example", False),
     ],
 )
-def test_a_port_on_all_addresses_is_reached_by_each_of_them(
-    port: int, host: str, is_served: bool
-) -> None:
+def test_wildcard_listener_validates_host_header(port: int, host: str, is_served: bool) -> None:
     gate = TcpRequestGuard("token", Address("0.0.0.0", port))
     headers = {"host": host, "origin": f"http://{host}", "authorization": "Bearer token"}
     with nullcontext() if is_served else pytest.raises(NotPermitted, match="Host"):
         gate.check(HttpRequest("GET", ("v1", "status"), (), headers, None))
 
 
-async def test_a_node_does_not_take_the_users_of_another_one(tmp_path: Path) -> None:
+async def test_shared_socket_cannot_be_taken_from_running_node(tmp_path: Path) -> None:
     shared, homes = tmp_path / "shared", [Home(tmp_path / name) for name in ("one", "two")]
     for home in homes:
         home.prepare()
@@ -511,7 +511,7 @@ async def test_a_node_does_not_take_the_users_of_another_one(tmp_path: Path) -> 
         nursery.cancel_scope.cancel()
 
 
-async def test_idleness_is_counted_from_the_last_request(
+async def test_wait_idle_returns_after_timeout(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
     server = ControlServer(Home(tmp_path), FakeNode(), lambda: None)
@@ -520,7 +520,7 @@ async def test_idleness_is_counted_from_the_last_request(
     assert trio.current_time() - start == pytest.approx(1800)
 
 
-async def test_an_idle_node_serves_who_had_found_it_and_hides_from_others(tmp_path: Path) -> None:
+async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
     server, client = ControlServer(home, FakeNode(), lambda: None), ControlClient(home)
@@ -536,7 +536,7 @@ async def test_an_idle_node_serves_who_had_found_it_and_hides_from_others(tmp_pa
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_is_stopped_while_it_hides_leaves_no_socket(tmp_path: Path) -> None:
+async def test_shutdown_during_retirement_removes_socket(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
     server = ControlServer(home, FakeNode(), lambda: None)
@@ -548,7 +548,7 @@ async def test_a_node_that_is_stopped_while_it_hides_leaves_no_socket(tmp_path: 
     assert [path.name for path in home.path.iterdir()] == ["version"]
 
 
-async def test_the_first_request_is_waited_for_longer(
+async def test_wait_idle_allows_extra_time_for_first_request(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
     server = ControlServer(Home(tmp_path), FakeNode(), lambda: None)

@@ -1,4 +1,4 @@
-"""The routes of the console. `tests/daemon/console.py` looks at the page itself in a browser."""
+"""Tests for the web console's HTTP routes. The browser tests are in `console.py`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
-    """A gateway that wants tokens: `reading`, `writing`."""
+    """Start a gateway that requires a read or write token."""
     tokens = tmp_path_factory.mktemp("console") / "tokens"
     write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
@@ -32,12 +32,12 @@ def bearer(token: str) -> dict[str, str]:
 
 
 def result(answer: Answer) -> dict[str, Any]:
-    """The last line of an answer in JSON."""
+    """Parse the last line of a response as JSON."""
     found: dict[str, Any] = json.loads(answer.body.splitlines()[-1])
     return found
 
 
-def test_everybody_may_load_the_page_which_may_load_nothing_from_elsewhere(guarded: Door) -> None:
+def test_static_files_are_public_with_strict_csp(guarded: Door) -> None:
     assert guarded("GET", "/ui").headers["location"] == "ui/"
     page = guarded("GET", "/ui/")
     assert (page.status, page.headers["content-type"]) == (200, "text/html; charset=utf-8")
@@ -49,7 +49,7 @@ def test_everybody_may_load_the_page_which_may_load_nothing_from_elsewhere(guard
     assert guarded("GET", "/ui/..%2Fapi.py").status == 404
 
 
-def test_data_need_a_token_and_the_browser_does_not_ask_for_it(guarded: Door) -> None:
+def test_api_requires_token_without_triggering_browser_prompt(guarded: Door) -> None:
     refused = guarded("GET", "/ui/api/members")
     assert (refused.status, result(refused)["error"]["code"]) == (401, "token")
     assert "www-authenticate" not in refused.headers
@@ -58,7 +58,7 @@ def test_data_need_a_token_and_the_browser_does_not_ask_for_it(guarded: Door) ->
     assert [member["name"] for member in members] == ["node-1"]
 
 
-def test_a_token_to_read_changes_nothing(guarded: Door) -> None:
+def test_read_token_cannot_write(guarded: Door) -> None:
     path = "/ui/api/tasks?cid=mine"
     refused = guarded("POST", path, b"data", OCTETS | bearer(READ_TOKEN))
     assert refused.status == 403
@@ -68,14 +68,14 @@ def test_a_token_to_read_changes_nothing(guarded: Door) -> None:
     assert guarded("DELETE", "/ui/api/tasks/mine", headers=bearer(WRITE_TOKEN)).status == 200
 
 
-def test_an_error_after_the_beginning_of_an_answer_is_its_last_line(guarded: Door) -> None:
+def test_error_in_streamed_response_is_sent_as_last_line(guarded: Door) -> None:
     headers = OCTETS | bearer(WRITE_TOKEN)
     guarded("POST", "/ui/api/tasks?cid=taken", b"first", headers)
     again = guarded("POST", "/ui/api/tasks?cid=taken", b"other", headers)
     assert result(again)["error"]["code"] == "conflict"
 
 
-def test_a_browser_saves_a_file_by_a_form_with_the_token(guarded: Door) -> None:
+def test_download_accepts_token_in_form_body(guarded: Door) -> None:
     path = "/ui/api/tasks?" + urlencode({"cid": "dir/ä.bin", "tag": "v1"})
     guarded("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
     fields = {"cid": "dir/ä.bin", "tag": "v1"}
@@ -88,18 +88,18 @@ def test_a_browser_saves_a_file_by_a_form_with_the_token(guarded: Door) -> None:
 
 
 @pytest.mark.parametrize("path", ["stop", "drain", "gc", "invites", "tasks/x/content"])
-def test_the_rest_of_the_control_api_is_not_there(guarded: Door, path: str) -> None:
+def test_other_control_routes_are_not_exposed(guarded: Door, path: str) -> None:
     assert guarded("POST", f"/ui/api/{path}", b"{}", bearer(WRITE_TOKEN)).status == 404
 
 
-def test_pages_of_other_sites_cannot_use_it(guarded: Door) -> None:
+def test_cross_origin_requests_are_rejected(guarded: Door) -> None:
     headers = bearer(WRITE_TOKEN) | {"Origin": "https://elsewhere.example"}
     assert guarded("POST", "/ui/save", b"cid=x&token=reading", headers).status == 403
     assert guarded("GET", "/ui/api/members", headers=headers).status == 403
 
 
-def test_without_tokens_nobody_goes_round_the_rights_of_other_users(tmp_path: Path) -> None:
-    """The node cannot know which user of the machine calls by TCP."""
+def test_api_is_forbidden_on_system_wide_node_without_tokens(tmp_path: Path) -> None:
+    """The node cannot identify the local user behind a TCP connection."""
     settings = {
         "gateway.listen": "127.0.0.1:0",
         "shared_socket": str(tmp_path / "control.sock"),

@@ -1,4 +1,4 @@
-"""Nodes inside this program, and the documented example."""
+"""Tests for running a node inside the calling process."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.fakes.authority import FakeCluster
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "library.py"
 
 
-async def test_a_node_without_network_keeps_files(tmp_path: Path) -> None:
+async def test_standalone_node_persists_files_across_restarts(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home") as cache:
         imported = await cache.import_bytes(b"kept", "x")
         assert imported.record_copies == 1
@@ -34,7 +34,7 @@ async def test_a_node_without_network_keeps_files(tmp_path: Path) -> None:
         assert await cache.read("x") == b"kept"
 
 
-async def test_the_log_names_the_user(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_audit_log_records_uid(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "gossipcache.audit")
     async with open_node(tmp_path / "home") as cache:
         await cache.import_bytes(b"kept", "x")
@@ -42,17 +42,17 @@ async def test_the_log_names_the_user(tmp_path: Path, caplog: pytest.LogCaptureF
     assert vars(line)["fields"]["user"] == str(os.getuid())
 
 
-async def test_a_node_that_was_broken_off_has_nobody_to_say_goodbye_to(tmp_path: Path) -> None:
+async def test_cancelled_node_exits_cleanly(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     with trio.CancelScope() as scope:
         async with running_node(home, read_settings(home, {}), networked=False):
             scope.cancel()
             with trio.CancelScope(shield=True):
-                await trio.sleep(0.5)  # Meanwhile the node ends.
+                await trio.sleep(0.5)  # Let the node shut down first.
     assert scope.cancelled_caught
 
 
-async def test_files_of_the_kernel_are_imported_with_their_content(tmp_path: Path) -> None:
+async def test_import_reads_procfs_files(tmp_path: Path) -> None:
     version = Path("/proc/version").read_bytes()  # noqa: ASYNC240
     async with open_node(tmp_path / "home") as cache:
         await cache.import_file("/proc/version", "one")
@@ -63,8 +63,8 @@ async def test_files_of_the_kernel_are_imported_with_their_content(tmp_path: Pat
             assert await cache.read(cid) == version
 
 
-async def test_a_folder_is_read_as_a_whole_archive(tmp_path: Path) -> None:
-    """By the synchronous library from a real node."""
+async def test_directory_is_readable_as_tar_archive(tmp_path: Path) -> None:
+    """Use the synchronous client against a real node."""
     folder = tmp_path / "folder"
     folder.mkdir()
     (folder / "a").write_bytes(os.urandom(300_000))
@@ -95,14 +95,14 @@ async def test_a_folder_is_read_as_a_whole_archive(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_one_home_one_node(tmp_path: Path) -> None:
+async def test_second_node_on_same_home_raises_home_in_use(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home"):
         with pytest.raises(HomeInUse):
             async with open_node(tmp_path / "home"):
                 pytest.fail("two nodes on one home")
 
 
-async def test_other_programs_use_the_node_but_do_not_end_it(tmp_path: Path) -> None:
+async def test_cli_can_use_but_not_stop_embedded_node(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "gossipcache", "--home", str(tmp_path / "home")]
     async with open_node(tmp_path / "home") as cache:
         await cache.import_bytes(b"kept", "x")
@@ -134,7 +134,7 @@ trio.run(main)
 """
 
 
-def test_the_workers_of_a_killed_program_do_not_stand_in_for_its_node(tmp_path: Path) -> None:
+def test_forked_worker_does_not_keep_socket_of_killed_node_open(tmp_path: Path) -> None:
     home = tmp_path / "home"
     with subprocess.Popen(
         [sys.executable, "-c", KILLED, str(home)], stdout=subprocess.PIPE
@@ -149,25 +149,25 @@ def test_the_workers_of_a_killed_program_do_not_stand_in_for_its_node(tmp_path: 
             os.kill(worker, signal.SIGKILL)
 
 
-async def test_the_thread_of_the_node_is_not_made_to_wait_for_itself(tmp_path: Path) -> None:
+async def test_sync_client_raises_instead_of_deadlocking_on_node_thread(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home"):
         with pytest.raises(UsageError, match="this thread runs the node"):
             Cache(tmp_path / "home").tasks()
 
 
-async def test_errors_inside_the_block_come_out_as_they_are(tmp_path: Path) -> None:
+async def test_exception_in_block_propagates_unwrapped(tmp_path: Path) -> None:
     with pytest.raises(ZeroDivisionError):
         async with open_node(tmp_path / "home"):
             _ = 1 / 0
 
 
-async def test_a_network_is_not_faced_without_a_secret(tmp_path: Path) -> None:
+async def test_public_listen_address_requires_credentials(tmp_path: Path) -> None:
     with pytest.raises(NotPermitted):
         async with open_node(tmp_path / "home", listen="0.0.0.0:0"):
             pytest.fail("listens without a secret")
 
 
-async def test_a_node_without_the_right_to_its_only_role_does_not_start(tmp_path: Path) -> None:
+async def test_start_fails_when_no_configured_role_is_granted(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
     credentials = FakeCluster().credentials(Identity(home.ensure_node_seed()))
@@ -177,7 +177,7 @@ async def test_a_node_without_the_right_to_its_only_role_does_not_start(tmp_path
             pytest.fail("runs without any role")
 
 
-def test_the_documented_example_runs() -> None:
+def test_documented_example_runs() -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", str(EXAMPLE)],
         capture_output=True, text=True, timeout=60, check=False,

@@ -1,4 +1,4 @@
-"""Logs: one event a line, for people and for programs."""
+"""Tests for log formatting, rate limiting and rotation."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def restored() -> Iterator[None]:
 
 
 class LogFile:
-    """A file that the log goes to."""
+    """A log destination backed by a temporary file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -55,7 +55,7 @@ def log_file(tmp_path: Path) -> LogFile:
     return LogFile(tmp_path / "log")
 
 
-def test_json_lines_carry_the_events_fields(log_file: LogFile) -> None:
+def test_json_format_includes_event_fields(log_file: LogFile) -> None:
     log_file.configure("info", "json")
     log = logging.getLogger("gossipcache.dht.membership.swim")
     log.info("member is dead", extra={"fields": {"node": b"\xab\x12", "event": "forged"}})
@@ -68,7 +68,7 @@ def test_json_lines_carry_the_events_fields(log_file: LogFile) -> None:
     }  # fmt: skip
 
 
-def test_human_lines_cannot_be_forged(log_file: LogFile) -> None:
+def test_human_format_escapes_control_characters(log_file: LogFile) -> None:
     log_file.configure("debug", "human")
     log = logging.getLogger("gossipcache.net")
     log.warning("hello from evil\n2026 info daemon: ready", extra={"fields": {"name": "\x1b[2J"}})
@@ -77,7 +77,7 @@ def test_human_lines_cannot_be_forged(log_file: LogFile) -> None:
     assert "name=\\x1b[2J" in line
 
 
-def test_a_value_cannot_pretend_to_be_another_field(log_file: LogFile) -> None:
+def test_human_format_quotes_field_values(log_file: LogFile) -> None:
     log_file.configure("info", "human")
     fields = {"cid": 'x" user=0', "tag": "", "path": "a b\\", "size": 5}
     logging.getLogger("gossipcache.audit").info("import", extra={"fields": fields})
@@ -85,7 +85,7 @@ def test_a_value_cannot_pretend_to_be_another_field(log_file: LogFile) -> None:
     assert line.endswith(r""" audit: import cid="x\" user=0" tag="" path="a b\\" size=5""")
 
 
-def test_nor_can_an_exception_forge_a_line(log_file: LogFile) -> None:
+def test_traceback_is_indented_and_escaped(log_file: LogFile) -> None:
     log_file.configure("debug", "human")
     try:
         raise ValueError("evil\n2026 info daemon: ready\x1b[2J")
@@ -96,7 +96,7 @@ def test_nor_can_an_exception_forge_a_line(log_file: LogFile) -> None:
     assert trace[-1] == "    2026 info daemon: ready\\x1b[2J"
 
 
-def test_exceptions_are_in_the_log_only(
+def test_traceback_goes_to_log_and_not_stderr(
     log_file: LogFile, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log_file.configure("error", "json")
@@ -108,12 +108,12 @@ def test_exceptions_are_in_the_log_only(
     assert capsys.readouterr().err == ""
 
 
-def test_a_pipe_that_nobody_reads_holds_up_nobody_and_the_loss_is_told_later() -> None:
+def test_full_pipe_does_not_block_and_drops_are_reported() -> None:
     reading, writing = os.pipe()
     configure_logging("info", "human", writing)
     logger = logging.getLogger("gossipcache.test")
     line = "x" * 10_000
-    while select.select([], [writing], [], 0)[1]:  # until the pipe is full
+    while select.select([], [writing], [], 0)[1]:  # Fill the pipe.
         logger.info("%s", line + str(time.monotonic_ns()))
         time.sleep(0.001)
     for number in range(2 * MAX_QUEUED_BYTES // len(line)):
@@ -128,7 +128,7 @@ def test_a_pipe_that_nobody_reads_holds_up_nobody_and_the_loss_is_told_later() -
     assert os.get_blocking(writing), "other processes may share the descriptor"
 
 
-def test_one_very_long_event_does_not_end_the_log(log_file: LogFile) -> None:
+def test_logging_continues_after_oversized_event(log_file: LogFile) -> None:
     log_file.configure("info", "human")
     log = logging.getLogger("gossipcache.test")
     log.info("x" * MAX_QUEUED_BYTES)
@@ -137,7 +137,7 @@ def test_one_very_long_event_does_not_end_the_log(log_file: LogFile) -> None:
     assert log_file.read().endswith(": next\n")
 
 
-def test_one_event_that_comes_again_and_again_does_not_fill_the_disk(
+def test_events_are_rate_limited_per_call_site(
     log_file: LogFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "MAX_EVENTS_PER_CALL_SITE", 2)
@@ -156,7 +156,7 @@ def test_one_event_that_comes_again_and_again_does_not_fill_the_disk(
     ]
 
 
-def test_a_repeated_event_is_written_once_a_minute_with_its_number(log_file: LogFile) -> None:
+def test_duplicate_events_are_logged_once_per_minute_with_count(log_file: LogFile) -> None:
     log_file.configure("info", "human")
     log = logging.getLogger("gossipcache.test")
     now = 1_000_000.0
@@ -179,12 +179,12 @@ def test_a_repeated_event_is_written_once_a_minute_with_its_number(log_file: Log
         "is slow node=1 repeated=2",
         "is slow node=1",
     ]
-    say(-5000.0, "is slow", 1)  # The clock was set back.
+    say(-5000.0, "is slow", 1)  # Simulate the clock going backwards.
     assert log_file.read().endswith(": is slow node=1\n")
     assert log_file.read().count("\n") == 5
 
 
-def test_another_exception_is_no_repetition(log_file: LogFile) -> None:
+def test_different_exceptions_are_not_deduplicated(log_file: LogFile) -> None:
     log_file.configure("info", "human")
     for error in (ValueError("one"), ValueError("one"), ValueError("another")):
         logging.getLogger("gossipcache.test").error("a request failed", exc_info=error)
@@ -192,7 +192,7 @@ def test_another_exception_is_no_repetition(log_file: LogFile) -> None:
     assert log_file.read().count("    ValueError: another\n") == 1
 
 
-def test_what_users_did_is_never_left_out(
+def test_audit_events_are_never_suppressed(
     log_file: LogFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "MAX_EVENTS_PER_CALL_SITE", 2)
@@ -202,9 +202,7 @@ def test_what_users_did_is_never_left_out(
     assert log_file.read().count("audit: import cid=x\n") == 5
 
 
-def test_a_long_log_goes_on_in_a_new_file(
-    log_file: LogFile, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_log_rotates_at_size_limit(log_file: LogFile, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_module, "MAX_FILE_BYTES", 1)
     log_file.configure("info", "human")
     for number in range(7):
@@ -215,7 +213,7 @@ def test_a_long_log_goes_on_in_a_new_file(
     assert [path.read_text()[-2] for path in old] == ["5", "4", "3", "2"]
 
 
-def test_another_program_may_rename_or_empty_the_log(log_file: LogFile) -> None:
+def test_log_survives_external_rename_and_truncation(log_file: LogFile) -> None:
     log_file.configure("info", "human")
     log = logging.getLogger("gossipcache.test")
     log.info("first")
@@ -230,7 +228,7 @@ def test_another_program_may_rename_or_empty_the_log(log_file: LogFile) -> None:
     assert log_file.read().count("\n") == 1
 
 
-def test_lines_wait_until_a_full_disk_has_room(
+def test_lines_are_buffered_while_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_full = True

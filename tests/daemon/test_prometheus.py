@@ -1,4 +1,4 @@
-"""Prometheus reads the metrics of a node without a token."""
+"""Tests for the unauthenticated Prometheus endpoint."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from gossipcache.system.metrics import METRICS, Metrics
 
 @asynccontextmanager
 async def metrics_address(folder: Path) -> AsyncIterator[Address]:
-    """Where a real node serves its metrics."""
+    """Run a real node and yield the address of its metrics listener."""
     home = Home(folder)
     async with (
         running_node(home, read_settings(home, {}), networked=False) as node,
@@ -37,7 +37,7 @@ async def metrics_address(folder: Path) -> AsyncIterator[Address]:
 
 
 async def get(address: Address, path: str) -> tuple[int, str]:
-    """The status and the text of an answer."""
+    """Send a GET request and return the status and body."""
 
     def read() -> tuple[int, str]:
         with closing(HTTPConnection(address.host, address.port)) as connection:
@@ -48,7 +48,7 @@ async def get(address: Address, path: str) -> tuple[int, str]:
     return await trio.to_thread.run_sync(read)
 
 
-async def test_a_real_node_shows_all_metrics(tmp_path: Path) -> None:
+async def test_endpoint_exports_all_metrics(tmp_path: Path) -> None:
     async with metrics_address(tmp_path / "home") as address:
         status, page = await get(address, "/metrics")
         assert status == (await get(address, "/health"))[0] == 200
@@ -69,12 +69,12 @@ async def test_a_real_node_shows_all_metrics(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["/", "/v1/status", "/v1/tasks", "/metrics/x"])
-async def test_nothing_else_is_served_without_a_token(tmp_path: Path, path: str) -> None:
+async def test_metrics_listener_serves_no_other_routes(tmp_path: Path, path: str) -> None:
     async with metrics_address(tmp_path / "home") as address:
         assert (await get(address, path))[0] == 404
 
 
-def test_buckets_add_up_to_the_number_of_values() -> None:
+def test_histogram_buckets_are_cumulative() -> None:
     metrics = Metrics()
     for seconds in (0.001, 0.002, 5000.0):
         metrics.observe("verb_seconds", seconds, verb="stat", result="ok")
@@ -87,7 +87,7 @@ def test_buckets_add_up_to_the_number_of_values() -> None:
     assert f"gossipcache_verb_seconds_count{{{labels}}} 3.0" in lines
 
 
-def test_a_node_starts_without_the_library_for_prometheus() -> None:
+def test_prometheus_client_is_imported_lazily() -> None:
     code = "import sys, gossipcache.daemon.process; print('prometheus_client' in sys.modules)"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ended.stdout == "False\n"

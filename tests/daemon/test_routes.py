@@ -1,4 +1,4 @@
-"""The route table: who may call what, and which limits a route must declare."""
+"""Tests for the roles and parameter limits declared in the route table."""
 
 from __future__ import annotations
 

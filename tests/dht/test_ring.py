@@ -1,4 +1,4 @@
-"""The ring: who keeps a task, and what a change of members moves."""
+"""Tests for the consistent hash ring."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ numbers = st.sets(st.integers(0, 200), min_size=1, max_size=12)
 few = settings(max_examples=40)
 
 
-def test_an_empty_ring_keeps_nothing() -> None:
+def test_empty_ring_has_no_replicas() -> None:
     assert Ring().replicas(TASKS[0], 3) == ()
     assert Ring().compute_ownership() == {}
 
 
-def test_a_lone_node_keeps_everything() -> None:
+def test_single_node_owns_all_keys() -> None:
     ring = Ring([node(1)])
     assert ring.replicas(TASKS[0], 3) == (node(1),)
     assert ring.compute_ownership() == {node(1): 1.0}
@@ -39,7 +39,7 @@ def test_a_lone_node_keeps_everything() -> None:
 
 @few
 @given(numbers, st.randoms(use_true_random=False))
-def test_the_ring_is_independent_of_the_order(members: set[int], shuffler: random.Random) -> None:
+def test_ring_is_independent_of_member_order(members: set[int], shuffler: random.Random) -> None:
     ids = [node(number) for number in members]
     shuffler.shuffle(ids)
     ring, other = Ring(ids), Ring(sorted(ids))
@@ -49,7 +49,7 @@ def test_the_ring_is_independent_of_the_order(members: set[int], shuffler: rando
 
 @few
 @given(numbers, st.integers(201, 300))
-def test_a_join_or_leave_moves_only_keys_of_that_node(members: set[int], newcomer: int) -> None:
+def test_membership_change_moves_only_keys_of_that_node(members: set[int], newcomer: int) -> None:
     before = Ring(node(number) for number in members)
     after = Ring([*before.members, node(newcomer)])
     for task in TASKS:
@@ -63,7 +63,7 @@ def test_a_join_or_leave_moves_only_keys_of_that_node(members: set[int], newcome
 
 @few
 @given(numbers, st.integers(1, 5))
-def test_replicas_are_distinct_and_as_many_as_there_can_be(members: set[int], count: int) -> None:
+def test_replicas_are_distinct_and_capped_by_member_count(members: set[int], count: int) -> None:
     ring = Ring(node(number) for number in members)
     for task in TASKS[:50]:
         replicas = ring.replicas(task, count)
@@ -71,13 +71,13 @@ def test_replicas_are_distinct_and_as_many_as_there_can_be(members: set[int], co
         assert replicas[: count - 1] == ring.replicas(task, count - 1)
 
 
-def test_points_of_equal_hash_are_ordered_by_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hash_collisions_are_ordered_by_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.dht.ring._hash_node", lambda _node: [7, 2**63])
     ids = sorted(node(number) for number in range(20))
     assert Ring(ids).replicas(TaskId(bytes(32)), 20) == tuple(ids)
 
 
-def test_the_contacts_of_a_node_are_the_next_three_others_on_the_ring() -> None:
+def test_successors_are_next_three_other_members() -> None:
     members = [node(number) for number in range(6)]
     late = [NodeId(bytes([255, number]) + bytes(14)) for number in range(0, 256, 8)]
     for member in (*members, *late):
@@ -86,12 +86,12 @@ def test_the_contacts_of_a_node_are_the_next_three_others_on_the_ring() -> None:
     assert Ring(members[:2]).successors(members[0]) == (members[1],)
 
 
-def test_shares_add_up_and_are_even() -> None:
+def test_ownership_is_balanced_and_sums_to_one() -> None:
     shares = Ring(node(number) for number in range(50)).compute_ownership()
     assert abs(sum(shares.values()) - 1) < 1e-9
     assert max(shares.values()) * len(shares) < 1.35
 
 
-def test_the_epoch_names_the_set_of_members() -> None:
+def test_epoch_depends_on_members() -> None:
     three = Ring([node(1), node(2), node(3)])
     assert three.epoch != Ring([node(1), node(2)]).epoch

@@ -1,4 +1,4 @@
-"""Runs a test in a small cluster of real nodes on virtual time."""
+"""Helpers for running tests in a simulated cluster of real nodes on virtual time."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ def in_cluster(
     write: WritePolicy = "anyone",
     **changes: object,
 ) -> None:
-    """Runs `test` with `nodes` nodes `n0`, `n1`, … that all see each other.
+    """Run `test` in a converged cluster of nodes named `n0`, `n1` and so on.
 
-    `write` says who may delete. `changes` go to the configuration of every node.
+    `write` is the cluster's write policy. `changes` override the configuration of every node.
     """
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
@@ -61,30 +61,30 @@ def in_cluster(
 
 
 def query(cid: str, **pins: str) -> TaskQuery:
-    """The task `cid` without a tag."""
+    """Build a query for the task named `cid`."""
     return TaskQuery(cid, **pins)
 
 
 def importing(path: PurePath, cid: str | None, **options: object) -> ImportRequest:
-    """The import of `path`."""
+    """Build a request to import `path`."""
     return ImportRequest(path=path, cid=cid, **options)  # type: ignore[arg-type]
 
 
 def exporting(cid: str, name: str, **options: object) -> ExportRequest:
-    """The export of `cid` to the file `name` in the machine's data folder."""
+    """Build a request to export `cid` to `name` in the machine's data directory."""
     return ExportRequest(task=TaskQuery(cid), path=DATA_DIR / name, **options)  # type: ignore[arg-type]
 
 
 def forget(cid: str, **options: object) -> DeleteRequest:
-    """The deletion of `cid`."""
+    """Build a request to delete `cid`."""
     return DeleteRequest(task=TaskQuery(cid), **options)  # type: ignore[arg-type]
 
 
 def read(world: SimCluster, machine: str, name: str) -> bytes | None:
-    """The file `name` in a machine's data folder."""
+    """Read the file `name` from a machine's data directory."""
     return world.machines[machine].get_file(DATA_DIR / name)
 
 
 def node_id(world: SimCluster, machine: str) -> str:
-    """The id, in hex, of a machine's node."""
+    """Return the hex ID of a machine's node."""
     return world.machines[machine].identity.node_id.hex()

@@ -1,4 +1,4 @@
-"""The log says who did what with which content."""
+"""Tests for the audit log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sim.cluster.client import SimNode
 from tests.node.harness import SimCluster, forget, importing, in_cluster, query
 
 
-def test_a_line_for_each_import_replacement_push_and_deletion(
+def test_audit_log_records_each_mutating_command(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def test(world: SimCluster) -> None:
@@ -48,7 +48,7 @@ def test_a_line_for_each_import_replacement_push_and_deletion(
     assert fields[-1]["write"] == "publisher"
 
 
-def test_each_file_of_a_batch_has_its_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_audit_log_records_each_file_in_batch(caplog: pytest.LogCaptureFixture) -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
         paths = [machine.put_file(f"in{number}", bytes(number)) for number in range(1, 4)]

@@ -1,4 +1,4 @@
-"""One wrong wall clock loses nothing, because time is the schedulers'."""
+"""Tests that a wrong wall clock on one node causes no data loss."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_only_copy_is_kept_and_served_when_clock_is_ahead(role: str, restarts: b
 def test_only_copy_is_kept_when_clock_is_ahead_in_isolation(role: str, restarts: bool) -> None:
     async def test(world: SimCluster, name: str) -> None:
         await world.import_content(name, "file", SIZE, ttl_s=DAY_S)
-        await trio.sleep(5)  # The node saves its list of members.
+        await trio.sleep(5)  # Let the node save its member snapshot.
         await FaultInjector(world).inject(Isolation(node=name, for_s=60.0))
         world.machines[name].wall_clock.ahead_s = MONTH_S
         if restarts:

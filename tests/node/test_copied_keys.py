@@ -1,4 +1,4 @@
-"""A machine is copied with the key and the disk of its node, and both nodes run."""
+"""Tests for a cloned machine that runs with the same node key as the original."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.node.harness import SimCluster, in_cluster
 
 
 async def copy_machine(world: SimCluster, name: str) -> str:
-    """Starts a copy of a machine. Returns its name."""
+    """Start a clone of a machine and return the clone's name."""
     original = world.machines[name]
     copy = world.add_machine(join=(Address(original.ip, 7100), *original.config.join))
     copy.identity, copy.credentials = original.identity, original.credentials
@@ -22,7 +22,7 @@ async def copy_machine(world: SimCluster, name: str) -> str:
 
 
 @pytest.mark.parametrize("copied", ["n0", "n2"])
-def test_a_copy_of_a_scheduler_keeps_no_records_until_the_other_one_has_ended(copied: str) -> None:
+def test_cloned_scheduler_stores_no_records_until_original_stops(copied: str) -> None:
     async def test(world: SimCluster) -> None:
         before = world.node("n1").services.records.ring
         copy = await copy_machine(world, copied)

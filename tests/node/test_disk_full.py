@@ -1,4 +1,4 @@
-"""A disk that fills up in the middle of a download: nothing is torn, and nothing is lost."""
+"""Tests for nodes with a full, failing or read-only disk."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ from tests.node.harness import (
 
 Options = dict[str, object]
 SIZE = 64 * PIECE_BYTES
-RATE = SIZE // 8  # eight seconds
+RATE = SIZE // 8  # Transferring SIZE bytes takes eight seconds.
 
 
 def outputs(world: SimCluster, machine: str) -> list[str]:
-    """Whatever stands where exports go, temporary files too."""
+    """List the export outputs on a machine, including temporary files."""
     return [name for name in world.machines[machine].disk.list_dir(DATA_DIR) if "out" in name]
 
 
 async def add_full_node(world: SimCluster) -> str:
-    """Adds a node whose store has no room, on a disk that has. Returns its name."""
+    """Add a node with free disk space but no store quota, and return its name."""
     machine = world.add_machine(store=StoreConfig(quota_bytes=1))
     machine.disk.make_dirs(DATA_DIR)
     await world.start(machine.name)
@@ -47,12 +47,12 @@ async def add_full_node(world: SimCluster) -> str:
 
 
 def fill(world: SimCluster, machine: str, free_bytes: int = 0) -> None:
-    """Others fill the machine's disk."""
+    """Shrink the machine's disk until only `free_bytes` are left."""
     disk = world.machines[machine].disk
     disk.medium.capacity_bytes += free_bytes - disk.free_bytes(DATA_DIR.parent)
 
 
-def test_a_download_that_has_begun_does_not_mind_a_disk_that_fills_up() -> None:
+def test_running_download_completes_when_disk_fills_up() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].disk.make_dirs(DATA_DIR)
@@ -72,7 +72,7 @@ def test_a_download_that_has_begun_does_not_mind_a_disk_that_fills_up() -> None:
     in_cluster(test, transfer=TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=RATE))
 
 
-def test_an_export_without_room_says_so_and_works_when_there_is_room() -> None:
+def test_export_raises_no_space_until_space_is_freed() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].disk.make_dirs(DATA_DIR)
@@ -87,7 +87,7 @@ def test_an_export_without_room_says_so_and_works_when_there_is_room() -> None:
     in_cluster(test)
 
 
-def test_on_a_full_disk_a_lone_node_starts_and_deletes_and_then_takes_content_again() -> None:
+def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)
         await world.import_content("n0", "older", SIZE)
@@ -108,7 +108,7 @@ def test_on_a_full_disk_a_lone_node_starts_and_deletes_and_then_takes_content_ag
     in_cluster(test, nodes=1)
 
 
-def test_many_imports_and_exports_on_a_full_disk_each_have_an_answer() -> None:
+def test_batch_reports_no_space_for_each_item() -> None:
     async def test(world: SimCluster) -> None:
         cids = [f"report {number}" for number in range(5)]
         await world.import_many("n0", cids, 30_000)
@@ -131,8 +131,8 @@ def test_many_imports_and_exports_on_a_full_disk_each_have_an_answer() -> None:
     in_cluster(test)
 
 
-def test_small_content_reaches_its_output_while_the_store_is_full() -> None:
-    """The output may go to another disk."""
+def test_small_export_bypasses_full_store() -> None:
+    """The destination may be on a different disk than the store."""
 
     async def test(world: SimCluster) -> None:
         cids = ["one", "two"]
@@ -148,7 +148,7 @@ def test_small_content_reaches_its_output_while_the_store_is_full() -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"link": True}, {"sync": True}], ids=str)
-def test_large_content_reaches_its_output_while_the_store_is_full(options: Options) -> None:
+def test_large_export_bypasses_full_store(options: Options) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
@@ -166,7 +166,7 @@ def test_large_content_reaches_its_output_while_the_store_is_full(options: Optio
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_a_folder_reaches_its_output_while_the_store_is_full(exists: bool) -> None:
+def test_directory_export_bypasses_full_store(exists: bool) -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * 1000
         await world.import_tree("n0", "site", {"one": content, "sub/two": content[7:]})
@@ -183,7 +183,7 @@ def test_a_folder_reaches_its_output_while_the_store_is_full(exists: bool) -> No
     in_cluster(test)
 
 
-def test_several_exports_of_one_task_past_a_full_store_all_succeed() -> None:
+def test_concurrent_exports_bypass_full_store() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
@@ -194,7 +194,7 @@ def test_several_exports_of_one_task_past_a_full_store_all_succeed() -> None:
     in_cluster(test)
 
 
-def test_an_export_past_a_full_store_verifies_the_digest_of_the_whole() -> None:
+def test_export_with_pinned_digest_bypasses_full_store() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         digest = (await world.stat("n0", "report")).digest
@@ -207,7 +207,7 @@ def test_an_export_past_a_full_store_verifies_the_digest_of_the_whole() -> None:
     in_cluster(test)
 
 
-def test_without_room_for_the_output_the_error_names_its_folder() -> None:
+def test_export_error_blames_destination_when_its_disk_is_full() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
@@ -220,7 +220,7 @@ def test_without_room_for_the_output_the_error_names_its_folder() -> None:
 
 
 @pytest.mark.parametrize("kind", ["write", "sync"])
-def test_a_node_outlives_a_disk_that_fails_for_a_while(kind: str) -> None:
+def test_node_survives_temporary_disk_failure(kind: str) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)
         disk = world.machines["n1"].disk
@@ -234,7 +234,7 @@ def test_a_node_outlives_a_disk_that_fails_for_a_while(kind: str) -> None:
     in_cluster(test)
 
 
-def test_a_node_outlives_a_read_only_disk_and_starts_on_it() -> None:
+def test_node_serves_and_restarts_on_read_only_disk() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)
         defects = world.machines["n1"].disk.medium.defects
@@ -252,7 +252,7 @@ def test_a_node_outlives_a_read_only_disk_and_starts_on_it() -> None:
     in_cluster(test)
 
 
-def test_a_node_starts_on_a_disk_that_cannot_read_its_index_and_keeps_the_content() -> None:
+def test_node_keeps_content_when_index_is_unreadable_at_startup() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)
         await world.kill("n1")
@@ -265,7 +265,7 @@ def test_a_node_starts_on_a_disk_that_cannot_read_its_index_and_keeps_the_conten
     in_cluster(test)
 
 
-def test_a_scheduler_whose_journal_goes_bad_copies_the_records_of_the_others() -> None:
+def test_running_scheduler_recovers_from_journal_corruption() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)
         disk = world.machines["n1"].disk
@@ -282,7 +282,7 @@ def test_a_scheduler_whose_journal_goes_bad_copies_the_records_of_the_others() -
 
 
 async def drop_once_durable(world: SimCluster, defects: list[Defect], within_s: float) -> None:
-    """n0 may drop its copy only when that of n1 is durable, after `defects` have ended."""
+    """Check that `n0` can delete its copy only after the disk of `n1` has recovered."""
     with pytest.raises(NotPermitted, match="the last complete copy"):
         await world.delete("n0", "report", local=True)
     defects.clear()
@@ -290,11 +290,11 @@ async def drop_once_durable(world: SimCluster, defects: list[Defect], within_s: 
     await world.delete("n0", "report", local=True)
 
 
-def test_others_may_drop_their_copies_for_one_that_a_bad_disk_had_not_taken() -> None:
+def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store, defects = world.node("n1").services.store, world.machines["n1"].disk.medium.defects
-        with patch.object(store, "settle"):  # The node dies before that.
+        with patch.object(store, "settle"):  # Crash before the copy is synced.
             await world.export("n1", "report")
             await world.kill("n1")
         defects.append(Defect(read_only=True))
@@ -305,7 +305,7 @@ def test_others_may_drop_their_copies_for_one_that_a_bad_disk_had_not_taken() ->
     in_cluster(test)
 
 
-def test_others_may_not_drop_their_copies_for_one_that_is_not_durable_yet() -> None:
+def test_unsynced_copy_does_not_count_for_last_copy_check() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         defects = world.machines["n1"].disk.medium.defects

@@ -1,4 +1,4 @@
-"""A copy counts only once it would survive a power cut."""
+"""Tests that a copy is counted only after it has been synced to disk."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""No node gives content that has expired or was replaced. `ls --all` shows the tasks of the whole
-cluster."""
+"""Tests that expired content is never served, and for cluster-wide listing."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ Give = Callable[..., Awaitable[bytes | None]]
 
 
 async def put(world: SimCluster, name: str, content: bytes, **options: object) -> ImportResult:
-    """Imports `content` as `k` on a node."""
+    """Import `content` under the name `k` on the given node."""
     path = world.machines[name].put_file("in", content)
     request = importing(path, "k", **options)
     return await world.run_on(name, partial(SimNode.import_file, request=request))
@@ -77,7 +76,7 @@ LOCAL: dict[str, Give] = {name: partial(give, local=True) for name, give in WAYS
 
 
 async def nothing_old_is_given(world: SimCluster, name: str) -> None:
-    """Each way on `name` gives the new content, or nothing if the node has not got it."""
+    """Check that every local read of `k` on the node raises `TaskNotFound`."""
     for give in LOCAL.values():
         with pytest.raises(TaskNotFound):
             await give(world, name)
@@ -87,7 +86,7 @@ async def nothing_old_is_given(world: SimCluster, name: str) -> None:
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0, 60.0])
-def test_an_old_holder_gives_the_new_content_of_an_expired_task(way: str, ahead_s: float) -> None:
+def test_old_holder_returns_new_content_after_expiry(way: str, ahead_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", OLD, ttl_s=TTL_S)
         world.machines["n0"].wall_clock.ahead_s = ahead_s
@@ -102,7 +101,7 @@ def test_an_old_holder_gives_the_new_content_of_an_expired_task(way: str, ahead_
 
 
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0])
-def test_an_expired_task_is_not_found_even_if_nothing_took_its_place(ahead_s: float) -> None:
+def test_expired_task_is_not_found_on_any_node(ahead_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", OLD, ttl_s=TTL_S)
         await export(world, "n1")
@@ -117,7 +116,7 @@ def test_an_expired_task_is_not_found_even_if_nothing_took_its_place(ahead_s: fl
     in_cluster(test)
 
 
-def test_a_holder_that_was_down_meanwhile_gives_nothing_old() -> None:
+def test_restarted_holder_does_not_serve_expired_content() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n1", OLD, ttl_s=TTL_S)
         await world.kill("n1")
@@ -130,7 +129,7 @@ def test_a_holder_that_was_down_meanwhile_gives_nothing_old() -> None:
     in_cluster(test)
 
 
-def test_a_holder_that_was_down_during_a_deletion_gives_nothing_old() -> None:
+def test_restarted_holder_does_not_serve_deleted_content() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n1", OLD)
         await export(world, "n0")
@@ -146,7 +145,7 @@ def test_a_holder_that_was_down_during_a_deletion_gives_nothing_old() -> None:
 
 @pytest.mark.parametrize("content", [OLD, NEW])
 @pytest.mark.parametrize("in_batch", [False, True])
-def test_the_holder_of_an_expired_task_takes_content_anew(content: bytes, in_batch: bool) -> None:
+def test_expired_task_can_be_imported_again_on_its_holder(content: bytes, in_batch: bool) -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", OLD, ttl_s=TTL_S)
         await trio.sleep(TTL_S + 1)
@@ -171,7 +170,7 @@ def test_the_holder_of_an_expired_task_takes_content_anew(content: bytes, in_bat
     in_cluster(test)
 
 
-def test_other_nodes_get_no_expired_content_in_a_reply() -> None:
+def test_inline_response_omits_expired_content() -> None:
     async def test(world: SimCluster) -> None:
         imported = await put(world, "n0", b"small", ttl_s=TTL_S)
         holder = world.node("n0").node_id
@@ -193,12 +192,12 @@ def test_other_nodes_get_no_expired_content_in_a_reply() -> None:
 SIZE = 3 * PIECE_BYTES
 
 
-def test_all_tasks_are_listed_with_their_copies() -> None:
+def test_list_cluster_shows_publishers_and_holders() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.import_content("n1", "model", SIZE, tag="v1")
         await world.export("n2", "report")
-        await trio.sleep(1.0)  # Meanwhile n2 announces its copy.
+        await trio.sleep(1.0)  # Let n2 announce its copy.
         n0, n1, n2 = (NamedNode(node_id(world, name), name) for name in ("n0", "n1", "n2"))
         model, report = (await world.node("n3").list_cluster()).tasks
         assert (model.cid, model.tag, model.size) == ("model", "v1", SIZE)
@@ -211,7 +210,7 @@ def test_all_tasks_are_listed_with_their_copies() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_the_last_copy_stays_if_its_record_is_lost_before_the_end() -> None:
+def test_last_copy_is_kept_when_record_is_lost_before_expiry() -> None:
     async def test(world: SimCluster) -> None:
         owner, replicas, (holder, *_) = await world.locate_record("n0", "report")
         await world.import_content(holder, "report", 3 * PIECE_BYTES, ttl_s=3600.0)
@@ -220,7 +219,7 @@ def test_the_last_copy_stays_if_its_record_is_lost_before_the_end() -> None:
         for name in (owner, *replicas):
             world.wipe_disk(name)
             await world.start(name)
-        await trio.sleep(5)  # The schedulers answer again, but no holder has given the record back.
+        await trio.sleep(5)  # The schedulers are back, but the record is not restored yet.
         with pytest.raises(NoSpace):
             await world.import_content(holder, "new", 3 * PIECE_BYTES)
         await trio.sleep(20)

@@ -1,4 +1,4 @@
-"""Rates and slots of a running node, on virtual time."""
+"""Tests for bandwidth and concurrency limits on a running node."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def limited(**rates: int) -> TransferConfig:
 
 
 async def export_s(world: SimCluster, machine: str, cid: str) -> float:
-    """How long an export takes, in virtual seconds."""
+    """Export a task and return the elapsed virtual time in seconds."""
     before = trio.current_time()
     await world.export(machine, cid)
     return trio.current_time() - before
 
 
 @pytest.mark.parametrize("limit", ["upload_rate", "download_rate"])
-def test_a_rate_of_the_node_holds_within_a_few_percent(limit: str) -> None:
+def test_node_rate_limit_is_accurate(limit: str) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         assert await export_s(world, "n1", "report") == pytest.approx(8 - MAX_BURST_S, rel=0.04)
@@ -34,7 +34,7 @@ def test_a_rate_of_the_node_holds_within_a_few_percent(limit: str) -> None:
     in_cluster(test, transfer=limited(**{limit: MIB}))
 
 
-def test_two_children_share_what_their_parent_may_send() -> None:
+def test_children_share_parent_upload_rate() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.import_content("n0", "other", SIZE)
@@ -47,7 +47,7 @@ def test_two_children_share_what_their_parent_may_send() -> None:
     in_cluster(test, transfer=limited(upload_rate=MIB))
 
 
-def test_a_slow_limit_is_no_stall_and_loses_no_parent() -> None:
+def test_low_rate_limit_is_not_treated_as_stall() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 2 * MIB)
         assert await export_s(world, "n1", "report") == pytest.approx(64, rel=0.04)
@@ -57,7 +57,7 @@ def test_a_slow_limit_is_no_stall_and_loses_no_parent() -> None:
     in_cluster(test, transfer=TransferConfig(piece_size_bytes=MIB, upload_rate=32 * KIB))
 
 
-def test_control_messages_do_not_wait_for_a_limit() -> None:
+def test_control_messages_bypass_rate_limit() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
 
@@ -76,7 +76,7 @@ def test_control_messages_do_not_wait_for_a_limit() -> None:
     in_cluster(test, transfer=limited(upload_rate=MIB, download_rate=MIB))
 
 
-def test_limits_change_while_a_transfer_runs() -> None:
+def test_limit_change_applies_to_running_transfer() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         before = trio.current_time()
@@ -92,7 +92,7 @@ def test_limits_change_while_a_transfer_runs() -> None:
     in_cluster(test, transfer=limited(upload_rate=MIB))
 
 
-def test_one_task_is_slowed_and_the_others_are_not() -> None:
+def test_task_limit_does_not_affect_other_tasks() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "big", SIZE)
         await world.import_content("n0", "urgent", SIZE)
@@ -110,7 +110,7 @@ def test_one_task_is_slowed_and_the_others_are_not() -> None:
     in_cluster(test)
 
 
-def test_fewer_uploads_at_once_take_turns() -> None:
+def test_uploads_queue_when_max_uploads_is_reached() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         node = world.node("n0")

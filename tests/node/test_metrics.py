@@ -1,4 +1,4 @@
-"""A node measures its verbs, and its gauges say how it is."""
+"""Tests for the histograms and gauges that a node exports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.node.harness import PIECE_BYTES, SimCluster, importing, in_cluster, n
 CONTENT = b"x" * 3 * PIECE_BYTES
 
 
-def test_verbs_and_first_bytes_are_timed() -> None:
+def test_histograms_record_command_and_first_byte_latency() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
         request = importing(path, "k")
@@ -37,7 +37,7 @@ def test_verbs_and_first_bytes_are_timed() -> None:
     in_cluster(test)
 
 
-def test_gauges_show_the_store_and_the_members() -> None:
+def test_gauges_report_store_and_members() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
         request = importing(path, "k")
@@ -53,7 +53,7 @@ def test_gauges_show_the_store_and_the_members() -> None:
     in_cluster(test)
 
 
-def test_a_task_that_no_node_can_copy_is_counted_as_short() -> None:
+def test_gauge_counts_under_replicated_tasks() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
         request = importing(path, "k", copies=3)

@@ -1,4 +1,4 @@
-"""A power cut after an export leaves the old or the new file."""
+"""Tests that an export leaves either the old or the new file after a power failure."""
 
 from __future__ import annotations
 

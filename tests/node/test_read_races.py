@@ -1,4 +1,4 @@
-"""A read that overlaps a change of the store returns the version that it reports."""
+"""Tests that a read racing with a replacement returns the version it reports."""
 
 from __future__ import annotations
 

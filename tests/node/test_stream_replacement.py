@@ -1,4 +1,4 @@
-"""Reads and downloads of a name that is replaced meanwhile."""
+"""Tests for replacing a task while it is being read or downloaded."""
 
 from __future__ import annotations
 

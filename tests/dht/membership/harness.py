@@ -1,4 +1,4 @@
-"""A cluster of membership cores on virtual time: a heap of events, no trio, no I/O."""
+"""Discrete-event simulation of a cluster of `SwimCore` instances, without Trio or I/O."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ def profile(
 
 
 class VirtualCluster:
-    """Nodes are known by small numbers; every datagram is encoded, measured and decoded."""
+    """A simulated cluster whose nodes are identified by small integers.
+
+    Every datagram is encoded, measured and decoded, as it would be on a real network.
+    """
 
     def __init__(self, *, seed: int = 1, config: SwimConfig | None = None, loss: float = 0) -> None:
         self.config = config or SwimConfig()
@@ -52,7 +55,7 @@ class VirtualCluster:
         self.now = 0.0
         self.cut: Callable[[int, int], bool] = lambda _one, _other: False
         self.firewalled: set[int] = set()
-        """Nodes whose host refuses datagrams and lets links through."""
+        """Nodes whose firewall rejects UDP but allows TCP."""
         self.cores: dict[int, SwimCore] = {}
         self.metrics = Metrics()
         self.largest_datagram = 0
@@ -67,7 +70,7 @@ class VirtualCluster:
         self._order = 0
         self._wakes: dict[int, float] = {}
 
-    # What a test does.
+    # Actions
 
     def start(
         self,
@@ -80,8 +83,11 @@ class VirtualCluster:
         last_members: tuple[SavedMember, ...] = (),
         at: int | None = None,
     ) -> SwimCore:
-        """Starts (or restarts) a node; `wall` is added to its wall clock. `at`: it has the address
-        of this node, which is gone."""
+        """Start or restart a node.
+
+        `wall` is the offset of its wall clock in seconds. With `at`, the node reuses the address of
+        that stopped node.
+        """
         own = profile(number, port, roles)
         if at is not None:
             own = replace(own, address=profile(at).address)
@@ -103,14 +109,14 @@ class VirtualCluster:
         return core
 
     def grow(self, count: int) -> None:
-        """Nodes 0 to `count` - 1, all joined through node 0 and seeing each other."""
+        """Start nodes 0 to `count - 1` with node 0 as the seed, and let them converge."""
         for number in range(count):
             self.start(number, join=[0] if number else [])
         self.run(10)
         assert self.agree(range(count))
 
     def move(self, number: int, port: int) -> None:
-        """The node has another address from now on, and goes on running."""
+        """Change the address of a running node."""
         address = profile(number, port).address
         self._numbers = {a: n for a, n in self._numbers.items() if n != number}
         self._numbers[address] = number
@@ -127,7 +133,7 @@ class VirtualCluster:
         self._wake(number)
 
     def act(self, number: int, effects: list[SwimEffect]) -> None:
-        """Carries out what an input that the test gave by itself returned."""
+        """Apply the effects returned by a direct call to a node's core."""
         self._act(number, effects)
 
     def run(self, seconds: float) -> None:
@@ -138,14 +144,14 @@ class VirtualCluster:
         self.now = end
 
     def run_until(self, condition: Callable[[], bool], limit_s: float) -> float:
-        """Runs until `condition` holds; returns how long that took."""
+        """Run until `condition` is true and return the elapsed time in seconds."""
         start = self.now
         while not condition():
             assert self.now < start + limit_s, "the condition did not come true"
             self.run(0.05)
         return self.now - start
 
-    # What a test looks at.
+    # Queries
 
     def state(self, observer: int, subject: int) -> str | None:
         member = self.cores[observer].table.get(node_id(subject))
@@ -155,11 +161,11 @@ class VirtualCluster:
         return {member.node_id for member in self.cores[observer].table if member.is_live}
 
     def agree(self, numbers: Iterable[int]) -> bool:
-        """Whether each of `numbers` sees exactly them alive."""
+        """Return whether each of these nodes sees exactly this group as alive."""
         group = {node_id(number) for number in numbers}
         return all(self.live(number) == group for number in self.cores if node_id(number) in group)
 
-    # The world.
+    # Simulated network and timers
 
     def _at(self, when: float, event: Callable[[], None]) -> None:
         self._order += 1
@@ -215,7 +221,7 @@ class VirtualCluster:
         return member.address
 
     def _reach(self, number: int, address: Address, node: NodeId | None = None) -> int | None:
-        """Who answers a connection to `address`, if it is the node that is meant."""
+        """Return the node that accepts a connection to `address`, or None if it is not `node`."""
         peer = self._numbers.get(address)
         if peer is None or peer not in self.cores or peer in self._paused or self.cut(number, peer):
             return None

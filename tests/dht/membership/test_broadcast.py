@@ -1,4 +1,4 @@
-"""The queue of news: what goes first, how often, and what makes it void."""
+"""Tests for the ordering, retransmission and invalidation of gossip broadcasts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def record(number: int, incarnation: int = 1) -> Signed:
     return profile(number).sign_record(identity(number), incarnation, "active").record
 
 
-def test_the_least_transmitted_goes_first_and_the_newer_of_two() -> None:
+def test_queue_prefers_least_transmitted_then_newest() -> None:
     queue = BroadcastQueue()
     for number in range(3):
         queue.add_record(node_id(number), record(number))
@@ -28,7 +28,7 @@ def test_the_least_transmitted_goes_first_and_the_newer_of_two() -> None:
     assert len(queue) == 0
 
 
-def test_news_that_does_not_fit_into_one_datagram_goes_with_the_next() -> None:
+def test_update_is_deferred_when_datagram_is_full() -> None:
     queue = BroadcastQueue()
     lie = sign_accusation(identity(2), CLUSTER_ID, node_id(1), 1, "suspect")
     queue.add_accusation(lie)
@@ -37,7 +37,7 @@ def test_news_that_does_not_fit_into_one_datagram_goes_with_the_next() -> None:
     assert queue.get_broadcasts(1000, max_transmits=1) == ([record(0)], [])
 
 
-def test_a_new_record_voids_older_news_of_its_subject_only() -> None:
+def test_new_record_invalidates_only_updates_about_same_member() -> None:
     queue = BroadcastQueue()
     lie = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 1, "suspect")
     other = sign_accusation(identity(2), CLUSTER_ID, node_id(1), 1, "suspect")
@@ -48,7 +48,7 @@ def test_a_new_record_voids_older_news_of_its_subject_only() -> None:
     assert queue.get_broadcasts(1000, max_transmits=3) == ([record(0, incarnation=2)], [other])
 
 
-def test_a_harder_verdict_replaces_the_milder_one_of_the_same_accuser() -> None:
+def test_dead_verdict_replaces_suspect_verdict_from_same_accuser() -> None:
     queue = BroadcastQueue()
     suspect = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 1, "suspect")
     dead = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 1, "dead")
@@ -58,7 +58,7 @@ def test_a_harder_verdict_replaces_the_milder_one_of_the_same_accuser() -> None:
     assert len(queue) == 1
 
 
-def test_what_others_send_as_well_is_sent_less_often_but_never_left_to_them() -> None:
+def test_echoes_reduce_retransmissions_down_to_minimum() -> None:
     queue = BroadcastQueue()
     queue.add_record(node_id(0), record(0))
     assert not queue.count_echo(record(1))
@@ -71,7 +71,7 @@ def test_what_others_send_as_well_is_sent_less_often_but_never_left_to_them() ->
     assert not queue.count_echo(record(0))
 
 
-def test_who_suspects_is_no_news_of_a_proven_death() -> None:
+def test_discard_suspicions_keeps_dead_verdicts() -> None:
     queue = BroadcastQueue()
     suspect = sign_accusation(identity(1), CLUSTER_ID, node_id(0), 1, "suspect")
     dead = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 1, "dead")
@@ -82,13 +82,13 @@ def test_who_suspects_is_no_news_of_a_proven_death() -> None:
     assert len(queue) == 1
 
 
-def test_sizes_are_never_less_than_what_is_encoded() -> None:
+def test_max_encoded_size_is_upper_bound() -> None:
     accusation = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 2**63 - 1, "suspect")
     assert len(encode(record(1, 2**62))) <= max_encoded_size(record(1, 2**62))
     assert len(encode(accusation)) == max_encoded_size(accusation)
 
 
-def test_the_number_of_transmissions_grows_with_the_logarithm() -> None:
+def test_retransmit_limit_grows_logarithmically() -> None:
     assert [retransmit_limit(count) for count in (1, 2, 9, 99, 999)] == [2, 2, 4, 8, 12]
 
 
@@ -98,7 +98,7 @@ def test_the_number_of_transmissions_grows_with_the_logarithm() -> None:
     st.integers(100, 700),
     st.integers(1, 4),
 )
-def test_each_item_is_taken_exactly_as_often_as_allowed(
+def test_each_update_is_sent_exactly_max_transmits_times(
     news: list[tuple[int, bool]], room_bytes: int, limit: int
 ) -> None:
     queue = BroadcastQueue()

@@ -1,4 +1,4 @@
-"""Peers take no part in gossip. They renew leases with three schedulers."""
+"""Tests for peer leases. Peers renew a lease with three schedulers instead of gossiping."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def contacts(cluster: VirtualCluster, peer: int) -> list[int]:
     return [number for number in SCHEDULERS if node_id(number) in found]
 
 
-def test_all_nodes_name_the_same_three_contacts_of_a_peer(cluster: VirtualCluster) -> None:
+def test_all_nodes_agree_on_lease_schedulers(cluster: VirtualCluster) -> None:
     for peer in PEERS:
         named = {
             tuple(core.table.get_lease_schedulers(node_id(peer))) for core in cluster.cores.values()
@@ -50,14 +50,14 @@ def test_all_nodes_name_the_same_three_contacts_of_a_peer(cluster: VirtualCluste
         assert len(contacts(cluster, peer)) == 3
 
 
-def test_a_peer_whose_contact_is_silent_asks_one_other_scheduler(cluster: VirtualCluster) -> None:
+def test_peer_tries_another_scheduler_when_renewal_fails(cluster: VirtualCluster) -> None:
     core, (silent, *_) = cluster.cores[9], contacts(cluster, 9)
     (effect,) = core.on_lease_failure(node_id(silent), cluster.now)
     assert isinstance(effect, RenewLease)
     assert effect.node not in core.table.get_lease_schedulers(node_id(9))
 
 
-def test_idle_peers_send_no_datagrams_and_nobody_is_suspected(cluster: VirtualCluster) -> None:
+def test_idle_peers_send_no_datagrams_and_stay_alive(cluster: VirtualCluster) -> None:
     cluster.renewals = 0
     cluster.run(60)
     effects = [(number, effect) for _, number, effect in cluster.log]
@@ -66,8 +66,8 @@ def test_idle_peers_send_no_datagrams_and_nobody_is_suspected(cluster: VirtualCl
     assert 59 * len(PEERS) <= cluster.renewals <= 61 * len(PEERS)
 
 
-@pytest.mark.parametrize("is_noticed", [True, False], ids=["its connections break", "in silence"])
-def test_the_death_of_a_peer_is_known_everywhere(cluster: VirtualCluster, is_noticed: bool) -> None:
+@pytest.mark.parametrize("is_noticed", [True, False], ids=["connection-refused", "silent"])
+def test_peer_failure_reaches_all_nodes(cluster: VirtualCluster, is_noticed: bool) -> None:
     if is_noticed:
         called = contacts(cluster, 9)
         cluster.crash(9)
@@ -88,7 +88,7 @@ def test_the_death_of_a_peer_is_known_everywhere(cluster: VirtualCluster, is_not
     assert cluster.run_until(lambda: cluster.agree(ALL), 30) < 10
 
 
-def test_peers_go_on_when_all_their_contacts_die_at_once() -> None:
+def test_peer_stays_alive_when_all_its_lease_schedulers_crash() -> None:
     cluster = VirtualCluster(seed=3)
     cluster.grow(8)
     for number in range(8, 12):
@@ -105,11 +105,11 @@ def test_peers_go_on_when_all_their_contacts_die_at_once() -> None:
     assert dead == []
 
 
-@pytest.mark.parametrize("seeds", [[0], []], ids=["by its seed", "by the addresses it knows"])
-def test_a_peer_finds_the_cluster_though_all_schedulers_were_replaced_meanwhile(
+@pytest.mark.parametrize("seeds", [[0], []], ids=["seed", "known-addresses"])
+def test_peer_rejoins_after_all_schedulers_are_replaced(
     seeds: list[int],
 ) -> None:
-    """As when a laptop has no network while the schedulers get new disks, one after the other."""
+    """Simulate a laptop that is offline while the schedulers are reinstalled one by one."""
     cluster = VirtualCluster()
     cluster.grow(3)
     cluster.start(3, join=seeds, roles=PEER)
@@ -125,7 +125,7 @@ def test_a_peer_finds_the_cluster_though_all_schedulers_were_replaced_meanwhile(
     assert cluster.run_until(lambda: cluster.agree([3, 10, 11, 12]), 300) < 60
 
 
-def test_a_peer_that_leaves_is_not_taken_for_dead(cluster: VirtualCluster) -> None:
+def test_leaving_peer_is_marked_left(cluster: VirtualCluster) -> None:
     core = cluster.cores[9]
     assert core.is_own_record_flushed
     cluster.act(9, core.set_phase("left", cluster.now))
@@ -135,7 +135,7 @@ def test_a_peer_that_leaves_is_not_taken_for_dead(cluster: VirtualCluster) -> No
     assert cluster.run_until(lambda: all(cluster.state(n, 9) == "left" for n in others), 10) < 5
 
 
-def test_what_a_peer_says_about_others_is_not_believed(cluster: VirtualCluster) -> None:
+def test_accusations_from_peers_are_ignored(cluster: VirtualCluster) -> None:
     victims = 1, 12
     for victim in victims:
         for liar in (9, 10, 11):
@@ -149,7 +149,7 @@ def test_what_a_peer_says_about_others_is_not_believed(cluster: VirtualCluster) 
     assert not [effect for _, _, effect in cluster.log if isinstance(effect, MemberChanged)]
 
 
-def test_news_comes_with_the_renewal_and_needs_no_comparison(cluster: VirtualCluster) -> None:
+def test_lease_response_delivers_updates_without_push_pull(cluster: VirtualCluster) -> None:
     cluster.start(25, join=[0], roles=PEER)
     cluster.start(26, join=[0])
     assert cluster.run_until(lambda: cluster.agree(range(27)), 10) < 5
@@ -161,7 +161,7 @@ def test_news_comes_with_the_renewal_and_needs_no_comparison(cluster: VirtualClu
     assert cluster.largest_answer < 64 * 1024
 
 
-def test_a_contact_answers_for_a_peer_that_others_cannot_reach(cluster: VirtualCluster) -> None:
+def test_lease_scheduler_acks_indirect_ping_on_behalf_of_peer(cluster: VirtualCluster) -> None:
     cluster.run(5)
     contact = contacts(cluster, 9)[0]
     asker = next(number for number in SCHEDULERS if number != contact)
@@ -175,7 +175,7 @@ def test_a_contact_answers_for_a_peer_that_others_cannot_reach(cluster: VirtualC
     assert answer.message.sequence == 7
 
 
-def test_a_peer_compares_whole_lists_after_three_renewals_that_left_a_difference(
+def test_peer_starts_push_pull_after_three_digest_mismatches(
     cluster: VirtualCluster,
 ) -> None:
     core, contact = cluster.cores[9], node_id(contacts(cluster, 9)[0])
@@ -189,7 +189,7 @@ def test_a_peer_compares_whole_lists_after_three_renewals_that_left_a_difference
     assert found == [False, False, False, False, False, True, False, False]
 
 
-def test_a_peer_without_its_schedulers_says_so_and_returns(cluster: VirtualCluster) -> None:
+def test_partitioned_peer_reports_isolation_and_recovers(cluster: VirtualCluster) -> None:
     core = cluster.cores[9]
     assert not core.is_isolated(cluster.now)
     cluster.cut = lambda one, other: 9 in (one, other)
@@ -203,7 +203,7 @@ def test_a_peer_without_its_schedulers_says_so_and_returns(cluster: VirtualClust
     assert not core.is_isolated(cluster.now)
 
 
-def test_a_peer_does_not_hurry_when_its_schedulers_refuse_connections(
+def test_peer_does_not_retry_early_when_connections_are_refused(
     cluster: VirtualCluster,
 ) -> None:
     core = cluster.cores[9]
@@ -213,7 +213,7 @@ def test_a_peer_does_not_hurry_when_its_schedulers_refuse_connections(
     assert (core.next_timeout() or 0) > cluster.now
 
 
-def test_a_new_peer_does_not_prolong_the_leases_of_others() -> None:
+def test_adding_peer_does_not_extend_other_leases() -> None:
     scheduler = profile(0).sign_record(identity(0), 1, "active")
     silent, new = (profile(n, roles=PEER).sign_record(identity(n), 1, "active") for n in (1, 2))
     table = MemberTable(scheduler, random.Random(1))

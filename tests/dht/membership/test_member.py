@@ -1,4 +1,4 @@
-"""Member records: signed by their subject, bound to a cluster, versioned by incarnation."""
+"""Tests for signing and verifying member records and accusations."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.fakes.identities import identity, node_id
 VERIFIER = GossipVerifier(CLUSTER_ID)
 
 
-def test_a_record_gives_back_the_member_that_signed_it() -> None:
+def test_record_round_trip() -> None:
     member = profile(1).sign_record(identity(1), 77, "active")
     assert VERIFIER.verify_record(member.record) == member
     assert member.node_id == node_id(1)
@@ -42,17 +42,17 @@ def test_a_record_gives_back_the_member_that_signed_it() -> None:
         ("left", "left", False),
     ],
 )
-def test_who_owns_keys(phase: str, state: str, owns: bool) -> None:
+def test_is_on_ring_depends_on_phase_and_state(phase: str, state: str, owns: bool) -> None:
     member = profile(1).sign_record(identity(1), 1, phase)  # type: ignore[arg-type]
     assert member.with_state(state).is_on_ring is owns  # type: ignore[arg-type]
 
 
-def test_a_peer_without_the_role_of_scheduler_owns_no_keys() -> None:
+def test_member_without_scheduler_role_is_not_on_ring() -> None:
     only_peer = MemberProfile(CLUSTER_ID, "p", Address("10.0.0.1", 1), frozenset(("peer",)))
     assert not only_peer.sign_record(identity(1), 1, "active").is_on_ring
 
 
-def test_an_altered_record_is_refused() -> None:
+def test_verify_record_rejects_tampering() -> None:
     record = profile(1).sign_record(identity(1), 77, "active").record
     altered = record.payload.replace(b"node-1", b"node-2")
     with pytest.raises(IntegrityError):
@@ -61,7 +61,7 @@ def test_an_altered_record_is_refused() -> None:
         VERIFIER.verify_record(msgspec.structs.replace(record, key=identity(2).public_key))
 
 
-def test_a_record_for_another_purpose_or_cluster_or_without_address_is_refused() -> None:
+def test_verify_record_rejects_wrong_domain_cluster_or_address() -> None:
     payload = profile(1).sign_record(identity(1), 77, "active").record.payload
     with pytest.raises(IntegrityError):
         VERIFIER.verify_record(identity(1).sign(b"something else", payload))
@@ -88,20 +88,20 @@ def test_a_record_for_another_purpose_or_cluster_or_without_address_is_refused()
         "ff02::1",
     ],
 )
-def test_nobody_looks_up_a_name_on_a_members_word(host: str) -> None:
+def test_verify_record_requires_unicast_ip_address(host: str) -> None:
     named = MemberProfile(CLUSTER_ID, "n", Address(host, 1), frozenset())
     with pytest.raises(IntegrityError, match="unicast"):
         VERIFIER.verify_record(named.sign_record(identity(1), 1, "active").record)
 
 
-def test_a_name_cannot_drive_a_terminal() -> None:
+def test_verify_record_rejects_control_characters_in_name() -> None:
     for name in ("\x1b[2J", "a\nb", "\u202e"):
         member = MemberProfile(CLUSTER_ID, name, Address("10.0.0.1", 1), frozenset())
         with pytest.raises(IntegrityError, match="printable"):
             VERIFIER.verify_record(member.sign_record(identity(1), 1, "active").record)
 
 
-def test_a_zone_travels_in_the_record_and_can_drive_no_terminal() -> None:
+def test_verify_record_validates_zone() -> None:
     def read(zone: str) -> str:
         made = MemberProfile(CLUSTER_ID, "n", Address("10.0.0.1", 1), frozenset(), zone=zone)
         return VERIFIER.verify_record(made.sign_record(identity(1), 1, "active").record).zone
@@ -114,7 +114,7 @@ def test_a_zone_travels_in_the_record_and_can_drive_no_terminal() -> None:
         read("z" * (MAX_ZONE_BYTES + 1))
 
 
-def test_the_longest_record_is_read() -> None:
+def test_largest_record_fits_payload_limit() -> None:
     longest = MemberProfile(
         CLUSTER_ID,
         "ñ" * 32,
@@ -127,13 +127,13 @@ def test_the_longest_record_is_read() -> None:
     assert len(member.record.payload) <= MAX_PAYLOAD_BYTES
 
 
-def test_a_signed_payload_that_is_no_record_is_refused() -> None:
+def test_verify_record_rejects_malformed_payload() -> None:
     for payload in (b"", b"\x80", b"\xff", bytes(1000)):
         with pytest.raises(ProtocolError):
             VERIFIER.verify_record(identity(1).sign(b"gossipcache/member/1", payload))
 
 
-def test_an_accusation_holds_only_for_what_its_accuser_signed() -> None:
+def test_verify_accusation_rejects_tampering_and_wrong_key() -> None:
     accusation = sign_accusation(identity(1), CLUSTER_ID, node_id(2), 5, "suspect")
     VERIFIER.verify_accusation(accusation, identity(1).public_key)
     for change in ({"incarnation": 6}, {"verdict": "dead"}, {"subject": node_id(3)}):
@@ -146,14 +146,14 @@ def test_an_accusation_holds_only_for_what_its_accuser_signed() -> None:
         VERIFIER.verify_accusation(accusation, identity(3).public_key)
 
 
-def test_long_names_are_cut_at_a_character() -> None:
+def test_long_name_is_truncated_at_character_boundary() -> None:
     member = MemberProfile(CLUSTER_ID, "ñ" * 60, Address("10.0.0.1", 1), frozenset()).sign_record(
         identity(1), 1, "active"
     )
     assert member.name == "ñ" * 32
 
 
-def test_the_verifier_remembers_a_limited_number() -> None:
+def test_verifier_cache_is_bounded() -> None:
     verifier = GossipVerifier(CLUSTER_ID, cache_size=2)
     records: list[Signed] = [
         profile(n).sign_record(identity(n), 1, "active").record for n in range(4)
@@ -163,7 +163,7 @@ def test_the_verifier_remembers_a_limited_number() -> None:
     assert len(verifier._verified_members) == 2
 
 
-def test_incarnations_grow_with_every_boot() -> None:
+def test_incarnation_increases_with_each_boot() -> None:
     first = boot_incarnation(1_800_000_000.0)
     assert boot_incarnation(1_800_000_000.001) > first + 1000
     assert next_boot_incarnation(first + 5) > first + 5

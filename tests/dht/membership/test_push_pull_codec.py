@@ -1,4 +1,4 @@
-"""Push/pull: equal views exchange a digest only; else each side gets just what it lacks."""
+"""Tests for the push/pull messages that reconcile two member tables."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def records(numbers: range) -> list[Signed]:
 
 
 def exchange(cluster: VirtualCluster, asker: int, answerer: int) -> list[SyncRangeResponse]:
-    """All pages of one push/pull, applied on both sides."""
+    """Run one push/pull, merge the results on both sides and return the pages."""
     one, other = cluster.cores[asker], cluster.cores[answerer]
     other.merge_remote_state([one.me.record], [], cluster.now)
     found = []
@@ -48,7 +48,7 @@ def exchange(cluster: VirtualCluster, asker: int, answerer: int) -> list[SyncRan
     return found
 
 
-def test_equal_views_are_done_after_the_digest() -> None:
+def test_equal_tables_exchange_only_digest() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     one, other = cluster.cores[0].state, cluster.cores[1].state
@@ -57,7 +57,7 @@ def test_equal_views_are_done_after_the_digest() -> None:
     ).equal
 
 
-def test_only_missing_records_are_sent_both_ways() -> None:
+def test_exchange_sends_only_missing_records() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     cluster.cores[0].merge_remote_state(records(range(10, 13)), [], cluster.now)
@@ -69,7 +69,7 @@ def test_only_missing_records_are_sent_both_ways() -> None:
     assert cluster.cores[0].table.digest() == cluster.cores[1].table.digest()
 
 
-def test_a_large_view_is_exchanged_in_pages_of_limited_size() -> None:
+def test_large_table_is_pulled_in_bounded_pages() -> None:
     cluster = VirtualCluster()
     cluster.start(0)
     cluster.start(1)
@@ -84,7 +84,7 @@ def test_a_large_view_is_exchanged_in_pages_of_limited_size() -> None:
     )
 
 
-def test_a_large_view_is_pushed_to_a_small_one() -> None:
+def test_large_table_is_pushed_to_new_node() -> None:
     cluster = VirtualCluster()
     cluster.start(0)
     cluster.start(1)
@@ -94,7 +94,7 @@ def test_a_large_view_is_pushed_to_a_small_one() -> None:
     assert cluster.live(0) == cluster.live(1)
 
 
-def test_the_dead_come_with_their_proofs_and_pending_never_hear_of_them() -> None:
+def test_dead_member_is_sent_only_to_nodes_that_know_it() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     cluster.crash(4)
@@ -112,7 +112,7 @@ def test_the_dead_come_with_their_proofs_and_pending_never_hear_of_them() -> Non
     assert stale.state(1, 4) == "dead", "two members say so"
 
 
-def test_views_that_differ_after_gossip_came_to_rest_are_merged_within_seconds(
+def test_digest_mismatch_triggers_push_pull_when_gossip_is_idle(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("gossipcache.dht.membership.anti_entropy.SYNC_PERIODS", 1e6)
@@ -128,7 +128,7 @@ def test_views_that_differ_after_gossip_came_to_rest_are_merged_within_seconds(
     assert any(isinstance(effect, StartPushPull) for _, _, effect in cluster.log)
 
 
-def test_views_that_agree_are_not_compared_again_over_a_link() -> None:
+def test_push_pull_is_skipped_when_tables_match() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     cluster.run(60)

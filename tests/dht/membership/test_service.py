@@ -1,4 +1,4 @@
-"""The membership shell: several services on one fake network and virtual time."""
+"""Tests for `MembershipService` on a fake network with virtual time."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ def address(number: int) -> Address:
 
 
 class FakeNetwork:
-    """Datagrams and links between the nodes that are up."""
+    """An in-memory network that carries datagrams and RPCs between running nodes."""
 
     def __init__(self) -> None:
         self.board = Switchboard()
         self.nodes: dict[Address, Node] = {}
         self.named: list[Address] = []
-        """The addresses of the only name that there is."""
+        """The addresses that every DNS name resolves to."""
 
     async def resolve(self, name: Address) -> list[Address]:
         await trio.lowlevel.checkpoint()
@@ -88,7 +88,7 @@ class FakeDatagrams:
             1000
         )
         self.is_down = False
-        """No datagram leaves the machine at the moment."""
+        """If true, sending fails with ENETUNREACH."""
 
     def send_to(self, data: bytes, address: Address) -> None:
         if self.is_down:
@@ -106,7 +106,7 @@ class FakeDatagrams:
 
 
 class Node:
-    """One service with its fakes."""
+    """A `MembershipService` wired to fake transports."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class Node:
         roles: frozenset[Role] = ALL_ROLES,
         zone: str = "",
     ) -> None:
-        """`number` makes its address and, without `key`, its key."""
+        """Derive the address from `number`, and the identity too unless `key` is given."""
         self.number = number
         self.identity = identity(number if key is None else key)
         self.network = network
@@ -185,7 +185,7 @@ async def until(condition: Callable[[], bool], limit_s: float = 30) -> None:
             await trio.sleep(0.05)
 
 
-async def test_nodes_join_and_see_one_ring(autojump_clock: trio.testing.MockClock) -> None:
+async def test_joined_nodes_agree_on_ring(autojump_clock: trio.testing.MockClock) -> None:
     async with cluster_of(5) as (_, nodes, _nursery):
         await until(lambda: all(len(node.service.ring().members) == 5 for node in nodes))
         assert len({node.service.ring().epoch for node in nodes}) == 1
@@ -194,7 +194,7 @@ async def test_nodes_join_and_see_one_ring(autojump_clock: trio.testing.MockCloc
         assert nodes[1].service.is_alive(node_id(4))
 
 
-async def test_a_node_learns_all_members_by_a_connection_though_datagrams_are_lost(
+async def test_join_learns_members_over_tcp_when_udp_is_down(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(4) as (network, nodes, nursery):
@@ -205,7 +205,7 @@ async def test_a_node_learns_all_members_by_a_connection_though_datagrams_are_lo
         await until(lambda: late.live() == 5, limit_s=1.0)
 
 
-async def test_members_know_the_zones_of_each_other(
+async def test_zone_of_returns_advertised_zone(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -218,7 +218,7 @@ async def test_members_know_the_zones_of_each_other(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_lone_node_has_no_port_and_is_its_own_ring(
+async def test_standalone_node_forms_single_member_ring(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     node = Node(FakeNetwork(), 0)
@@ -233,7 +233,7 @@ async def test_a_lone_node_has_no_port_and_is_its_own_ring(
     assert list(node.service.ring().members) == []
 
 
-async def test_a_joining_node_owns_no_keys_until_it_is_active(
+async def test_joining_node_is_not_on_ring_until_active(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (network, nodes, nursery):
@@ -246,11 +246,10 @@ async def test_a_joining_node_owns_no_keys_until_it_is_active(
         await until(lambda: len(nodes[0].service.ring().members) == 3)
 
 
-async def test_nodes_find_each_other_by_a_name_that_they_all_have(
+async def test_nodes_discover_each_other_through_dns_seed(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
-    """As in Kubernetes, where a service has an address for each node, and new ones from time to
-    time."""
+    """Simulate a headless Kubernetes service, whose addresses change over time."""
     network, name = FakeNetwork(), Address("dns:gossipcache", 7101)
     nodes = [Node(network, number, join=(name,)) for number in range(3)]
     await nursery.start(nodes[0].run)
@@ -269,7 +268,7 @@ async def test_nodes_find_each_other_by_a_name_that_they_all_have(
     await until(lambda: [node.live() for node in nodes] == [3, 3, 3])
 
 
-async def test_a_new_node_at_the_address_of_a_dead_one_is_found_by_the_name(
+async def test_dns_seed_discovers_new_node_at_dead_members_address(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -281,11 +280,11 @@ async def test_a_new_node_at_the_address_of_a_dead_one_is_found_by_the_name(
     await until(lambda: node.live() == 2)
     first.scope.cancel()
     await until(lambda: node.live() == 1)
-    await nursery.start(other.run)  # this one knows no seed
+    await nursery.start(other.run)  # This node has no seeds.
     await until(lambda: [node.live(), other.live()] == [2, 2])
 
 
-async def test_a_killed_node_is_found_dead_and_leaves_the_ring(
+async def test_killed_node_is_marked_dead_and_removed_from_ring(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(3) as (network, nodes, nursery):
@@ -307,7 +306,7 @@ async def test_a_killed_node_is_found_dead_and_leaves_the_ring(
         assert nodes[0].service.down_since(node_id(2)) is None, "it is back"
 
 
-async def test_a_node_that_leaves_has_told_the_others_when_leave_returns(
+async def test_leave_notifies_members_before_returning(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(4) as (_, nodes, _nursery):
@@ -322,7 +321,7 @@ async def test_a_node_that_leaves_has_told_the_others_when_leave_returns(
         assert [member and member.state for member in states] == ["left"] * 3
 
 
-async def test_a_peer_waits_until_a_scheduler_has_heard_its_goodbye(
+async def test_peer_leave_waits_for_scheduler_response(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(1) as (network, (scheduler,), nursery):
@@ -346,7 +345,7 @@ async def test_a_peer_waits_until_a_scheduler_has_heard_its_goodbye(
         assert member.state == "left"
 
 
-async def test_a_revoked_node_is_no_member_any_more(autojump_clock: trio.testing.MockClock) -> None:
+async def test_revoked_node_is_removed_from_members(autojump_clock: trio.testing.MockClock) -> None:
     async with cluster_of(3) as (_, (node, *_others), _nursery):
         assert node.trust.policy is not None
         policy = amend_policy(node.trust.policy, revoked_nodes=[node_id(2)])
@@ -357,7 +356,7 @@ async def test_a_revoked_node_is_no_member_any_more(autojump_clock: trio.testing
         assert node_id(2) not in node.service.ring().members
 
 
-async def test_a_machine_without_a_network_for_a_moment_stays_a_member(
+async def test_node_stays_member_during_brief_network_outage(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(3) as (_, nodes, _nursery):
@@ -374,7 +373,7 @@ async def test_a_machine_without_a_network_for_a_moment_stays_a_member(
         assert [node.live() for node in nodes] == [3, 3, 3]
 
 
-async def test_a_peer_that_no_scheduler_answers_says_so(
+async def test_peer_reports_isolation_when_no_scheduler_responds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(1) as (network, (scheduler,), nursery):
@@ -388,10 +387,10 @@ async def test_a_peer_that_no_scheduler_answers_says_so(
 
 
 @pytest.mark.parametrize("roles", [PEER, ALL_ROLES])
-async def test_a_node_that_the_cluster_admits_no_more_says_so(
+async def test_revoked_node_reports_rejection(
     autojump_clock: trio.testing.MockClock, roles: frozenset[Role]
 ) -> None:
-    """It was away while it was revoked, so it knows the old members."""
+    """The node missed its revocation, so it still has the old member list."""
 
     async def refuse(_caller: Peer, _message: object) -> Any:
         raise NotPermitted("it was revoked")
@@ -408,7 +407,7 @@ async def test_a_node_that_the_cluster_admits_no_more_says_so(
         assert "no longer admits this node: it was revoked" in problem.message
 
 
-async def test_a_member_shows_its_new_address_and_certificate_without_a_restart(
+async def test_address_and_admission_updates_propagate_without_restart(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, other), _nursery):
@@ -418,7 +417,7 @@ async def test_a_member_shows_its_new_address_and_certificate_without_a_restart(
         await until(lambda: node.service.resolve(node_id(1)) == address(5))
 
 
-async def test_a_node_that_was_never_admitted_is_no_member(
+async def test_node_without_admission_cannot_join(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (network, nodes, nursery):
@@ -430,7 +429,7 @@ async def test_a_node_that_was_never_admitted_is_no_member(
         assert nodes[0].metrics.value("members_unadmitted") > 0
 
 
-async def test_a_node_says_which_role_the_schedulers_have_not_given_it(
+async def test_node_warns_when_configured_role_is_not_granted(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster_of(1) as (network, _, nursery):
@@ -440,7 +439,7 @@ async def test_a_node_says_which_role_the_schedulers_have_not_given_it(
         assert "ignoring configured role scheduler" in caplog.text
 
 
-async def test_a_node_keeps_connections_to_its_contacts(
+async def test_keepalive_pings_lease_schedulers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(3) as (network, (node, *others), nursery):
@@ -466,7 +465,9 @@ async def test_a_node_keeps_connections_to_its_contacts(
         assert newcomer.identity.node_id in pinged(), "not only after the next 20 s"
 
 
-async def test_wait_change_wakes_at_each_change(autojump_clock: trio.testing.MockClock) -> None:
+async def test_wait_for_change_returns_when_members_change(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with cluster_of(2) as (network, nodes, nursery):
         await trio.sleep(5)
         seen = nodes[0].service.version
@@ -476,7 +477,9 @@ async def test_wait_change_wakes_at_each_change(autojump_clock: trio.testing.Moc
         assert nodes[0].service.version == await nodes[0].service.wait_for_change(seen)
 
 
-async def test_garbage_is_dropped_and_counted(autojump_clock: trio.testing.MockClock) -> None:
+async def test_invalid_datagrams_are_dropped_and_counted(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with cluster_of(2) as (_, nodes, _nursery):
         inbox, source = nodes[0].datagrams.deliver, Address("10.9.9.9", 1)
         sealed = nodes[1].boxes.encrypt_datagram(b"\xa1", nodes[0].identity.public_key)
@@ -488,7 +491,7 @@ async def test_garbage_is_dropped_and_counted(autojump_clock: trio.testing.MockC
         assert nodes[0].live() == 2
 
 
-async def test_a_node_with_another_secret_learns_and_changes_nothing(
+async def test_node_from_another_cluster_cannot_join(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster_of(2) as (network, nodes, nursery):
@@ -503,7 +506,7 @@ async def test_a_node_with_another_secret_learns_and_changes_nothing(
         assert "different clusters" in problem.message
 
 
-async def test_a_seed_whose_other_seeds_are_gone_joins_through_who_called_it(
+async def test_seed_joins_through_inbound_connection_when_other_seeds_are_down(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -518,7 +521,7 @@ async def test_a_seed_whose_other_seeds_are_gone_joins_through_who_called_it(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_seed_that_is_not_there_yet_is_awaited_with_a_warning(
+async def test_join_warns_once_and_retries_until_seed_starts(
     autojump_clock: trio.testing.MockClock,
     nursery: trio.Nursery,
     caplog: pytest.LogCaptureFixture,
@@ -540,7 +543,7 @@ async def test_a_seed_that_is_not_there_yet_is_awaited_with_a_warning(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_node_hears_at_once_what_no_waiting_mends(
+async def test_join_reports_cluster_mismatch_immediately(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -559,7 +562,7 @@ async def test_a_node_hears_at_once_what_no_waiting_mends(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_lone_node_names_what_is_wrong_with_each_seed(
+async def test_join_problem_lists_error_for_each_seed(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     node = Node(FakeNetwork(), 1, join=(2, 3, 4))
@@ -585,7 +588,7 @@ async def test_a_lone_node_names_what_is_wrong_with_each_seed(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_node_says_which_seed_it_still_waits_for(
+async def test_join_problem_names_unresponsive_seed(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -599,7 +602,7 @@ async def test_a_node_says_which_seed_it_still_waits_for(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_is_its_own_seed_has_joined(
+async def test_join_succeeds_when_node_is_its_only_seed(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     node = Node(FakeNetwork(), 1, join=(1,))
@@ -608,7 +611,7 @@ async def test_a_node_that_is_its_own_seed_has_joined(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_node_is_no_seed_of_its_own_under_another_name_either(
+async def test_seed_is_dropped_when_it_is_alias_of_own_address(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     for seeds, has_joined in (((8,), True), ((8, 9), False)):
@@ -627,7 +630,7 @@ async def test_a_node_is_no_seed_of_its_own_under_another_name_either(
     nursery.cancel_scope.cancel()
 
 
-async def test_the_contacts_of_a_peer_are_the_schedulers_that_give_it_a_lease(
+async def test_lease_schedulers_are_next_three_by_node_id(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(6) as (network, nodes, nursery):
@@ -641,7 +644,7 @@ async def test_the_contacts_of_a_peer_are_the_schedulers_that_give_it_a_lease(
         )
 
 
-def test_a_node_remembers_the_keys_of_the_last_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sender_key_cache_evicts_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "_MAX_CACHED_SENDER_KEYS", 2)
     node, stranger = Node(FakeNetwork(), 1), Node(FakeNetwork(), 2)
     said = encode(Gossip(cluster_id=bytes(8), sender=stranger.identity.node_id))
@@ -652,7 +655,7 @@ def test_a_node_remembers_the_keys_of_the_last_strangers(monkeypatch: pytest.Mon
     assert list(transport._sender_keys) == [address(3), address(5)]
 
 
-async def test_a_copied_key_is_named_by_both_nodes_and_changes_no_view(
+async def test_duplicate_key_is_reported_by_both_nodes_without_flapping(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(4) as (network, nodes, nursery):
@@ -671,7 +674,7 @@ async def test_a_copied_key_is_named_by_both_nodes_and_changes_no_view(
         assert not any(node.service.list_problems() for node in nodes)
 
 
-async def test_a_member_that_shows_many_copies_of_its_key_does_not_fill_the_list_of_problems(
+async def test_reported_key_conflicts_are_bounded(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, liar), _nursery):
@@ -685,7 +688,7 @@ async def test_a_member_that_shows_many_copies_of_its_key_does_not_fill_the_list
         assert len(node.service.list_problems()) == MAX_KEY_CONFLICTS
 
 
-async def test_a_node_compares_its_list_with_a_few_others_at_a_time(
+async def test_push_pull_concurrency_is_limited(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(MAX_CONCURRENT_SYNCS + 2) as (_, (node, *others), nursery):
@@ -702,7 +705,7 @@ async def test_a_node_compares_its_list_with_a_few_others_at_a_time(
         assert [peer.node_id for peer in asked].count(node.identity.node_id) == MAX_CONCURRENT_SYNCS
 
 
-async def test_a_node_compares_its_list_with_a_slow_member_once_at_a_time(
+async def test_push_pull_runs_once_per_member_at_a_time(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, slow), nursery):
@@ -719,7 +722,7 @@ async def test_a_node_compares_its_list_with_a_slow_member_once_at_a_time(
         assert len(asked) == 1
 
 
-async def test_a_node_that_restarts_at_another_address_is_no_copy(
+async def test_restart_at_new_address_is_not_reported_as_duplicate_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(3) as (network, nodes, nursery):
@@ -734,7 +737,7 @@ async def test_a_node_that_restarts_at_another_address_is_no_copy(
         await until(lambda: nodes[1].service.resolve(node_id(2)) == address(7), limit_s=5)
         everybody = (nodes[0], nodes[1], moved)
         assert not any(node.service.list_problems() for node in everybody)
-        # Nor can a liar say so, with the old record of the node that moved.
+        # Replaying or forging the old record must not cause a report either.
         liar = nodes[1]
         for record in (old, forged):
             opening = liar.service._push_pull._build_open_request(
@@ -745,7 +748,7 @@ async def test_a_node_that_restarts_at_another_address_is_no_copy(
         assert not any(node.service.list_problems() for node in everybody)
 
 
-async def test_a_member_that_never_ends_a_comparison_is_given_up(
+async def test_push_pull_times_out_when_pages_never_end(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, liar), _nursery):
@@ -770,7 +773,7 @@ async def test_a_member_that_never_ends_a_comparison_is_given_up(
             assert node.metrics.value("syncs_failed") == number
 
 
-async def test_a_comparison_that_does_not_advance_ends_at_once(
+async def test_push_pull_aborts_when_cursor_does_not_advance(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, liar), _nursery):
@@ -790,7 +793,7 @@ async def test_a_comparison_that_does_not_advance_ends_at_once(
         assert node.metrics.value("syncs_failed") == 1
 
 
-async def test_a_member_opens_no_comparison_in_the_name_of_another(
+async def test_push_pull_rejects_wrong_sender_or_cluster(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(3) as (_, (node, liar, other), _nursery):
@@ -804,10 +807,10 @@ async def test_a_member_opens_no_comparison_in_the_name_of_another(
             await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
 
 
-async def test_datagrams_reach_a_new_node_at_the_address_of_one_that_nobody_misses_yet(
+async def test_datagrams_reach_new_node_that_reuses_live_members_address(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """As when a machine gets an empty disk, and starts again within a second."""
+    """Simulate a machine that restarts with an empty disk before its failure is detected."""
     async with cluster_of(3) as (network, nodes, nursery):
         nodes[2].scope.cancel()
         await trio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""The members of last time: which are remembered, how their file survives, who is called."""
+"""Tests for saving the member list and rejoining from it after a restart."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def last(number: int, *, was_alive: bool = True) -> SavedMember:
 
 
 class Watched:
-    """A membership whose members a test sets."""
+    """A stub membership service whose member list is set by the test."""
 
     def __init__(self) -> None:
         self.version = 0
@@ -69,7 +69,7 @@ async def kept(disk: SimDisk) -> AsyncIterator[Watched]:
         nursery.cancel_scope.cancel()
 
 
-def test_live_schedulers_come_first_and_the_number_is_bounded() -> None:
+def test_selection_prefers_live_schedulers_and_is_bounded() -> None:
     me = NodeId(bytes(16))
     peers = [member(number, roles=("peer",)) for number in range(20)]
     schedulers = [member(number) for number in range(20, 40)]
@@ -83,7 +83,7 @@ def test_live_schedulers_come_first_and_the_number_is_bounded() -> None:
     assert few[3] == last(50), "who has not answered yet is not forgotten"
 
 
-def test_all_nodes_of_a_large_cluster_together_remember_everybody() -> None:
+def test_every_member_is_saved_by_some_node_in_large_cluster() -> None:
     everybody = [member(number) for number in range(100)]
     remembered = {
         last.node_id
@@ -93,7 +93,7 @@ def test_all_nodes_of_a_large_cluster_together_remember_everybody() -> None:
     assert len(remembered) == 100
 
 
-async def test_the_file_survives_a_crash_and_names_its_cluster(
+async def test_snapshot_loads_only_for_same_cluster(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     disk = SimDisk()
@@ -105,7 +105,7 @@ async def test_the_file_survives_a_crash_and_names_its_cluster(
     assert await file_on(disk, b"another1").load() == ()
 
 
-async def test_the_file_of_another_cluster_is_written_anew(
+async def test_snapshot_of_another_cluster_is_overwritten(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     disk = SimDisk()
@@ -129,7 +129,7 @@ SHORT_ID = (
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b"[]", b'{"version": 1}', b"\xff\x00", SHORT_ID])
-async def test_a_damaged_file_does_not_stop_the_start(
+async def test_corrupt_snapshot_loads_as_empty(
     damage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = SimDisk()
@@ -139,7 +139,7 @@ async def test_a_damaged_file_does_not_stop_the_start(
     assert f"cannot read member snapshot {PATH}" in caplog.text
 
 
-async def test_a_full_disk_keeps_the_old_file_until_there_is_room(
+async def test_save_keeps_old_snapshot_and_retries_when_disk_is_full(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = SimDisk()
@@ -161,7 +161,7 @@ async def test_a_full_disk_keeps_the_old_file_until_there_is_room(
         assert caplog.text.count("cannot write") == 2, "this is another failure"
 
 
-async def test_a_node_finds_its_last_members_without_a_seed(
+async def test_node_rejoins_from_snapshot_without_seeds(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -176,7 +176,7 @@ async def test_a_node_finds_its_last_members_without_a_seed(
     nursery.cancel_scope.cancel()
 
 
-async def test_a_member_that_comes_later_is_called_though_others_are_there(
+async def test_saved_member_is_retried_after_join_succeeds(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -190,7 +190,7 @@ async def test_a_member_that_comes_later_is_called_though_others_are_there(
     nursery.cancel_scope.cancel()
 
 
-async def test_on_loopback_only_the_member_itself_counts_at_its_address(
+async def test_loopback_node_ignores_other_node_at_saved_address(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -203,7 +203,7 @@ async def test_on_loopback_only_the_member_itself_counts_at_its_address(
     nursery.cancel_scope.cancel()
 
 
-async def test_on_loopback_a_port_that_changes_hands_joins_no_clusters(
+async def test_loopback_clusters_do_not_merge_when_port_is_reused(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
@@ -225,7 +225,7 @@ async def test_on_loopback_a_port_that_changes_hands_joins_no_clusters(
     nursery.cancel_scope.cancel()
 
 
-async def test_on_loopback_a_seed_that_answers_ends_the_old_cluster(
+async def test_loopback_node_discards_snapshot_when_seed_responds(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()

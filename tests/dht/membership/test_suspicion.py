@@ -1,4 +1,4 @@
-"""How long a suspicion lasts, and whose word counts."""
+"""Tests for suspicion timeouts and the quorum needed to declare a member dead."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def by(accuser: int, verdict: Verdict = "suspect") -> Accusation:
     return Accusation(node_id(0), 1, verdict, node_id(accuser), bytes(64))
 
 
-def test_each_further_accuser_shortens_it_down_to_the_minimum() -> None:
+def test_each_accuser_shortens_timeout_down_to_minimum() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=10, now=100)
     deadlines = []
     for accuser in range(1, 5):
@@ -23,13 +23,13 @@ def test_each_further_accuser_shortens_it_down_to_the_minimum() -> None:
     assert deadlines == [112.0, pytest.approx(107.5), pytest.approx(104.87, abs=0.01), 103.0]
 
 
-def test_with_nobody_who_could_confirm_it_is_short_at_once() -> None:
+def test_timeout_is_minimal_when_no_member_can_confirm() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=2, now=100)
     suspicion.add(by(1))
     assert suspicion.deadline() == 103
 
 
-def test_a_refusal_leaves_one_probe_interval_until_the_subject_answers_after_all() -> None:
+def test_refusal_shortens_timeout_to_one_probe_interval_until_restarted() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=10, now=100)
     suspicion.add(by(1))
     suspicion.record_refusal(101)
@@ -39,7 +39,7 @@ def test_a_refusal_leaves_one_probe_interval_until_the_subject_answers_after_all
     assert suspicion.deadline() == 113.5, "all the time anew"
 
 
-def test_every_other_accuser_shortens_the_time_after_a_refusal() -> None:
+def test_each_accuser_shortens_timeout_after_refusal() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=10, now=100)
     suspicion.add(by(1))
     suspicion.record_refusal(100)
@@ -50,7 +50,7 @@ def test_every_other_accuser_shortens_the_time_after_a_refusal() -> None:
     assert deadlines == pytest.approx([101, 100.5, 100 + 1 / 3, 100.25, 100.25])
 
 
-def test_who_saw_it_fail_looks_once_more_in_time_and_who_heard_of_it_waits_for_them() -> None:
+def test_only_accusers_schedule_final_probe() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=10, now=100)
     suspicion.add(by(1))
     assert suspicion.next_timeout(node_id(1)) == suspicion.deadline() - 1
@@ -62,7 +62,7 @@ def test_who_saw_it_fail_looks_once_more_in_time_and_who_heard_of_it_waits_for_t
     assert not suspicion.is_final_probe_sent
 
 
-def test_the_same_accuser_and_accusers_beyond_need_are_no_news() -> None:
+def test_duplicate_and_surplus_accusations_are_not_informative() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=100, now=0)
     for accuser in range(1, 5):
         assert suspicion.is_informative(by(accuser))
@@ -72,7 +72,7 @@ def test_the_same_accuser_and_accusers_beyond_need_are_no_news() -> None:
     assert suspicion.is_informative(by(5, "dead"))
 
 
-def test_one_verdict_of_death_proves_nothing_to_a_third() -> None:
+def test_death_quorum_requires_two_dead_verdicts_for_bystander() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=10, now=0)
     me = node_id(9)
     suspicion.add(by(1, "dead"))
@@ -83,7 +83,7 @@ def test_one_verdict_of_death_proves_nothing_to_a_third() -> None:
     assert suspicion.accusations[0].verdict == "dead"
 
 
-def test_one_verdict_of_death_confirms_what_this_node_saw_itself() -> None:
+def test_death_quorum_counts_own_suspicion() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=10, now=0)
     suspicion.add(by(9))
     assert not suspicion.has_death_quorum(node_id(9))
@@ -91,7 +91,7 @@ def test_one_verdict_of_death_confirms_what_this_node_saw_itself() -> None:
     assert suspicion.has_death_quorum(node_id(9))
 
 
-def test_one_node_alone_does_not_make_two() -> None:
+def test_death_quorum_requires_two_distinct_accusers() -> None:
     suspicion = Suspicion(SwimConfig(), live_count=10, now=0)
     suspicion.add(by(9, "dead"))
     assert not suspicion.has_death_quorum(node_id(9))

@@ -1,4 +1,4 @@
-"""Membership as transcripts: nodes on virtual time join, die, refute, leave and come back."""
+"""Tests for the SWIM state machine in a simulated cluster."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ def gossip(sender: int, *, records: tuple[Signed, ...] = (), **fields: object) -
 
 
 def for_help(sequence: int) -> IndirectPing:
-    """Node 1 asks for a ping of node 2."""
+    """Build a request from node 1 to ping node 2."""
     return IndirectPing(
         cluster_id=CLUSTER_ID, sender=node_id(1), sequence=sequence, target=node_id(2)
     )
 
 
-def test_a_lone_node_is_alive_and_sends_nothing() -> None:
+def test_standalone_node_is_alive_and_sends_nothing() -> None:
     cluster = VirtualCluster()
     cluster.start(0)
     cluster.run(60)
@@ -65,21 +65,21 @@ def test_a_lone_node_is_alive_and_sends_nothing() -> None:
     assert cluster.datagrams == 0
 
 
-def test_everybody_sees_everybody() -> None:
+def test_cluster_converges_after_join() -> None:
     cluster = VirtualCluster()
     for number in range(20):
         cluster.start(number, join=[0] if number else [])
     assert cluster.run_until(lambda: cluster.agree(range(20)), limit_s=5) < 2
 
 
-def test_a_mass_join_through_one_seed_takes_seconds() -> None:
+def test_mass_join_through_one_seed_converges_quickly() -> None:
     cluster = VirtualCluster()
     for number in range(60):
         cluster.start(number, join=[0] if number else [])
     assert cluster.run_until(lambda: cluster.agree(range(60)), limit_s=5) < 3
 
 
-def test_a_chain_of_seeds_is_enough_and_a_late_seed_is_awaited() -> None:
+def test_cluster_converges_with_chained_and_late_seeds() -> None:
     cluster = VirtualCluster()
     for number in range(1, 6):
         cluster.start(number, join=[number - 1])
@@ -89,7 +89,7 @@ def test_a_chain_of_seeds_is_enough_and_a_late_seed_is_awaited() -> None:
     cluster.run_until(lambda: cluster.agree(range(6)), limit_s=20)
 
 
-def test_views_stay_as_they_are_when_nothing_happens_even_with_loss() -> None:
+def test_packet_loss_causes_no_false_deaths() -> None:
     cluster = VirtualCluster(loss=0.05)
     cluster.grow(10)
     cluster.log.clear()
@@ -99,7 +99,7 @@ def test_views_stay_as_they_are_when_nothing_happens_even_with_loss() -> None:
     assert buried == []
 
 
-def test_who_hears_nobody_for_a_minute_looks_at_many_at_once() -> None:
+def test_isolated_node_probes_many_members() -> None:
     cluster = VirtualCluster()
     cluster.grow(16)
     cluster.cut = lambda one, other: 0 in (one, other)
@@ -114,7 +114,7 @@ def test_who_hears_nobody_for_a_minute_looks_at_many_at_once() -> None:
     assert len(set(pings)) >= 6
 
 
-def test_a_killed_process_is_dead_for_all_within_seconds() -> None:
+def test_crashed_node_is_marked_dead_within_seconds() -> None:
     cluster = VirtualCluster()
     cluster.grow(10)
     cluster.crash(7)
@@ -123,7 +123,7 @@ def test_a_killed_process_is_dead_for_all_within_seconds() -> None:
     assert {cluster.state(number, 7) for number in alive} == {"dead"}
 
 
-def test_only_the_proofs_of_a_death_travel_on() -> None:
+def test_only_dead_verdicts_are_gossiped_after_death() -> None:
     cluster = VirtualCluster()
     cluster.grow(10)
     member = cluster.cores[0].table.get(node_id(7))
@@ -140,14 +140,14 @@ def test_only_the_proofs_of_a_death_travel_on() -> None:
     assert {one.verdict for one in accusations} == {"dead"}
 
 
-def test_one_of_two_is_found_dead() -> None:
+def test_crash_is_detected_in_two_node_cluster() -> None:
     cluster = VirtualCluster()
     cluster.grow(2)
     cluster.crash(1)
     assert cluster.run_until(lambda: cluster.state(0, 1) == "dead", limit_s=20) < 4
 
 
-def test_a_machine_that_vanished_is_dead_after_the_suspicion() -> None:
+def test_unreachable_node_is_marked_dead_after_suspicion_timeout() -> None:
     cluster = VirtualCluster()
     cluster.grow(10)
     cluster.cut = lambda one, other: (one == 7) != (other == 7)
@@ -155,7 +155,7 @@ def test_a_machine_that_vanished_is_dead_after_the_suspicion() -> None:
     assert 3 <= took < 13
 
 
-def test_a_refused_connection_starts_the_suspicion_and_the_probes_at_once() -> None:
+def test_refused_connection_triggers_immediate_suspicion_and_probe() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     effects = cluster.cores[0].on_connection_refused(node_id(3), cluster.now)
@@ -169,7 +169,7 @@ def test_a_refused_connection_starts_the_suspicion_and_the_probes_at_once() -> N
     assert cluster.state(0, 3) == "alive"
 
 
-def test_a_node_that_refuses_connections_and_answers_pings_is_not_suspected_each_time() -> None:
+def test_repeated_connection_refusals_are_rate_limited() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     cluster.act(0, cluster.cores[0].on_connection_refused(node_id(3), cluster.now))
@@ -180,7 +180,7 @@ def test_a_node_that_refuses_connections_and_answers_pings_is_not_suspected_each
     assert cluster.cores[0].on_connection_refused(node_id(3), cluster.now) != []
 
 
-def test_many_accusers_of_one_silence_slow_a_node_down_no_more_than_one() -> None:
+def test_health_score_rises_once_per_refuted_incarnation() -> None:
     cluster = VirtualCluster()
     cluster.grow(10)
     core = cluster.cores[0]
@@ -192,7 +192,7 @@ def test_many_accusers_of_one_silence_slow_a_node_down_no_more_than_one() -> Non
         assert core._health.score == silence
 
 
-def test_a_dead_member_that_speaks_is_probed_at_once() -> None:
+def test_datagram_from_dead_member_triggers_probe() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     cluster.crash(3)
@@ -205,7 +205,7 @@ def test_a_dead_member_that_speaks_is_probed_at_once() -> None:
     assert ping.message.accusations, "it can refute them"
 
 
-def test_a_refused_datagram_is_a_reason_to_look_not_an_accusation() -> None:
+def test_port_unreachable_triggers_probe_without_suspicion() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     effects = cluster.cores[0].on_port_unreachable(profile(3).address, cluster.now)
@@ -214,7 +214,7 @@ def test_a_refused_datagram_is_a_reason_to_look_not_an_accusation() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_helpers_that_are_refused_too_accuse_at_once(seed: int) -> None:
+def test_relays_accuse_immediately_when_port_is_unreachable(seed: int) -> None:
     cluster = VirtualCluster(seed=seed)
     cluster.grow(8)
     cluster.crash(3)
@@ -227,7 +227,7 @@ def test_helpers_that_are_refused_too_accuse_at_once(seed: int) -> None:
     assert cluster.agree(set(range(8)) - {3})
 
 
-def test_a_node_with_only_its_datagrams_blocked_survives() -> None:
+def test_node_stays_alive_when_only_udp_is_blocked() -> None:
     cluster = VirtualCluster()
     cluster.grow(8)
     cluster.firewalled = {3}
@@ -237,7 +237,7 @@ def test_a_node_with_only_its_datagrams_blocked_survives() -> None:
     assert dead == []
 
 
-def test_a_suspect_that_answers_has_more_time_to_refute() -> None:
+def test_extend_suspicion_postpones_death() -> None:
     cluster = VirtualCluster()
     cluster.grow(2)
     cluster.pause(1)
@@ -248,7 +248,7 @@ def test_a_suspect_that_answers_has_more_time_to_refute() -> None:
     assert cluster.state(0, 1) == "suspect"
 
 
-def test_a_node_that_no_datagram_reaches_hears_of_new_members() -> None:
+def test_node_learns_new_members_when_udp_is_blocked() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     cluster.firewalled.add(2)
@@ -256,7 +256,7 @@ def test_a_node_that_no_datagram_reaches_hears_of_new_members() -> None:
     cluster.run_until(lambda: cluster.state(2, 3) == "alive", limit_s=60)
 
 
-def test_a_process_that_is_back_within_the_grace_is_never_called_dead() -> None:
+def test_quickly_restarted_node_is_never_marked_dead() -> None:
     cluster = VirtualCluster()
     cluster.grow(8)
     cluster.log.clear()
@@ -270,7 +270,7 @@ def test_a_process_that_is_back_within_the_grace_is_never_called_dead() -> None:
     assert dead == []
 
 
-def test_a_paused_node_neither_dies_for_good_nor_buries_the_others() -> None:
+def test_paused_node_rejoins_without_declaring_others_dead() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     cluster.pause(2)
@@ -286,7 +286,7 @@ def test_a_paused_node_neither_dies_for_good_nor_buries_the_others() -> None:
     assert buried_by_2 == []
 
 
-def test_leaving_is_seen_as_left_not_as_death_and_coming_back_works() -> None:
+def test_leaving_node_is_marked_left_and_can_rejoin() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     cluster.act(4, cluster.cores[4].set_phase("left", cluster.now))
@@ -300,7 +300,7 @@ def test_leaving_is_seen_as_left_not_as_death_and_coming_back_works() -> None:
     cluster.run_until(lambda: cluster.agree(range(5)), limit_s=10)
 
 
-def test_a_node_that_has_left_calls_nobody() -> None:
+def test_node_sends_nothing_after_leaving() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     cluster.start(3, join=[9])
@@ -312,7 +312,7 @@ def test_a_node_that_has_left_calls_nobody() -> None:
 
 
 @pytest.mark.parametrize("halves", [((0, 1), (2, 3)), ((0,), (1, 2, 3, 4, 5))])
-def test_a_partition_longer_than_the_suspicion_heals_by_itself(
+def test_long_partition_heals(
     halves: tuple[tuple[int, ...], tuple[int, ...]],
 ) -> None:
     cluster = VirtualCluster()
@@ -325,7 +325,7 @@ def test_a_partition_longer_than_the_suspicion_heals_by_itself(
     cluster.run_until(lambda: cluster.agree(range(len(cluster.cores))), limit_s=20)
 
 
-def test_one_cut_pair_is_bridged_by_the_others() -> None:
+def test_indirect_probes_mask_broken_link() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     cluster.cut = lambda one, other: {one, other} == {0, 1}
@@ -335,7 +335,7 @@ def test_one_cut_pair_is_bridged_by_the_others() -> None:
     assert changes == [], "helpers reach both, so nobody is even suspected"
 
 
-def test_a_restart_with_the_same_key_and_a_new_address_replaces_the_old() -> None:
+def test_restart_at_new_address_replaces_old_record() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     cluster.crash(3)
@@ -350,7 +350,7 @@ def test_a_restart_with_the_same_key_and_a_new_address_replaces_the_old() -> Non
         assert member.address.port == 7999
 
 
-def test_a_restart_whose_clock_went_back_outbids_its_earlier_life() -> None:
+def test_restart_raises_incarnation_when_clock_went_back() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     before = cluster.cores[3].me.incarnation
@@ -362,7 +362,7 @@ def test_a_restart_whose_clock_went_back_outbids_its_earlier_life() -> None:
     assert cluster.cores[3].me.incarnation > before
 
 
-def test_everybody_restarts_at_once_and_finds_each_other() -> None:
+def test_cluster_converges_after_full_restart() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     for number in range(6):
@@ -372,7 +372,7 @@ def test_everybody_restarts_at_once_and_finds_each_other() -> None:
     cluster.run_until(lambda: cluster.agree(range(6)), limit_s=10)
 
 
-def test_few_merge_views_with_one_that_comes_back_alone() -> None:
+def test_rejoining_node_triggers_few_push_pulls() -> None:
     cluster = VirtualCluster()
     cluster.grow(60)
     cluster.crash(3)
@@ -384,7 +384,7 @@ def test_few_merge_views_with_one_that_comes_back_alone() -> None:
     assert 0 < len(merging) < 30
 
 
-def test_the_dead_are_forgotten_in_time_and_stay_forgotten() -> None:
+def test_dead_member_is_reaped_after_ttl() -> None:
     cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.grow(4)
     cluster.crash(3)
@@ -396,7 +396,7 @@ def test_the_dead_are_forgotten_in_time_and_stay_forgotten() -> None:
     assert [cluster.state(number, 3) for number in range(3)] == [None, None, None]
 
 
-def test_a_member_that_comes_back_from_the_dead_is_not_forgotten() -> None:
+def test_revived_member_is_not_reaped() -> None:
     cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.grow(3)
     cluster.pause(2)
@@ -407,7 +407,7 @@ def test_a_member_that_comes_back_from_the_dead_is_not_forgotten() -> None:
     assert not [effect for _, _, effect in cluster.log if isinstance(effect, MemberReaped)]
 
 
-def test_a_dead_member_that_is_revoked_is_forgotten_once() -> None:
+def test_revoked_dead_member_is_reaped_only_once() -> None:
     cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.grow(3)
     cluster.crash(2)
@@ -424,7 +424,7 @@ def test_a_dead_member_that_is_revoked_is_forgotten_once() -> None:
     assert cluster.state(0, 2) is None
 
 
-def test_a_node_that_is_alone_calls_its_last_members_without_end() -> None:
+def test_isolated_node_retries_saved_members_indefinitely() -> None:
     cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.start(0, last_members=(SavedMember(node_id(1), profile(1).address, was_alive=True),))
     cluster.run(200)
@@ -432,7 +432,7 @@ def test_a_node_that_is_alone_calls_its_last_members_without_end() -> None:
     assert cluster.run_until(lambda: cluster.agree(range(2)), limit_s=10) < 3
 
 
-def test_a_member_that_refuted_can_be_suspected_again_by_the_same_accuser() -> None:
+def test_member_can_be_suspected_again_after_refuting() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[0]
@@ -445,7 +445,7 @@ def test_a_member_that_refuted_can_be_suspected_again_by_the_same_accuser() -> N
         cluster.run_until(lambda: cluster.state(0, 3) == "alive", limit_s=5)
 
 
-def test_a_member_refutes_a_second_suspicion_that_follows_at_once() -> None:
+def test_member_refutes_back_to_back_suspicions() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[3]
@@ -457,7 +457,7 @@ def test_a_member_refutes_a_second_suspicion_that_follows_at_once() -> None:
     assert core.me.incarnation > doubted
 
 
-def test_a_record_of_an_earlier_run_does_not_stand_beside_that_of_this_one() -> None:
+def test_node_refutes_old_record_with_same_incarnation() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[3]
@@ -466,7 +466,7 @@ def test_a_record_of_an_earlier_run_does_not_stand_beside_that_of_this_one() -> 
     assert core.me.incarnation > earlier.incarnation
 
 
-def test_a_node_that_leaves_says_so_at_once() -> None:
+def test_leave_is_gossiped_immediately() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[3]
@@ -474,7 +474,7 @@ def test_a_node_that_leaves_says_so_at_once() -> None:
     assert core.next_timeout() == cluster.now
 
 
-def test_datagrams_stay_below_the_limit_whatever_they_carry() -> None:
+def test_datagrams_never_exceed_size_limit() -> None:
     cluster = VirtualCluster(loss=0.2)
     long_name = MemberProfile(
         CLUSTER_ID, "ñ" * 100, Address("2001:db8:1111:2222:3333:4444:5555:6666", 65535), frozenset()
@@ -492,7 +492,7 @@ def test_datagrams_stay_below_the_limit_whatever_they_carry() -> None:
     assert 800 < cluster.largest_datagram + ENCRYPTION_OVERHEAD_BYTES <= 1400
 
 
-def test_a_suspect_is_told_of_its_accusers_in_a_datagram_of_limited_size() -> None:
+def test_ping_to_suspect_includes_its_accusations_within_size_limit() -> None:
     cluster = VirtualCluster()
     cluster.grow(20)
     core = cluster.cores[0]
@@ -515,7 +515,7 @@ def test_a_suspect_is_told_of_its_accusers_in_a_datagram_of_limited_size() -> No
                 assert len(encode(effect.message)) + ENCRYPTION_OVERHEAD_BYTES <= 1400
 
 
-def test_a_node_that_was_suspected_gives_others_more_time() -> None:
+def test_suspected_node_slows_its_probes() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     core = cluster.cores[3]
@@ -531,7 +531,7 @@ def test_a_node_that_was_suspected_gives_others_more_time() -> None:
     assert len(pings) == 2, "the answer to its first ping comes after two seconds, not one"
 
 
-def test_a_dead_member_does_not_slow_down_those_who_probe_it() -> None:
+def test_probing_dead_member_does_not_raise_health_score() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     cluster.pause(4)
@@ -540,7 +540,7 @@ def test_a_dead_member_does_not_slow_down_those_who_probe_it() -> None:
     assert [cluster.cores[number]._health.score for number in range(4)] == [0] * 4
 
 
-def test_a_helper_that_repeats_itself_does_not_make_a_node_hurry() -> None:
+def test_duplicate_nacks_do_not_change_health_score() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     cluster.pause(4)
@@ -555,7 +555,7 @@ def test_a_helper_that_repeats_itself_does_not_make_a_node_hurry() -> None:
     assert core._health.score == 0
 
 
-def test_a_quiet_cluster_is_quiet() -> None:
+def test_idle_cluster_sends_only_pings_and_acks() -> None:
     cluster = VirtualCluster()
     cluster.grow(10)
     cluster.run(30)
@@ -564,10 +564,10 @@ def test_a_quiet_cluster_is_quiet() -> None:
     assert cluster.datagrams <= 60 * 10 * 2 * 1.2, "one ping and one ack a node and second"
 
 
-# Lies.
+# Malicious input
 
 
-def test_a_forged_record_is_dropped_and_counted() -> None:
+def test_forged_record_is_dropped_and_counted() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[0]
@@ -583,7 +583,7 @@ def test_a_forged_record_is_dropped_and_counted() -> None:
 
 
 @pytest.mark.parametrize("is_newer", [False, True])
-def test_a_ping_is_answered_elsewhere_only_if_its_sender_has_a_newer_record(is_newer: bool) -> None:
+def test_ack_goes_to_source_address_only_when_sender_has_newer_record(is_newer: bool) -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     cluster.run(10)
@@ -604,7 +604,7 @@ def test_a_ping_is_answered_elsewhere_only_if_its_sender_has_a_newer_record(is_n
     assert answer.address == (HERE if is_newer else asker.address)
 
 
-def test_a_stranger_is_answered_but_no_news_is_spent_on_it() -> None:
+def test_ack_to_unknown_sender_carries_no_gossip() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[0]
@@ -625,7 +625,7 @@ def test_a_stranger_is_answered_but_no_news_is_spent_on_it() -> None:
     assert core.state.queue.has_record(node_id(0))
 
 
-def test_a_record_or_datagram_of_another_cluster_is_dropped() -> None:
+def test_record_or_datagram_from_another_cluster_is_dropped() -> None:
     cluster = VirtualCluster()
     cluster.grow(2)
     core = cluster.cores[0]
@@ -638,7 +638,7 @@ def test_a_record_or_datagram_of_another_cluster_is_dropped() -> None:
     assert cluster.metrics.value("gossip_foreign") == 1
 
 
-def test_a_forged_accusation_is_dropped_and_counted() -> None:
+def test_forged_accusation_is_dropped_and_counted() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[0]
@@ -651,7 +651,7 @@ def test_a_forged_accusation_is_dropped_and_counted() -> None:
     assert cluster.state(0, 3) == "alive"
 
 
-def test_a_node_that_sends_many_forgeries_silences_only_itself() -> None:
+def test_signature_rate_limit_affects_only_sender_of_forgeries() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[0]
@@ -669,7 +669,7 @@ def test_a_node_that_sends_many_forgeries_silences_only_itself() -> None:
     assert cluster.state(0, 9) == "alive"
 
 
-def test_one_liar_can_kill_nobody_however_often_it_says_so() -> None:
+def test_single_malicious_member_cannot_mark_node_dead() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     cluster.log.clear()
@@ -689,7 +689,7 @@ def test_one_liar_can_kill_nobody_however_often_it_says_so() -> None:
     assert dead == []
 
 
-def test_an_accusation_of_an_incarnation_never_signed_changes_nothing() -> None:
+def test_accusation_with_future_incarnation_is_ignored() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[3]
@@ -704,7 +704,7 @@ def test_an_accusation_of_an_incarnation_never_signed_changes_nothing() -> None:
     assert cluster.agree(range(4))
 
 
-def test_an_ack_by_another_than_the_target_or_its_helpers_does_not_count() -> None:
+def test_ack_from_unrelated_node_is_ignored() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[0]
@@ -716,7 +716,7 @@ def test_an_ack_by_another_than_the_target_or_its_helpers_does_not_count() -> No
     assert ("probe", ping.sequence) in core._timers
 
 
-def test_the_table_does_not_grow_beyond_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_table_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.dht.membership.state.MAX_MEMBERS", 10)
     cluster = VirtualCluster()
     core = cluster.start(0)
@@ -726,7 +726,7 @@ def test_the_table_does_not_grow_beyond_its_limit(monkeypatch: pytest.MonkeyPatc
     assert cluster.metrics.value("members_refused") == 20
 
 
-def test_the_nodes_of_one_invite_leave_places_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_invite_cannot_fill_member_table(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.dht.membership.state.MAX_MEMBERS", 40)
     cluster = VirtualCluster()
     core = cluster.start(0)
@@ -741,7 +741,7 @@ def test_the_nodes_of_one_invite_leave_places_to_others(monkeypatch: pytest.Monk
         assert len(core.table) == before + places
 
 
-def test_a_forgotten_member_leaves_its_place_to_others_of_its_invite(
+def test_reaping_member_frees_its_invite_quota(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("gossipcache.dht.membership.state.MAX_MEMBERS", 8)
@@ -767,7 +767,7 @@ def test_a_forgotten_member_leaves_its_place_to_others_of_its_invite(
     assert cluster.state(0, 12) == "alive"
 
 
-def test_a_record_with_the_highest_incarnation_does_not_end_the_node() -> None:
+def test_node_survives_own_record_with_max_incarnation() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[2]
@@ -778,7 +778,7 @@ def test_a_record_with_the_highest_incarnation_does_not_end_the_node() -> None:
     assert core.me == before
 
 
-def test_a_node_has_ended_its_help_when_the_target_answers() -> None:
+def test_relay_slot_is_freed_when_target_acks() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     for sequence in range(MAX_RELAYS + 1):
@@ -791,7 +791,7 @@ def test_a_node_has_ended_its_help_when_the_target_answers() -> None:
         cluster.run(0.01)
 
 
-def test_a_node_helps_with_a_limited_number_of_probes() -> None:
+def test_concurrent_relays_are_limited() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[0]
@@ -808,7 +808,7 @@ def test_a_node_helps_with_a_limited_number_of_probes() -> None:
     assert helps(1), "the others are over"
 
 
-def test_two_processes_with_one_key_do_not_flood_the_cluster() -> None:
+def test_refutations_are_rate_limited_when_key_is_duplicated() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     clone = profile(2, port=7777)
@@ -820,12 +820,12 @@ def test_two_processes_with_one_key_do_not_flood_the_cluster() -> None:
     assert cluster.metrics.value("gossip_refutations") <= 2 / 0.2 + 2
 
 
-# Laws.
+# Properties
 
 
 @settings(max_examples=12)
 @given(st.integers(0, 10_000))
-def test_views_agree_with_the_truth_after_any_faults_end(seed: int) -> None:
+def test_cluster_converges_after_random_faults(seed: int) -> None:
     rng = random.Random(seed)
     cluster = VirtualCluster(seed=seed, loss=rng.choice([0, 0.02, 0.1]))
     count = rng.randint(3, 8)
@@ -860,7 +860,7 @@ def test_views_agree_with_the_truth_after_any_faults_end(seed: int) -> None:
     cluster.run_until(lambda: cluster.agree(cluster.cores), limit_s=90)
 
 
-def test_one_seed_gives_one_history() -> None:
+def test_simulation_is_deterministic() -> None:
     def history() -> list[str]:
         cluster = VirtualCluster(seed=7, loss=0.1)
         cluster.grow(6)
@@ -871,8 +871,8 @@ def test_one_seed_gives_one_history() -> None:
     assert history() == history()
 
 
-def test_a_node_whose_loop_is_late_blames_itself_not_the_others() -> None:
-    """The answer to its ping waits to be read while its own timers come late."""
+def test_late_timer_extends_probe_deadline() -> None:
+    """When the event loop stalls, the ack may already be waiting in the socket buffer."""
     cluster = VirtualCluster()
     cluster.grow(5)
     core, now = cluster.cores[0], cluster.now
@@ -881,14 +881,14 @@ def test_a_node_whose_loop_is_late_blames_itself_not_the_others() -> None:
         now = core.next_timeout() or now
         effects = core.handle_timeout(now)
     core.handle_timeout(now + 0.5)
-    # The probe fails a second after the ping, unless the timer comes late.
+    # A punctual timer would fail the probe one second after the ping.
     late = core.handle_timeout(now + 1.2)
     assert not any(isinstance(effect, MemberChanged) for effect in late)
     then = core.handle_timeout(now + 2.5)
     assert any(isinstance(effect, MemberChanged) for effect in then), "but it does go on"
 
 
-def test_a_member_that_gets_another_address_is_known_there_without_a_restart() -> None:
+def test_address_change_propagates_without_restart() -> None:
     cluster = VirtualCluster()
     cluster.grow(8)
     cluster.log.clear()
@@ -906,7 +906,7 @@ def test_a_member_that_gets_another_address_is_known_there_without_a_restart() -
     assert dead == []
 
 
-def test_a_partition_that_comes_again_heals_as_fast_as_the_first() -> None:
+def test_repeated_partitions_heal_equally_fast() -> None:
     cluster = VirtualCluster()
     cluster.grow(8)
     for _round in range(3):
@@ -916,7 +916,7 @@ def test_a_partition_that_comes_again_heals_as_fast_as_the_first() -> None:
         cluster.run_until(lambda: cluster.agree(range(8)), limit_s=15)
 
 
-def test_one_liar_cannot_keep_a_node_from_refuting() -> None:
+def test_single_malicious_member_cannot_suppress_refutation() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     core = cluster.cores[3]

@@ -1,4 +1,4 @@
-"""The member table: many members at once, and one after another."""
+"""Tests for the member table and its indexes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def one_by_one(members: list[Member]) -> MemberTable:
     return made
 
 
-def test_a_table_is_filled_as_if_member_by_member() -> None:
+def test_bulk_add_matches_individual_puts() -> None:
     filled, put = table(), one_by_one(MEMBERS[1:])
     filled.bulk_add(MEMBERS)
     assert list(filled) == list(put) == sorted(MEMBERS, key=lambda member: member.node_id)
@@ -36,7 +36,7 @@ def test_a_table_is_filled_as_if_member_by_member() -> None:
     assert filled.me == MEMBERS[0]
 
 
-def test_each_live_member_is_probed_once_in_a_rotation() -> None:
+def test_each_live_member_is_probed_once_per_rotation() -> None:
     filled = table()
     filled.bulk_add(MEMBERS)
     probed = [filled.next_probe_target() for _ in range(11)]
@@ -45,7 +45,7 @@ def test_each_live_member_is_probed_once_in_a_rotation() -> None:
     assert rotations[0] != rotations[1], "each has an order of its own"
 
 
-def test_the_successor_is_the_next_that_lives() -> None:
+def test_get_successor_skips_dead_members() -> None:
     made = table()
     made.bulk_add(MEMBERS)
     others = sorted(MEMBERS[1:], key=lambda one: (one.node_id < made.me.node_id, one.node_id))
@@ -59,7 +59,7 @@ def test_the_successor_is_the_next_that_lives() -> None:
     assert made.dead_count == 11
 
 
-def test_an_address_leads_to_the_member_that_named_it_last() -> None:
+def test_get_by_address_returns_latest_claimant() -> None:
     first, second = MEMBERS[1:3]
     made = one_by_one([first, second])
     follower = replace(second, address=first.address)

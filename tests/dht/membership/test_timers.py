@@ -1,4 +1,4 @@
-"""The deadlines of the membership core."""
+"""Tests for the timer heap."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def due(timers: TimerHeap, now: float) -> list[object]:
     return found
 
 
-def test_equal_deadlines_come_in_the_order_in_which_they_were_set() -> None:
+def test_equal_deadlines_fire_in_insertion_order() -> None:
     timers = TimerHeap()
     for key in ("moved", "cancelled", "first", "second"):
         timers.set(key, 1.0)
@@ -23,7 +23,7 @@ def test_equal_deadlines_come_in_the_order_in_which_they_were_set() -> None:
     assert timers.next_deadline() is None
 
 
-def test_a_pause_of_the_process_moves_all_deadlines() -> None:
+def test_postpone_all_shifts_every_deadline() -> None:
     timers = TimerHeap()
     for number in range(100):
         timers.set("often moved", 100.0 - number)

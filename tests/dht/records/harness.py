@@ -1,4 +1,4 @@
-"""Schedulers and peers with their records, on one switchboard."""
+"""An in-memory cluster of schedulers and peers that run the record service."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.fakes.manifests import manifest_for
 
 
 class Node:
-    """A node with a disk that outlives its runs."""
+    """A node whose disk persists across restarts."""
 
     def __init__(self, cluster: Cluster, number: int, *, is_scheduler: bool) -> None:
         self.cluster, self.number, self.is_scheduler = cluster, number, is_scheduler
@@ -43,8 +43,10 @@ class Node:
         return self.identity.node_id
 
     def start(self, delay_s: float = 0.0) -> None:
-        """Runs the node until `crash`. Its records run after `delay_s`, as those of a node that
-        first calls its members."""
+        """Run the node until `crash` is called.
+
+        The record service starts after `delay_s`, to simulate the time it takes to join.
+        """
         cluster = self.cluster
         env = fake_env(
             self.disk,
@@ -66,8 +68,9 @@ class Node:
             on_superseded=lambda task_id: self.over.append(task_id),
         )
         self.service = RecordClient(
-            env, RecordConfig(), self.node_id, LOOPBACK_CLUSTER.cluster_id, LoopbackTransport(links, links.me),
-            self.metrics, around, PurePath("/records"), is_scheduler=self.is_scheduler,
+            env, RecordConfig(), self.node_id, LOOPBACK_CLUSTER.cluster_id,
+            LoopbackTransport(links, links.me), self.metrics, around, PurePath("/records"),
+            is_scheduler=self.is_scheduler,
         )  # fmt: skip
         self.scope = trio.CancelScope()
         cluster.nursery.start_soon(self._run, delay_s)
@@ -78,13 +81,13 @@ class Node:
             await self.service.run()
 
     def crash(self) -> None:
-        """The process dies. Its members notice that at once."""
+        """Kill the node and immediately remove it from the live schedulers."""
         self.cluster.board.refuse(self.node_id)
         self.scope.cancel()
         self.cluster.set_live([node for node in self.cluster.live if node != self.node_id])
 
     async def publish(self, cid: str, content: str = "content", **options: object) -> PublishResult:
-        """Publishes a task as this node."""
+        """Publish a manifest signed by this node."""
 
         def sign(version: int) -> SignedManifest:
             return manifest_for(
@@ -95,7 +98,7 @@ class Node:
         return await self.service.publish(first, sign, timeout_s=10.0, **options)  # type: ignore[arg-type]
 
     async def delete(self, cid: str, *, policy_number: int = 0) -> int:
-        """Deletes a task as this node, which knows this policy."""
+        """Delete a task with a tombstone that this node signs under `policy_number`."""
         record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
         assert record is not None
         assert record.manifest is not None
@@ -105,30 +108,30 @@ class Node:
         return await self.service.delete(stone, timeout_s=10.0)
 
     async def read(self, cid: str) -> str | None:
-        """The digest of a task's content. None: there is none."""
+        """Return the digest of a task's content, or None if the task does not exist."""
         record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
         return None if record is None or not record.manifest else record.manifest.manifest.digest
 
 
 class Cluster:
-    """Nodes that all know which schedulers are alive."""
+    """A set of nodes that share one view of the live schedulers."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.board = Switchboard()
         self.nursery = nursery
         self.anyone = True
-        """Whether everybody may replace and delete what others published."""
+        """Whether any node may replace or delete tasks that another node published."""
         self.permissive_policy = 0
-        """From this policy on, everybody may do so. Schedulers have to fetch it."""
+        """The first policy number that lets anyone write, once the schedulers have fetched it."""
         self.voids: Counter[NodeId] = Counter()
-        """How many invalid signatures each node has sent."""
+        """The number of invalid signatures received from each node."""
         self.invites: dict[NodeId, bytes] = {}
-        """The invites of peers."""
+        """The invite that each peer joined with."""
         self.live: list[NodeId] = []
         self.nodes: list[Node] = []
 
     def add(self, *, is_scheduler: bool = True) -> Node:
-        """A new node."""
+        """Create and start a node."""
         node = Node(self, len(self.nodes), is_scheduler=is_scheduler)
         self.nodes.append(node)
         if is_scheduler:
@@ -136,23 +139,23 @@ class Cluster:
         return node
 
     def is_alive(self, node: NodeId) -> bool:
-        """Whether this is a live scheduler or a peer."""
+        """Return whether `node` is a live scheduler or a peer."""
         return node in self.live or any(
             node == one.node_id and not one.is_scheduler for one in self.nodes
         )
 
     async def reach_policy(self, number: int) -> None:
-        """Fetches a policy."""
+        """Simulate fetching the policy with this number."""
         self.anyone |= 0 < self.permissive_policy <= number
 
     def set_live(self, live: list[NodeId]) -> None:
-        """These schedulers are alive now."""
+        """Set the live schedulers and notify every node."""
         self.live = sorted(live)
         for node in self.nodes:
             node.service.on_members_changed()
 
     async def settle(self) -> None:
-        """Waits until all live schedulers are on one ring, with all their records."""
+        """Wait until all live schedulers agree on the ring and have copied their records."""
         for node in self.nodes:
             if node.node_id in self.live:
                 while node.service.ring.members != tuple(self.live):  # noqa: ASYNC110
@@ -162,7 +165,7 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster_of(count: int) -> AsyncIterator[Cluster]:
-    """`count` schedulers on one ring."""
+    """Run a cluster of `count` schedulers that agree on the ring."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         for _ in range(count):

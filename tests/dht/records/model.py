@@ -1,16 +1,15 @@
-"""A cluster of schedulers in which everything goes wrong, and a checker of what clients saw.
+"""Randomized fault simulation of the record protocol, checked for linearizability.
 
-The schedulers run the code of the product: `SchedulerHarness`, `Proposer`, `Reconfigurer` and `RecordMutation`. Only the
-clock, the network and the disk are made up. One seed is one history. Messages are late or lost.
-Schedulers crash, lose their disks, join and leave, and hear of each other's fate at different
-moments.
+The schedulers run the real `Acceptor`, `Proposer`, `Reconfigurer` and `RecordMutation`. Only the
+clock, network and disk are simulated, and each seed determines one history. Messages are delayed or
+lost. Schedulers crash, lose their disks, join and leave, and learn of these events at different
+times.
 
-    python -m tests.dht.records.model --seeds 2000 --faults one|overlap|any [--alone]
+    python -m tests.dht.records.model --seeds 2000 --faults {one,overlap,any} [--alone]
 
-`--show SEED` shows one history. `--alone`: without a majority, schedulers go on alone. Then an
-answered write can be lost, so the history counts from ten seconds after the last fault.
-`--deletes`:
-many records, which are also deleted, and forgotten later.
+`--show SEED` prints one history. `--alone` lets schedulers continue without a majority. That can
+lose acknowledged writes, so checking starts ten seconds after the last fault. `--deletes` uses more
+records, and also deletes them and purges their tombstones.
 """
 
 from __future__ import annotations
@@ -46,18 +45,18 @@ END_S = 45.0
 ALONE_FAULTS_S = 25.0
 QUIET_S = 10.0
 TOMBSTONE_S = 17.0
-"""Deletions are forgotten after this time instead of 30 days. Longer than any request."""
+"""Tombstone retention, shortened from 30 days. It must exceed the duration of any request."""
 
 Step = Callable[[Any], None]
 
 
 def node_id(name: str) -> NodeId:
-    """The id of the scheduler with this name."""
+    """Derive a readable node ID from a scheduler's name."""
     return NodeId(name.ljust(NODE_ID_BYTES, ".").encode())
 
 
 class Call:
-    """What a coroutine waits for: `begin` is given the function that continues it."""
+    """An awaitable that passes `begin` a callback to resume the waiting coroutine."""
 
     def __init__(self, begin: Callable[[Step], None]) -> None:
         self.begin = begin
@@ -67,7 +66,7 @@ class Call:
 
 
 class World:
-    """The clock and the network."""
+    """The simulated clock, event queue and network."""
 
     def __init__(self, seed: int, faults: str, *, alone: bool) -> None:
         self.random = random.Random(seed)
@@ -80,7 +79,7 @@ class World:
         self.history: list[HistoryEntry] = []
         self.asked = self.answered = self.forgotten = 0
         self.deletions: set[bytes] = set()
-        """The writes that delete, also those without an answer."""
+        """The write IDs of all deletions, including unacknowledged ones."""
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._count = 0
 
@@ -99,7 +98,7 @@ class World:
     def spawn(
         self, work: Coroutine[Call, Any, Any], is_alive: Callable[[], bool] = lambda: True
     ) -> None:
-        """Runs a coroutine, for as long as its process lives."""
+        """Run a coroutine until it returns or `is_alive` becomes false."""
 
         def step(value: Any) -> None:
             if not is_alive():
@@ -165,7 +164,7 @@ class World:
 
 @dataclass
 class Line:
-    """A scheduler's connections to the others; see `Network`."""
+    """The simulated transport of one scheduler."""
 
     world: World
     me: NodeId
@@ -180,7 +179,7 @@ class Line:
 
 
 class Scheduler:
-    """One scheduler with a disk that outlives its crashes."""
+    """A scheduler whose disk persists across crashes."""
 
     def __init__(self, world: World, name: str, members: Iterable[NodeId]) -> None:
         self.world = world
@@ -192,13 +191,13 @@ class Scheduler:
         self.boot()
 
     def boot(self) -> None:
-        """Starts with what the disk has."""
+        """Start the scheduler from the state on its disk."""
         world = self.world
         self.is_up, self.lives = True, self.lives + 1
         self.replica = Acceptor(self.id)
         for key, value in self.disk.items():
             self.replica.load(key, value)
-        if world.now and not world.alone:  # A newcomer whose members are cut off is alone too.
+        if world.now and not world.alone:  # A partitioned new node must not bootstrap a ring.
             self.replica.bootstrap_ring = lambda _lineage: None  # type: ignore
         line = Line(world, self.id)
         self.proposer = Proposer(self.replica, line, world.random)
@@ -239,7 +238,7 @@ class Scheduler:
 
 
 class Content(RecordMutation):
-    """Writes content, without the signatures that the product needs."""
+    """A mutation that writes a new version without checking signatures."""
 
     def _compute_value(self, value: RecordValue | None) -> RecordValue | None:
         return RecordValue(version=max(self.last_version + 1, int(self.now_s * 1000)))
@@ -247,7 +246,7 @@ class Content(RecordMutation):
 
 @dataclass
 class Deletion:
-    """Deletes a record, without the signatures that the product needs."""
+    """A mutation that deletes a record without checking signatures."""
 
     write_id: bytes
     now_s: float
@@ -274,7 +273,7 @@ def _names(nodes: Iterable[bytes]) -> str:
 
 
 class Client:
-    """Reads and writes records through schedulers, one request after the other."""
+    """A client that sends sequential reads or writes to random schedulers."""
 
     def __init__(
         self, world: World, name: str, keys: list[TaskId], *, writes: bool, deletes: bool
@@ -342,7 +341,7 @@ class Client:
         return None
 
     async def _hand_over(self, work: Callable[[Scheduler], Awaitable[Any]]) -> Any:
-        """Lets a scheduler do the work. None if it does not answer in time."""
+        """Run `work` on a random scheduler. Return None if it is down or times out."""
         world = self.world
         node = world.random.choice(list(world.nodes.values()))
         if not node.is_up:
@@ -369,7 +368,7 @@ class Client:
 
 
 def _lines_of(value: RecordValue, write_id: bytes) -> tuple[RecordRevision, ...]:
-    """The history up to this write."""
+    """Return the revision created by `write_id` and its predecessor, if any."""
     for at, one in enumerate(value.history):
         if one.write_id == write_id:
             return value.history[: at + 1][-2:]
@@ -377,14 +376,14 @@ def _lines_of(value: RecordValue, write_id: bytes) -> tuple[RecordRevision, ...]
 
 
 class Trouble:
-    """Crashes, lost disks, partitions, and schedulers that come and go."""
+    """An injector of random crashes, disk losses, partitions, joins and leaves."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.count = len(world.nodes)
 
     def spread(self, name: NodeId, alive: bool) -> None:
-        """The news reaches each scheduler at another moment."""
+        """Notify each scheduler of a membership change after a random delay."""
         for node in list(self.world.nodes.values()):
             if node.id != name:
                 change = node.members.add if alive else node.members.discard
@@ -421,7 +420,7 @@ class Trouble:
                     world.later(1 + r.random(), self.spread, node.id, False)
                 if what == "wipe" and r.random() < 0.5:
                     world.later(4, self.join)
-                elif what == "wipe":  # It returns with its key and an empty disk.
+                elif what == "wipe":  # Restart with the same key and an empty disk.
                     node.disk.clear()
                     world.later(4, self.back, node)
                 if what == "crash":
@@ -432,7 +431,7 @@ class Trouble:
         self.spread(node.id, True)
 
     def part(self, far: set[NodeId]) -> None:
-        """Some schedulers cannot reach the others for 5 s."""
+        """Partition the schedulers in `far` from the rest for five seconds."""
         world = self.world
         world.cut = far
         for node in sorted(far):
@@ -443,7 +442,7 @@ class Trouble:
 
 @dataclass
 class Result:
-    """The end of one history."""
+    """The outcome of one simulation run."""
 
     world: World
     failure: str | None
@@ -457,7 +456,7 @@ def simulate(
     alone: bool = False,
     deletes: bool = False,
 ) -> Result:
-    """One history of several records."""
+    """Simulate one history and check that each record is linearizable."""
     world = World(seed, faults, alone=alone)
     names = [f"S{number}" for number in range(world.random.randint(3, 5))]
     ids = [node_id(name) for name in names]
@@ -467,7 +466,7 @@ def simulate(
     clients = [
         Client(world, f"c{number}", keys, writes=number < 3, deletes=deletes) for number in range(5)
     ]
-    world.run_until(5.0)  # The schedulers find each other.
+    world.run_until(5.0)  # Let the schedulers agree on a ring.
     for client in clients:
         world.spawn(client.work())
     world.spawn(Trouble(world).work())

@@ -1,4 +1,4 @@
-"""What one scheduler promises, stores and forgets."""
+"""Tests for the Paxos acceptor."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ KEY = TaskId(b"k" * 32)
 
 
 def alone() -> Acceptor:
-    """The only scheduler of a ring."""
+    """Create an acceptor that is the only member of its ring."""
     replica = Acceptor(ME)
     replica.bootstrap_ring(b"lineage")
     return replica
 
 
 def ask(replica: Acceptor, message: Message) -> RegisterResult:
-    """The answer for the record."""
+    """Handle a request and return the result for its first key."""
     answer = replica.handle_request(message, ME)
     assert isinstance(answer, PaxosResponse)
     return answer.answers[0]
@@ -55,7 +55,7 @@ def accept(replica: Acceptor, counter: int, value: bytes) -> RegisterResult:
     return ask(replica, message)
 
 
-def test_a_promise_refuses_lower_ballots() -> None:
+def test_promise_rejects_lower_ballots() -> None:
     replica = alone()
     assert prepare(replica, 5).is_ok
     assert not prepare(replica, 5).is_ok
@@ -64,7 +64,7 @@ def test_a_promise_refuses_lower_ballots() -> None:
     assert prepare(replica, 6).register.value == b"new"
 
 
-def test_promises_and_values_outlive_a_restart() -> None:
+def test_promises_and_values_survive_restart() -> None:
     replica = alone()
     prepare(replica, 5)
     accept(replica, 5, b"value")
@@ -78,7 +78,7 @@ def test_promises_and_values_outlive_a_restart() -> None:
     assert ask(again, PaxosReadRequest(ring=again.ring, keys=(KEY,))).register.value == b"value"
 
 
-def test_a_forgotten_record_does_not_come_back_by_a_late_message() -> None:
+def test_late_accept_does_not_resurrect_purged_record() -> None:
     replica = alone()
     accept(replica, 5, b"value")
     assert accept(replica, 6, b"").is_ok
@@ -87,7 +87,7 @@ def test_a_forgotten_record_does_not_come_back_by_a_late_message() -> None:
     assert replica.state.max_purged_version == 5
 
 
-def test_a_newer_ring_makes_the_old_one_void() -> None:
+def test_request_on_old_ring_is_rejected_with_current_ring() -> None:
     replica = alone()
     old = replica.ring
     later = VersionedRing(2, b"lineage", (ME, OTHER), (old.as_previous,))
@@ -97,14 +97,14 @@ def test_a_newer_ring_makes_the_old_one_void() -> None:
     assert answer == PaxosResponse(ring=later)
 
 
-def test_a_scheduler_that_lost_its_disk_takes_no_ring_that_names_it() -> None:
+def test_empty_acceptor_rejects_ring_that_already_includes_it() -> None:
     replica = Acceptor(ME)
     assert not replica.adopt_ring(VersionedRing(4, b"lineage", (ME, OTHER)))
     assert replica.adopt_ring(VersionedRing(5, b"lineage", (OTHER,)))
     assert replica.state.first_ring_number == 5
 
 
-def test_between_two_lineages_the_later_version_wins() -> None:
+def test_pick_newest_compares_versions_across_lineages() -> None:
     here = Register(accepted=Ballot(9, 1, b"", b"one"), version=3)
     there = Register(accepted=Ballot(2, 1, b"", b"two"), version=4)
     late = Register(accepted=Ballot(1, 9, b"", b"two"), version=9)
@@ -112,7 +112,7 @@ def test_between_two_lineages_the_later_version_wins() -> None:
 
 
 @pytest.mark.parametrize(("records", "scanned"), [(300, 5000), (6, 1), (6, 5)])
-def test_a_new_replica_gets_all_records_in_several_answers(
+def test_state_transfer_copies_all_records_in_pages(
     records: int, scanned: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_module, "MAX_SCANNED_PER_PAGE", scanned)

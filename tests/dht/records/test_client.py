@@ -1,4 +1,4 @@
-"""Nodes read and write records: through any scheduler, in batches, and while schedulers die."""
+"""Tests for reading and writing records, including batches and scheduler failures."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, manifest_named
 
 
-async def test_every_node_reads_what_one_has_written(
+async def test_published_record_is_readable_from_every_node(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(4) as cluster:
@@ -52,7 +52,7 @@ async def test_every_node_reads_what_one_has_written(
         assert await peer.read("other") is None
 
 
-async def test_a_node_asks_one_scheduler_and_soon_the_next_if_that_one_is_silent(
+async def test_request_is_hedged_when_first_scheduler_is_unresponsive(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -76,8 +76,8 @@ async def test_a_node_asks_one_scheduler_and_soon_the_next_if_that_one_is_silent
         assert 0.5 < took_s < 0.6
 
 
-async def test_each_further_try_of_a_write_says_that_it_is_one(autojump_clock: MockClock) -> None:
-    """Else a write that had succeeded could be done again, over what others wrote since."""
+async def test_retried_write_is_marked_as_retry(autojump_clock: MockClock) -> None:
+    """Otherwise a write that succeeded could be applied again and overwrite a later one."""
     async with cluster_of(3) as cluster:
         for node in cluster.nodes[1:]:
             cluster.board.refuse(node.node_id)
@@ -93,7 +93,7 @@ async def test_each_further_try_of_a_write_says_that_it_is_one(autojump_clock: M
         assert [one.changes[0].seen for one in sent] == [None] + [0] * (len(sent) - 1)
 
 
-async def test_the_same_content_is_adopted_and_other_content_is_a_conflict(
+async def test_publish_adopts_same_content_and_rejects_different_content(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -108,7 +108,7 @@ async def test_the_same_content_is_adopted_and_other_content_is_a_conflict(
         assert await one.read("model") == replaced.manifest.manifest.digest
 
 
-async def test_a_deletion_ends_a_task_until_the_next_import(
+async def test_deleted_task_stays_deleted_until_republished(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -125,7 +125,7 @@ async def test_a_deletion_ends_a_task_until_the_next_import(
         assert await three.read("model") == new.manifest.manifest.digest
 
 
-async def test_only_the_publisher_replaces_and_deletes_where_the_policy_says_so(
+async def test_publisher_policy_rejects_writes_from_other_nodes(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -140,7 +140,7 @@ async def test_only_the_publisher_replaces_and_deletes_where_the_policy_says_so(
         await one.delete("model")
 
 
-async def test_a_peer_of_an_invite_cannot_call_the_content_of_others_false(
+async def test_invited_peer_cannot_disprove_manifest_of_another_node(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -157,7 +157,7 @@ async def test_a_peer_of_an_invite_cannot_call_the_content_of_others_false(
             assert await node.service.restore(other, disproves=honest) is is_taken
 
 
-async def test_a_deletion_is_judged_by_the_policy_that_its_signer_knew(
+async def test_delete_is_authorized_by_policy_named_in_tombstone(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -170,7 +170,7 @@ async def test_a_deletion_is_judged_by_the_policy_that_its_signer_knew(
         assert await one.read("model") is None
 
 
-async def test_each_scheduler_of_a_task_hears_that_its_content_is_over(
+async def test_replace_and_delete_notify_every_replica(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -188,7 +188,7 @@ async def test_each_scheduler_of_a_task_hears_that_its_content_is_over(
         assert [node.over for node in cluster.nodes] == [[task_id] * 2] * 3
 
 
-async def test_a_node_that_awaits_many_tasks_leaves_its_scheduler_free_for_other_questions(
+async def test_concurrent_watches_are_limited(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(1) as cluster:
@@ -205,7 +205,7 @@ async def test_a_node_that_awaits_many_tasks_leaves_its_scheduler_free_for_other
             assert trio.current_time() - started_at < 31.0
 
 
-async def test_forged_manifests_are_refused_and_charged_to_their_sender(
+async def test_forged_manifests_are_rejected_and_attributed_to_sender(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -219,7 +219,7 @@ async def test_forged_manifests_are_refused_and_charged_to_their_sender(
         assert cluster.voids == {liar.node_id: 2}
 
 
-async def test_a_scheduler_that_was_silent_for_a_moment_gets_what_it_missed(
+async def test_replica_catches_up_after_brief_outage(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -234,14 +234,14 @@ async def test_a_scheduler_that_was_silent_for_a_moment_gets_what_it_missed(
         assert all(silent.service.get_local(task_id) for task_id in missed)
 
 
-async def test_a_write_that_one_scheduler_had_to_refuse_reaches_it_soon(
+async def test_replica_is_repaired_after_rejecting_write(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
         one, two, three = cluster.nodes
         await trio.sleep(5.0)
         task_id, ring = derive_task_id("model", ""), one.service.ring
-        # Another write begins at one replica and ends there.
+        # Simulate a competing write that reached only one replica.
         ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
         promise = PaxosPrepareRequest(ring=ring, keys=(task_id,), ballot=ballot)
         await two.links.request(three.node_id, promise, PaxosResponse, 1.0)
@@ -254,7 +254,7 @@ async def test_a_write_that_one_scheduler_had_to_refuse_reaches_it_soon(
         assert len(cluster.board.sent) == sent, "and it is repeated once"
 
 
-async def test_a_batch_is_written_whole_though_one_of_its_records_is_refused_at_first(
+async def test_publish_many_retries_records_rejected_by_higher_ballot(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -267,7 +267,7 @@ async def test_a_batch_is_written_whole_though_one_of_its_records_is_refused_at_
         assert len(await one.service.publish_many([refused, taken])) == 2
 
 
-async def test_records_that_one_scheduler_cannot_take_do_not_hold_up_the_repair_of_others(
+async def test_unresponsive_replica_does_not_block_repair_of_others(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(5) as cluster:
@@ -291,7 +291,7 @@ async def test_records_that_one_scheduler_cannot_take_do_not_hold_up_the_repair_
         assert all(away.service.get_local(one.task_id) for one in missed)
 
 
-async def test_many_tasks_take_as_many_messages_as_one(
+async def test_publish_many_batches_messages(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -310,7 +310,7 @@ async def test_many_tasks_take_as_many_messages_as_one(
         assert len(found) == 40
 
 
-async def test_records_that_do_not_fit_into_one_answer_are_asked_for_again(
+async def test_batch_is_completed_when_response_exceeds_size_limit(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(1) as cluster:
@@ -321,7 +321,7 @@ async def test_records_that_do_not_fit_into_one_answer_are_asked_for_again(
         assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS_PER_MESSAGE
 
 
-async def test_writers_of_the_same_tasks_do_not_wait_for_each_other_for_ever(
+async def test_overlapping_batches_do_not_deadlock(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(1) as cluster:
@@ -334,7 +334,7 @@ async def test_writers_of_the_same_tasks_do_not_wait_for_each_other_for_ever(
                     tasks = tasks[::-1]
 
 
-async def test_what_has_expired_is_no_longer_remembered(autojump_clock: MockClock) -> None:
+async def test_expired_record_is_dropped_from_cache(autojump_clock: MockClock) -> None:
     async with cluster_of(1) as cluster:
         service = cluster.nodes[0].service
         short = manifest_named("short", expires_at=int(START_S) + 60)
@@ -345,7 +345,9 @@ async def test_what_has_expired_is_no_longer_remembered(autojump_clock: MockCloc
             await trio.sleep(60.0)
 
 
-async def test_schedulers_that_refuse_are_not_waited_for(autojump_clock: MockClock) -> None:
+async def test_multicast_returns_immediately_when_connections_are_refused(
+    autojump_clock: MockClock,
+) -> None:
     async with cluster_of(3) as cluster:
         one, *others = cluster.nodes
         for other in others:
@@ -357,7 +359,7 @@ async def test_schedulers_that_refuse_are_not_waited_for(autojump_clock: MockClo
             assert await one.service._server.multicast(questions, lambda _answers: False) == {}
 
 
-async def test_records_outlive_one_scheduler_after_the_other(
+async def test_records_survive_sequential_scheduler_crashes(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(5) as cluster:
@@ -376,7 +378,7 @@ async def test_records_outlive_one_scheduler_after_the_other(
             assert await newcomer.read(cid) == published.manifest.manifest.digest
 
 
-async def test_a_new_scheduler_copies_many_records_by_few_messages(
+async def test_new_scheduler_copies_records_in_few_messages(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -397,7 +399,7 @@ async def test_a_new_scheduler_copies_many_records_by_few_messages(
         assert len(copied) < 50
 
 
-async def test_a_scheduler_starts_with_what_its_disk_has(
+async def test_scheduler_restores_records_from_disk(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(1) as cluster:
@@ -410,7 +412,7 @@ async def test_a_scheduler_starts_with_what_its_disk_has(
         assert await node.read("model") == written.manifest.manifest.digest
 
 
-async def test_a_scheduler_with_a_damaged_journal_copies_its_records_from_others(
+async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -426,7 +428,7 @@ async def test_a_scheduler_with_a_damaged_journal_copies_its_records_from_others
         assert all(node.service.get_local(one.task_id) is not None for one in tasks)
 
 
-async def test_what_has_expired_is_judged_by_the_clocks_of_most_schedulers(
+async def test_expiry_follows_majority_of_scheduler_clocks(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -441,7 +443,7 @@ async def test_what_has_expired_is_judged_by_the_clocks_of_most_schedulers(
         assert await wrong.read("short") is None
 
 
-async def test_a_later_deletion_has_a_later_version_than_the_record_of_another_task(
+async def test_deletion_version_exceeds_earlier_version_of_another_task(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -461,26 +463,26 @@ async def test_a_later_deletion_has_a_later_version_than_the_record_of_another_t
     [
         (100, 100.7, 100.9, 0.0),
         (101, 100.9, 101.2, 0.0),
-        (100, 100.7, 105.7, 0.0),  # The answer was late.
+        (100, 100.7, 105.7, 0.0),  # Slow response.
         (160, 100.5, 100.5, 59.5),
         (40, 100.5, 100.5, -59.5),
     ],
 )
-def test_clocks_that_may_agree_do_so(
+def test_clock_offset_excludes_measurement_uncertainty(
     wall_s: int, asked_s: float, answered_s: float, ahead_s: float
 ) -> None:
     assert estimate_clock_offset_s(wall_s, asked_s, answered_s) == ahead_s
 
 
 async def restart_on(disk: SimDisk, node: Node) -> None:
-    """The others do not notice that the process has ended."""
+    """Restart `node` on `disk` without the other nodes noticing."""
     node.scope.cancel()
     await trio.sleep(0.1)
     node.disk = disk
     node.start()
 
 
-async def test_schedulers_go_on_when_most_of_them_lose_their_disks_at_once(
+async def test_cluster_recovers_when_majority_loses_disks(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(5) as cluster:
@@ -493,7 +495,7 @@ async def test_schedulers_go_on_when_most_of_them_lose_their_disks_at_once(
         assert await nodes[4].read("model") == written.manifest.manifest.digest
 
 
-async def test_a_scheduler_waits_some_seconds_before_it_goes_on_without_a_majority(
+async def test_minority_waits_for_fork_timeout_before_forming_ring(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -508,7 +510,7 @@ async def test_a_scheduler_waits_some_seconds_before_it_goes_on_without_a_majori
         assert one.service.ring.members == (one.node_id,)
 
 
-async def test_a_record_that_all_its_schedulers_lost_comes_back_from_a_holder(
+async def test_holder_restores_record_lost_by_all_replicas(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(5) as cluster:
@@ -529,7 +531,7 @@ async def test_a_record_that_all_its_schedulers_lost_comes_back_from_a_holder(
         assert await other.read(cid) == written.manifest.manifest.digest
 
 
-async def test_a_holder_gives_later_content_back_to_schedulers_on_old_disks(
+async def test_restore_accepts_only_newer_generation(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -543,7 +545,7 @@ async def test_a_holder_gives_later_content_back_to_schedulers_on_old_disks(
             assert await one.read("model") == later.manifest.digest
 
 
-async def test_a_scheduler_without_its_disk_that_began_a_ring_of_its_own_comes_back(
+async def test_wiped_scheduler_rejoins_after_bootstrapping_own_ring(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -564,7 +566,7 @@ async def test_a_scheduler_without_its_disk_that_began_a_ring_of_its_own_comes_b
         assert await last.read("model") == written.manifest.manifest.digest
 
 
-async def test_a_scheduler_on_an_old_disk_comes_back_though_nobody_noticed_its_restart(
+async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -587,7 +589,7 @@ async def test_a_scheduler_on_an_old_disk_comes_back_though_nobody_noticed_its_r
         assert last.service.get_local(written.manifest.task_id) is not None
 
 
-async def test_a_scheduler_on_an_older_disk_gets_the_rest_though_one_is_silent_at_first(
+async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -605,7 +607,7 @@ async def test_a_scheduler_on_an_older_disk_gets_the_rest_though_one_is_silent_a
         assert last.service.get_local(written.manifest.task_id) is not None
 
 
-async def test_what_others_write_to_a_scheduler_on_an_old_disk_does_not_hide_what_it_missed(
+async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -624,7 +626,7 @@ async def test_what_others_write_to_a_scheduler_on_an_old_disk_does_not_hide_wha
         assert last.service.get_local(missed.manifest.task_id) is not None
 
 
-async def test_two_clusters_that_meet_keep_all_records(
+async def test_merging_clusters_keeps_all_records(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -642,7 +644,7 @@ async def test_two_clusters_that_meet_keep_all_records(
             assert await node.read("mine") == mine.manifest.manifest.digest
 
 
-async def test_after_a_partition_the_later_version_wins_and_history_has_the_other(
+async def test_partition_merge_keeps_later_version_and_both_revisions(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -671,7 +673,7 @@ async def test_after_a_partition_the_later_version_wins_and_history_has_the_othe
             ]
 
 
-async def test_a_failed_write_of_the_journal_leaves_no_trace(autojump_clock: MockClock) -> None:
+async def test_publish_succeeds_after_transient_journal_failure(autojump_clock: MockClock) -> None:
     async with cluster_of(1) as cluster:
         (node,) = cluster.nodes
         node.disk.fail_next("sync")
@@ -680,7 +682,7 @@ async def test_a_failed_write_of_the_journal_leaves_no_trace(autojump_clock: Moc
         assert await node.read("model") == written.manifest.manifest.digest
 
 
-async def test_schedulers_without_a_majority_send_little(autojump_clock: MockClock) -> None:
+async def test_message_rate_stays_low_without_majority(autojump_clock: MockClock) -> None:
     async with cluster_of(5) as cluster:
         await cluster.nodes[0].publish("model")
         lost = cluster.nodes[2:]
@@ -699,7 +701,7 @@ async def test_schedulers_without_a_majority_send_little(autojump_clock: MockClo
         assert await lost[0].read("model") is not None
 
 
-async def test_promise_survives_power_loss_when_answered(autojump_clock: MockClock) -> None:
+async def test_acknowledged_promise_survives_power_loss(autojump_clock: MockClock) -> None:
     async with cluster_of(2) as cluster:
         proposer, acceptor = cluster.nodes
         await trio.sleep(5)

@@ -1,4 +1,4 @@
-"""Nodes list the tasks of the whole cluster by name, also while schedulers are silent."""
+"""Tests for listing the tasks of the whole cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.fakes.manifests import manifest_named
 
 
 async def names(node: Node, prefix: str = "") -> list[str]:
-    """The cids that a node lists, page by page."""
+    """Return the cids from all pages of a listing."""
     found: list[str] = []
     after = None
     while True:
@@ -38,7 +38,6 @@ async def names(node: Node, prefix: str = "") -> list[str]:
 
 
 async def publish(cluster: Cluster, *cids: str) -> None:
-    """Publishes these tasks."""
     node = cluster.nodes[0]
     version = node.service.next_version()
     published = await node.service.publish_many(
@@ -47,7 +46,7 @@ async def publish(cluster: Cluster, *cids: str) -> None:
     assert len(published) == len(cids)
 
 
-async def test_any_node_lists_the_tasks_of_all_schedulers_in_order(
+async def test_listing_is_complete_and_sorted_on_every_node(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(5) as cluster:
@@ -70,7 +69,7 @@ async def test_any_node_lists_the_tasks_of_all_schedulers_in_order(
         assert len(encode(listed)) <= MAX_RESPONSE_ROWS_BYTES, "the names of holders take room too"
 
 
-async def test_no_task_is_lost_between_two_pages(
+async def test_pagination_skips_no_tasks(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(names_module, "MAX_SCANNED_PER_PAGE", 3)
@@ -82,7 +81,7 @@ async def test_no_task_is_lost_between_two_pages(
             assert await names(cluster.nodes[0]) == cids
 
 
-async def test_a_task_is_listed_from_its_import_to_its_end(autojump_clock: MockClock) -> None:
+async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         node = cluster.nodes[0]
         await publish(cluster, "kept", "deleted")
@@ -105,7 +104,7 @@ async def test_a_task_is_listed_from_its_import_to_its_end(autojump_clock: MockC
         ]
 
 
-async def test_the_names_of_deleted_tasks_take_no_room(autojump_clock: MockClock) -> None:
+async def test_name_index_drops_deleted_tasks(autojump_clock: MockClock) -> None:
     async with cluster_of(1) as cluster:
         (node,) = cluster.nodes
         await publish(cluster, "deleted", "kept")
@@ -118,7 +117,7 @@ async def test_the_names_of_deleted_tasks_take_no_room(autojump_clock: MockClock
         assert [name[0] for name in node.service._server._name_index._entries] == ["kept"]
 
 
-async def test_new_content_is_listed_with_its_version(autojump_clock: MockClock) -> None:
+async def test_listing_shows_latest_version(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         one, two, _ = cluster.nodes
         await one.publish("model")
@@ -129,7 +128,7 @@ async def test_new_content_is_listed_with_its_version(autojump_clock: MockClock)
         assert task.version == replaced.manifest.manifest.generation
 
 
-async def test_a_silent_scheduler_costs_nothing(autojump_clock: MockClock) -> None:
+async def test_one_unresponsive_scheduler_does_not_delay_listing(autojump_clock: MockClock) -> None:
     async with cluster_of(5) as cluster:
         cids = sorted(f"task {number}" for number in range(50))
         await publish(cluster, *cids)
@@ -139,7 +138,7 @@ async def test_a_silent_scheduler_costs_nothing(autojump_clock: MockClock) -> No
         assert trio.current_time() < started_at + 0.01
 
 
-async def test_two_silent_schedulers_are_named(
+async def test_listing_reports_two_unresponsive_schedulers(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(5) as cluster:
@@ -150,14 +149,14 @@ async def test_two_silent_schedulers_are_named(
             cluster.board.silence(node)
         page = await cluster.nodes[0].service.list_tasks("", None)
         assert sorted(page.unresponsive) == silent
-        # Each task has a third scheduler.
+        # Every task still has its third replica.
         assert [task.name.cid for task in page.tasks] == cids
         for node in silent:
             cluster.board.revive(node)
         assert await names(cluster.nodes[0]) == cids
 
 
-async def test_a_scheduler_that_starts_alone_lists_what_its_disk_has(
+async def test_scheduler_lists_tasks_from_disk_when_restarted_alone(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -171,7 +170,7 @@ async def test_a_scheduler_that_starts_alone_lists_what_its_disk_has(
         assert await names(first) == ["a", "b"]
 
 
-async def test_a_peer_waits_for_a_scheduler_that_is_starting(autojump_clock: MockClock) -> None:
+async def test_listing_waits_for_starting_scheduler(autojump_clock: MockClock) -> None:
     async with cluster_of(1) as cluster:
         await publish(cluster, "a", "b")
         peer, (scheduler, _) = cluster.add(is_scheduler=False), cluster.nodes
@@ -181,7 +180,7 @@ async def test_a_peer_waits_for_a_scheduler_that_is_starting(autojump_clock: Moc
         assert await names(peer) == ["a", "b"]
 
 
-async def test_without_schedulers_there_is_no_list(autojump_clock: MockClock) -> None:
+async def test_listing_times_out_without_schedulers(autojump_clock: MockClock) -> None:
     async with cluster_of(1) as cluster:
         peer = cluster.add(is_scheduler=False)
         cluster.board.refuse(cluster.nodes[0].node_id)
@@ -189,7 +188,7 @@ async def test_without_schedulers_there_is_no_list(autojump_clock: MockClock) ->
             await peer.service.list_tasks("", None)
 
 
-async def test_a_revoked_node_hears_why_it_gets_no_list(autojump_clock: MockClock) -> None:
+async def test_listing_raises_not_permitted_on_revoked_node(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         peer = cluster.add(is_scheduler=False)
 
@@ -202,7 +201,7 @@ async def test_a_revoked_node_hears_why_it_gets_no_list(autojump_clock: MockCloc
             await peer.service.list_tasks("", None)
 
 
-async def test_a_scheduler_that_missed_a_deletion_does_not_bring_the_task_back(
+async def test_stale_replica_does_not_resurrect_deleted_task(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -215,7 +214,7 @@ async def test_a_scheduler_that_missed_a_deletion_does_not_bring_the_task_back(
         assert await names(one) == ["kept"]
 
 
-async def test_a_task_that_one_scheduler_has_missed_is_listed(autojump_clock: MockClock) -> None:
+async def test_listing_includes_task_missed_by_one_replica(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         one, two, three = cluster.nodes
         cluster.board.silence(three.node_id)
@@ -228,7 +227,7 @@ async def test_a_task_that_one_scheduler_has_missed_is_listed(autojump_clock: Mo
         assert await names(one) == ["model"]
 
 
-async def test_a_former_scheduler_of_a_record_does_not_list_it(autojump_clock: MockClock) -> None:
+async def test_former_replica_does_not_list_stale_record(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         cids = sorted(f"task {number}" for number in range(50))
         await publish(cluster, *cids)
@@ -241,7 +240,7 @@ async def test_a_former_scheduler_of_a_record_does_not_list_it(autojump_clock: M
         assert await names(cluster.nodes[0]) == cids[:1]
 
 
-async def test_a_page_that_does_not_go_on_does_not_count(autojump_clock: MockClock) -> None:
+async def test_page_is_ignored_when_cursor_does_not_advance(autojump_clock: MockClock) -> None:
     async with cluster_of(4) as cluster:
         cids = [f"task {number:04}" for number in range(1000)]
         await publish(cluster, *cids)
@@ -256,7 +255,7 @@ async def test_a_page_that_does_not_go_on_does_not_count(autojump_clock: MockClo
 
 @pytest.mark.parametrize(("schedulers", "silent"), [(3, 2), (4, 2), (4, 3)])
 @pytest.mark.parametrize("fault", ["silent", "refusing", "copying"])
-async def test_listing_is_incomplete_when_several_schedulers_give_no_page(
+async def test_listing_is_incomplete_when_several_schedulers_fail(
     autojump_clock: MockClock,
     monkeypatch: pytest.MonkeyPatch,
     schedulers: int,

@@ -1,4 +1,4 @@
-"""Random histories of the cluster in `model`. Many more run in the soak."""
+"""Linearizability tests on random histories from `tests.dht.records.model`."""
 
 from __future__ import annotations
 
@@ -17,24 +17,26 @@ KINDS = [
 
 
 def wrong(seeds: range, faults: str, *, alone: bool = False, deletes: bool = False) -> list[str]:
-    """The failures of these histories, each with its seed."""
+    """Simulate each seed and return the linearizability violations."""
     results = [(seed, simulate(seed, faults, alone=alone, deletes=deletes)) for seed in seeds]
     assert sum(result.answered for _, result in results) > len(seeds) / 2
     return [f"seed {seed}: {result.failure}" for seed, result in results if result.failure]
 
 
 @pytest.mark.parametrize(("faults", "alone", "deletes"), KINDS)
-def test_no_reader_goes_back_and_no_write_is_lost(faults: str, alone: bool, deletes: bool) -> None:
+def test_histories_are_linearizable(faults: str, alone: bool, deletes: bool) -> None:
     assert wrong(range(50), faults, alone=alone, deletes=deletes) == []
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("faults", "alone", "deletes"), KINDS)
-def test_the_same_with_many_seeds(faults: str, alone: bool, deletes: bool) -> None:
+def test_histories_are_linearizable_with_many_seeds(
+    faults: str, alone: bool, deletes: bool
+) -> None:
     assert wrong(range(1000, 4000), faults, alone=alone, deletes=deletes) == []
 
 
-def test_the_checker_sees_a_replica_that_does_not_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_ready(self: Acceptor, key: bytes) -> bool:
         return self.me in get_replicas(self.ring.members, key)
 
@@ -42,6 +44,6 @@ def test_the_checker_sees_a_replica_that_does_not_copy(monkeypatch: pytest.Monke
     assert wrong(range(30), "one")
 
 
-def test_the_checker_sees_a_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "quorum_size", lambda _group: 1)
     assert wrong(range(5), "one")

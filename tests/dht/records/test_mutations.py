@@ -1,4 +1,4 @@
-"""What schedulers refuse: writes without the right to them, and too many records."""
+"""Tests for the permissions, preconditions and quotas that apply to record writes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, manifest_named
 
 
-async def test_a_change_without_content_changes_no_record(autojump_clock: MockClock) -> None:
+async def test_change_without_manifest_is_rejected(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         cluster.anyone = False
         publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
@@ -48,7 +48,7 @@ async def test_a_change_without_content_changes_no_record(autojump_clock: MockCl
         assert await liar.read("model") is not None
 
 
-async def test_a_write_is_repeated_only_while_the_history_tells_whether_it_took_effect(
+async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(1) as cluster:
@@ -72,7 +72,7 @@ async def test_a_write_is_repeated_only_while_the_history_tells_whether_it_took_
             assert answer.results[0].code == code
 
 
-async def test_many_writes_at_once_hold_up_no_other_writer(autojump_clock: MockClock) -> None:
+async def test_write_flood_does_not_starve_other_writers(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         scheduler = cluster.nodes[0].node_id
         honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
@@ -93,7 +93,7 @@ async def test_many_writes_at_once_hold_up_no_other_writer(autojump_clock: MockC
         assert written.index(honest) - before < 5
 
 
-async def test_the_highest_version_occupies_no_name(autojump_clock: MockClock) -> None:
+async def test_huge_version_cannot_block_name(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         cluster.anyone = False
         honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
@@ -110,7 +110,7 @@ async def test_the_highest_version_occupies_no_name(autojump_clock: MockClock) -
         assert await liar.read("nightly") == published.manifest.manifest.digest
 
 
-async def test_the_records_of_one_node_leave_room_for_others(
+async def test_one_node_cannot_exhaust_record_capacity(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "MAX_RECORDS", 20)
@@ -124,7 +124,7 @@ async def test_the_records_of_one_node_leave_room_for_others(
         await honest.publish("model")
 
 
-async def test_the_records_of_one_invite_leave_room_for_others(
+async def test_record_quotas_apply_per_peer_and_per_invite(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "GUARANTEED_RECORDS_PER_PEER", 6)
@@ -147,7 +147,7 @@ async def test_the_records_of_one_invite_leave_room_for_others(
             await neighbour.publish(f"mine {number}")
 
 
-async def test_a_node_that_has_made_too_many_records_may_go_on_after_a_month(
+async def test_record_quota_resets_after_retention_period(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "GUARANTEED_RECORDS_PER_PEER", 2)
@@ -167,7 +167,7 @@ async def test_a_node_that_has_made_too_many_records_may_go_on_after_a_month(
             await peer.publish(f"later {number}")
 
 
-async def test_a_node_asks_for_three_copies_of_what_others_published(
+async def test_only_publisher_can_request_more_than_three_copies(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -180,7 +180,7 @@ async def test_a_node_asks_for_three_copies_of_what_others_published(
         await publisher.service.renew(renew_manifest(standing, None, 4, publisher.identity), 5.0)
 
 
-async def test_an_import_finds_only_what_its_condition_allows(autojump_clock: MockClock) -> None:
+async def test_publish_enforces_condition(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         one, two, _ = cluster.nodes
         with pytest.raises(Conflict, match="does not exist"):
@@ -194,7 +194,7 @@ async def test_an_import_finds_only_what_its_condition_allows(autojump_clock: Mo
         assert await one.read("model") == second.manifest.manifest.digest
 
 
-async def test_a_later_import_makes_a_task_live_longer_until_it_is_over(
+async def test_renew_extends_ttl_only_before_expiry(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:
@@ -215,7 +215,7 @@ async def test_a_later_import_makes_a_task_live_longer_until_it_is_over(
             await two.service.renew(renew_manifest(longer, now_s + 600, 1, two.identity), 5.0)
 
 
-async def test_no_renewal_forgets_who_needs_a_task(autojump_clock: MockClock) -> None:
+async def test_renew_never_drops_referrers(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         one, two, _ = cluster.nodes
         version = one.service.next_version()
@@ -248,8 +248,8 @@ async def test_no_renewal_forgets_who_needs_a_task(autojump_clock: MockClock) ->
         assert (await known()).manifest.needed_by is None, "it is there for its own sake too"
 
 
-async def test_a_task_that_was_renewed_in_time_is_not_deleted(autojump_clock: MockClock) -> None:
-    """A gateway deletes content without a name, unless it gets one at this moment."""
+async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock: MockClock) -> None:
+    """A gateway must not collect an unreferenced blob that has just gained a ref."""
     async with cluster_of(3) as cluster:
         one, two, _ = cluster.nodes
         seen = one.service.next_version()
@@ -266,7 +266,7 @@ async def test_a_task_that_was_renewed_in_time_is_not_deleted(autojump_clock: Mo
         assert await one.read("layer") is None
 
 
-async def test_the_record_of_an_expired_task_is_forgotten_after_the_same_time(
+async def test_expired_record_is_purged_after_retention_period(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
@@ -286,7 +286,7 @@ async def test_the_record_of_an_expired_task_is_forgotten_after_the_same_time(
         assert await one.read("kept") is not None
 
 
-async def test_a_deletion_is_forgotten_after_its_time_and_does_not_come_back(
+async def test_purged_tombstone_does_not_allow_restore(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
@@ -304,7 +304,7 @@ async def test_a_deletion_is_forgotten_after_its_time_and_does_not_come_back(
         assert await two.read("model") is None
 
 
-async def test_a_scheduler_whose_clock_is_ahead_forgets_no_task_that_others_need(
+async def test_fast_clock_does_not_purge_live_records(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
@@ -321,7 +321,7 @@ async def test_a_scheduler_whose_clock_is_ahead_forgets_no_task_that_others_need
         assert [node.service.record_count for node in cluster.nodes] == [20, 20, 20]
 
 
-async def test_who_renews_or_deletes_what_was_just_replaced_hears_of_a_conflict(
+async def test_renew_and_delete_raise_conflict_after_replacement(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster_of(3) as cluster:

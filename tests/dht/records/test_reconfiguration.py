@@ -1,4 +1,4 @@
-"""When a new replica has copied enough to answer."""
+"""Tests for when a new replica becomes ready after a ring change."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def replica_on(node: NodeId, *rings: VersionedRing) -> Acceptor:
 
 
 class Others:
-    """The schedulers of the earlier ring, as the new replica reaches them."""
+    """A fake transport from the new replica to the schedulers of the previous ring."""
 
     def __init__(self) -> None:
         self.live = {node: replica_on(node, EMPTY, EARLIER) for node in (ONE, TWO, THREE)}
@@ -44,10 +44,10 @@ class Others:
         }
 
     async def sleep(self, seconds: float) -> None:
-        """No time passes here."""
+        """Return immediately."""
 
 
-async def test_a_new_replica_waits_some_seconds_for_most_of_the_earlier_ones() -> None:
+async def test_new_replica_waits_for_copy_quorum_until_timeout() -> None:
     others, new = Others(), replica_on(NEW, EARLIER, RING)
     del others.live[ONE], others.live[TWO]
     agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
@@ -58,7 +58,7 @@ async def test_a_new_replica_waits_some_seconds_for_most_of_the_earlier_ones() -
     assert new.state.is_ready
 
 
-async def test_a_new_replica_is_ready_at_once_if_most_of_the_earlier_ones_answer() -> None:
+async def test_new_replica_is_ready_immediately_when_quorum_responds() -> None:
     others, new = Others(), replica_on(NEW, EARLIER, RING)
     del others.live[ONE]
     agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))

@@ -1,4 +1,4 @@
-"""The journal of a scheduler: several writers share one sync, and its failure."""
+"""Tests for group commit and failure handling in the write-ahead log."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ R = TypeVar("R")
 
 class SlowWorkers(InlineWorkers):
     async def run(self, work: Callable[[], R]) -> R:
-        """Each write takes a second."""
+        """Run `work` after a one-second delay."""
         await trio.sleep(1.0)
         return work()
 
 
 class Scheduler:
-    """A replica and its journal."""
+    """An acceptor and its write-ahead log."""
 
     def __init__(self, disk: SimDisk) -> None:
         self.replica = Acceptor(node_id(1))
@@ -45,14 +45,14 @@ class Scheduler:
             await self.log.commit()
 
     def promise(self, number: int, counter: int = 1) -> None:
-        """Changes a record in memory."""
+        """Modify a register in memory without committing it."""
         ring, key = self.replica.ring, TaskId(bytes([number]) * 32)
         ballot = Ballot(ring.number, counter, bytes(8), ring.lineage)
         message = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
         self.replica.handle_request(message, self.replica.me)
 
 
-async def test_a_failed_write_fails_for_all_that_rests_on_it(
+async def test_failed_sync_fails_and_rolls_back_all_dependent_commits(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     disk = SimDisk()
@@ -85,7 +85,7 @@ async def test_a_failed_write_fails_for_all_that_rests_on_it(
     assert scheduler.replica.registers == before
 
 
-async def test_a_writer_that_is_cancelled_leaves_its_change_on_the_disk(
+async def test_cancelled_commit_still_persists_change(
     autojump_clock: MockClock,
 ) -> None:
     disk = SimDisk()
@@ -100,7 +100,7 @@ async def test_a_writer_that_is_cancelled_leaves_its_change_on_the_disk(
     assert restarted.replica.registers == scheduler.replica.registers != {}
 
 
-async def test_write_waits_for_sync_when_another_writer_took_its_change(
+async def test_commit_waits_for_sync_when_change_is_in_another_batch(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     disk = SimDisk()

@@ -1,4 +1,4 @@
-"""What a scheduler answers to nodes that have a code and no certificate."""
+"""Tests for enrolling nodes that have an invite token but no certificate."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ ANSWERS: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRefusal
 
 
 def scheduler(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
-    """One that counts so many schedulers, in a cluster with these settings."""
+    """Create an enrollment server for a cluster with this scheduler count and policy."""
     credentials = CLUSTER.credentials(Identity(b"s" * 32), **settings)
     trust = restore_trust(
         credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
@@ -85,7 +85,7 @@ def request(
     )
 
 
-async def test_anybody_may_see_the_root_certificate() -> None:
+async def test_root_certificate_requires_no_authentication() -> None:
     answer = await ask(scheduler(), RootCertificateRequest())
     assert hash_root_certificate(answer.certificate) == ROOT_HASH
 
@@ -99,7 +99,7 @@ async def test_anybody_may_see_the_root_certificate() -> None:
         (ROLE_PEER | ROLE_AUTO_SCHEDULER, 5, ("peer",)),
     ],
 )
-async def test_the_first_five_nodes_become_schedulers(
+async def test_roles_depend_on_invite_and_scheduler_count(
     roles: int, schedulers: int, given: tuple[str, ...]
 ) -> None:
     answer = await ask(scheduler(schedulers), request(roles))
@@ -107,7 +107,7 @@ async def test_the_first_five_nodes_become_schedulers(
     assert answer.members == ("10.0.0.1:1",)
 
 
-async def test_many_that_come_at_once_do_not_all_become_schedulers() -> None:
+async def test_pending_enrollments_count_toward_scheduler_limit() -> None:
     newcomers, roles = scheduler(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
     keys = [Identity(b"key %d" % number + bytes(27)) for number in range(8)]
     answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
@@ -116,14 +116,14 @@ async def test_many_that_come_at_once_do_not_all_become_schedulers() -> None:
     assert "scheduler" in again.roles
 
 
-async def test_schedulers_that_are_gone_are_replaced(autojump_clock: MockClock) -> None:
-    """As when a cluster in a cloud gets new machines one after the other."""
+async def test_scheduler_slots_are_reused_after_pending_ttl(autojump_clock: MockClock) -> None:
+    """Simulate a cloud cluster whose machines are replaced over time."""
     newcomers, roles = scheduler(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
     for turn in range(3):
         keys = [Identity(b"key %d %d" % (turn, number) + bytes(25)) for number in range(5)]
         answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
         assert [len(answer.roles) for answer in answers] == [2, 2, 2, 2, 1]
-        await trio.sleep(PENDING_SCHEDULER_TTL_S)  # None of them is a member still.
+        await trio.sleep(PENDING_SCHEDULER_TTL_S)  # None of these nodes remains a member.
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ async def test_schedulers_that_are_gone_are_replaced(autojump_clock: MockClock) 
         (request(), {"admission": "closed"}, "closed to new nodes"),
     ],
 )
-async def test_a_refused_newcomer_hears_why(
+async def test_refusal_includes_reason(
     asked: EnrollmentRequest, settings: dict[str, Any], reason: str
 ) -> None:
     answer = await ask(scheduler(**settings), asked)
@@ -145,7 +145,7 @@ async def test_a_refused_newcomer_hears_why(
     assert reason in answer.message
 
 
-async def test_one_code_does_not_admit_thousands_at_once(
+async def test_enrollment_is_rate_limited_per_invite(
     monkeypatch: pytest.MonkeyPatch, mock_clock: MockClock
 ) -> None:
     monkeypatch.setattr("gossipcache.node.cluster.enrollment.JOINS_BURST", 2.0)
@@ -157,7 +157,7 @@ async def test_one_code_does_not_admit_thousands_at_once(
     assert isinstance(await ask(newcomers, request(invite=b"other")), EnrollmentResponse)
 
 
-async def test_many_that_try_again_do_not_keep_each_other_out(
+async def test_refused_attempts_do_not_consume_rate_limit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr("gossipcache.node.cluster.enrollment.JOINS_BURST", 2.0)
@@ -166,4 +166,4 @@ async def test_many_that_try_again_do_not_keep_each_other_out(
         answers = [await ask(newcomers, request()) for _ in range(50)]
         admitted += sum(isinstance(answer, EnrollmentResponse) for answer in answers)
         await trio.sleep(1.0)
-    assert admitted == 30  # After the burst, 3 in each second.
+    assert admitted == 30  # Three per second after the initial burst.

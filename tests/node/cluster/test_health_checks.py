@@ -1,4 +1,4 @@
-"""What other members tell a node of itself."""
+"""Tests for the clock offset and reachability checks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sim.faults.network import DatagramsBlocked
 from tests.node.harness import SimCluster, importing, in_cluster
 
 
-def test_clocks_that_agree_show_no_skew_beyond_the_round_trip() -> None:
+def test_clock_offset_is_within_error_bound_when_clocks_agree() -> None:
     async def test(world: SimCluster) -> None:
         views = await world.run_on("n0", lambda node: node.measure_clock_offsets())
         assert sorted(view.name for view in views) == ["n1", "n2"]
@@ -25,7 +25,7 @@ def test_clocks_that_agree_show_no_skew_beyond_the_round_trip() -> None:
     in_cluster(test)
 
 
-def test_who_does_not_answer_is_left_out() -> None:
+def test_clock_offsets_omit_unresponsive_members() -> None:
     async def test(world: SimCluster) -> None:
         await world.kill("n2")
         views = await world.run_on("n0", lambda node: node.measure_clock_offsets())
@@ -35,7 +35,7 @@ def test_who_does_not_answer_is_left_out() -> None:
 
 
 @pytest.mark.parametrize("blocked", [False, True])
-def test_others_call_back(blocked: bool) -> None:
+def test_reachability_check_detects_blocked_udp(blocked: bool) -> None:
     async def test(world: SimCluster) -> None:
         if blocked:
             await FaultInjector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
@@ -46,7 +46,7 @@ def test_others_call_back(blocked: bool) -> None:
     in_cluster(test)
 
 
-def test_an_import_on_a_node_that_nobody_can_dial_warns() -> None:
+def test_import_warns_when_node_is_unreachable() -> None:
     async def test(world: SimCluster) -> None:
         world.add_machine(advertise=Address("10.0.0.4", 9))
         await world.start("n3")
@@ -61,7 +61,7 @@ def test_an_import_on_a_node_that_nobody_can_dial_warns() -> None:
     in_cluster(test)
 
 
-def test_a_member_cannot_have_others_try_many_addresses() -> None:
+def test_dial_back_requests_are_rate_limited() -> None:
     async def test(world: SimCluster) -> None:
         links = world.node("n0").services.transport
         other = world.node("n1").services.node_id

@@ -1,4 +1,4 @@
-"""Settings and revocations reach all nodes, and cost nothing while there are none."""
+"""Tests for policy propagation and signing key rotation."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ EVERYBODY = range(3)
 async def schedulers(
     board: Switchboard, *, running: tuple[int, ...] = ()
 ) -> AsyncIterator[list[PolicyService]]:
-    """Three schedulers that know the same decisions. Node 2 lacks the signing key."""
+    """Create three schedulers with the same policy. Node 2 lacks the signing key."""
     given = [CLUSTER.credentials(identity(number)) for number in EVERYBODY]
     given[2] = given[2]._replace(signing_seed=b"")
     nodes: list[PolicyService] = []
 
     def show(node: NodeId, credentials: Credentials) -> None:
-        """Node 0 sees the new certificate of `node` in the member list."""
+        """Simulate gossip delivering the renewed certificate of `node` to node 0."""
         with suppress(NotPermitted):
             nodes[0].trust.verify_claims(node, credentials.admission)
 
@@ -81,7 +81,7 @@ async def schedulers(
 
 
 def stored(node: PolicyService) -> TrustStore:
-    """What the node knows after a restart."""
+    """Load the trust store from the node's disk, as a restart would."""
     disk = node._env.disk
     assert isinstance(disk, SimDisk)
     data = disk.get(PurePath("/cluster.json"))
@@ -92,7 +92,9 @@ def stored(node: PolicyService) -> TrustStore:
     )
 
 
-async def test_a_decision_reaches_all_nodes(autojump_clock: trio.testing.MockClock) -> None:
+async def test_policy_change_is_persisted_on_all_nodes(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as nodes:
         policy = await nodes[0].amend_policy(write="anyone")
         assert stored(nodes[0]).policy == policy
@@ -101,7 +103,7 @@ async def test_a_decision_reaches_all_nodes(autojump_clock: trio.testing.MockClo
         assert [stored(node).policy for node in nodes] == [policy] * 3
 
 
-async def test_two_schedulers_that_revoke_at_once_revoke_both(
+async def test_concurrent_revocations_are_merged(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as nodes:
@@ -115,7 +117,7 @@ async def test_two_schedulers_that_revoke_at_once_revoke_both(
             assert set(node.trust.policy.revoked_nodes) == {node_id(7), node_id(8)}
 
 
-async def test_no_revocation_is_lost_if_the_connection_ends_that_brings_another_one(
+async def test_revocations_are_merged_when_update_is_cancelled(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard()) as (one, two, _three):
@@ -133,7 +135,7 @@ async def test_no_revocation_is_lost_if_the_connection_ends_that_brings_another_
         assert [stored(one).policy, stored(two).policy] == policies
 
 
-async def test_after_a_new_signing_key_only_known_members_take_part(
+async def test_key_rotation_readmits_only_known_members(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
@@ -169,12 +171,12 @@ async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role
 
 
 def new_key(node: PolicyService, name: bytes = b"new key") -> SigningKeyRotation:
-    """What `cluster recover` makes of the recovery file."""
+    """Create a key rotation from the root key, as `cluster recover` does."""
     assert node.trust.keys is not None
     return rotate_signing_key(ROOT, name.ljust(32, b"."), node.trust.keys)
 
 
-async def test_a_recovery_that_is_refused_changes_nothing(
+async def test_rejected_key_rotation_changes_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
@@ -198,10 +200,10 @@ async def test_a_recovery_that_is_refused_changes_nothing(
         assert one.authority.signing_key.seed == CLUSTER.authority.signing_key.seed
 
 
-async def test_a_second_recovery_does_not_disturb_the_first(
+async def test_second_key_rotation_raises_conflict_while_first_is_running(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """As when a user gives up waiting, and runs the command again."""
+    """Simulate a user who interrupts the command and runs it again."""
     async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
         done: list[tuple[int, int]] = []
 
@@ -219,7 +221,7 @@ async def test_a_second_recovery_does_not_disturb_the_first(
         ) == (3, 3)
 
 
-async def test_of_two_schedulers_that_replace_the_key_at_once_one_wins(
+async def test_concurrent_key_rotations_converge_on_one_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
@@ -243,7 +245,7 @@ async def test_of_two_schedulers_that_replace_the_key_at_once_one_wins(
         assert {len(node.trust.signing_keys) for node in nodes} == {1}
 
 
-async def test_a_thief_cannot_use_up_the_numbers_of_policies(
+async def test_key_rotation_recovers_from_exhausted_policy_numbers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as nodes:
@@ -260,10 +262,10 @@ async def test_a_thief_cannot_use_up_the_numbers_of_policies(
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-async def test_a_thief_keeps_no_member_from_its_new_certificate(
+async def test_compromised_scheduler_cannot_block_certificate_renewal(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, is_silent: bool
 ) -> None:
-    """Its nodes are schedulers until the old key ends, and answer before the honest one."""
+    """The attacker remains a scheduler until the old key is retired, and is contacted first."""
     monkeypatch.setattr("gossipcache.node.cluster.policy_sync.CERTIFICATE_RENEWAL_TIMEOUT_S", 1.0)
     async with schedulers(Switchboard(), running=(0, 2)) as nodes:
         thief = nodes[1]
@@ -281,7 +283,7 @@ async def test_a_thief_keeps_no_member_from_its_new_certificate(
         assert nodes[0].trust.has_current_admission(node_id(2))
 
 
-async def test_a_full_disk_keeps_no_member_from_its_new_certificate(
+async def test_certificate_renewal_succeeds_when_disk_is_full(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as nodes:
@@ -307,7 +309,7 @@ async def test_a_full_disk_keeps_no_member_from_its_new_certificate(
         assert nodes[1].authority.signing_key.seed == nodes[0].authority.signing_key.seed
 
 
-async def test_of_two_nodes_that_meet_the_one_behind_gets_the_news(
+async def test_sync_with_updates_whichever_node_is_behind(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     board = Switchboard()
@@ -321,7 +323,7 @@ async def test_of_two_nodes_that_meet_the_one_behind_gets_the_news(
         assert three.trust.version == one.trust.version
 
 
-async def test_a_node_that_needs_a_later_policy_asks_for_it(
+async def test_ensure_policy_fetches_newer_policy(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard()) as (one, two, _three):
@@ -332,7 +334,7 @@ async def test_a_node_that_needs_a_later_policy_asks_for_it(
             await two.ensure_policy(policy.number + 1)
 
 
-async def test_a_scheduler_asks_for_the_signing_key_until_it_has_it(
+async def test_scheduler_retries_signing_key_request_until_it_succeeds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     board = Switchboard()

@@ -1,4 +1,4 @@
-"""`delete`: everywhere for good, or here unless it is the last copy."""
+"""Tests for cluster-wide and local deletion."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.node.harness import (
 SIZE = 3 * PIECE_BYTES
 
 
-def test_every_alive_holder_drops_its_copy() -> None:
+def test_delete_removes_copies_from_all_live_holders() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
@@ -49,8 +49,8 @@ def test_every_alive_holder_drops_its_copy() -> None:
 
 
 @pytest.mark.parametrize("frozen_for_s", [0.0, 2.0, 30.0])
-def test_a_frozen_holder_is_named(frozen_for_s: float) -> None:
-    """Whether the others believe that it is alive, suspect or dead."""
+def test_delete_reports_paused_holder_as_pending(frozen_for_s: float) -> None:
+    """The pause durations cover a holder that is considered alive, suspect and dead."""
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -70,8 +70,8 @@ def test_a_frozen_holder_is_named(frozen_for_s: float) -> None:
     in_cluster(test)
 
 
-def test_a_copy_on_an_offline_node_is_named_for_one_deletion_only() -> None:
-    """It is no copy of what is imported later under the same name."""
+def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
+    """The offline node holds no copy of a later import with the same name."""
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n3", "report", SIZE)
@@ -85,7 +85,7 @@ def test_a_copy_on_an_offline_node_is_named_for_one_deletion_only() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_what_is_not_there_cannot_be_deleted() -> None:
+def test_delete_raises_not_found_for_unknown_task() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(TaskNotFound):
             await world.delete("n0", "report")
@@ -93,7 +93,7 @@ def test_what_is_not_there_cannot_be_deleted() -> None:
     in_cluster(test)
 
 
-def test_a_deleted_task_can_be_imported_anew() -> None:
+def test_deleted_task_can_be_imported_again() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.delete("n1", "report")
@@ -103,7 +103,7 @@ def test_a_deleted_task_can_be_imported_anew() -> None:
     in_cluster(test)
 
 
-def test_a_holder_that_was_away_drops_its_copy_when_it_is_back() -> None:
+def test_offline_holder_removes_copy_after_restart() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n3", "report")
@@ -122,7 +122,7 @@ def test_a_holder_that_was_away_drops_its_copy_when_it_is_back() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_a_copy_of_an_earlier_generation_goes_where_a_later_one_stands() -> None:
+def test_offline_holder_removes_old_generation_after_reimport() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n3", "report")
@@ -142,8 +142,8 @@ def test_a_copy_of_an_earlier_generation_goes_where_a_later_one_stands() -> None
     in_cluster(test, nodes=4)
 
 
-def test_a_later_generation_outlives_the_loss_of_all_its_replicas() -> None:
-    """They hear of the deletion of the earlier one first."""
+def test_reimported_task_survives_loss_of_all_record_replicas() -> None:
+    """The new replicas learn of the old tombstone before they learn of the new generation."""
 
     async def test(world: SimCluster) -> None:
         owner, replicas, (former, holder) = await world.locate_record("n0", "report")
@@ -159,15 +159,15 @@ def test_a_later_generation_outlives_the_loss_of_all_its_replicas() -> None:
         await trio.sleep(1)
         await world.start(holder)
         await world.wait_converged(5)
-        await trio.sleep(10)  # Meanwhile the holder gives the record back.
+        await trio.sleep(10)  # Let the holder restore the record.
         await world.export(owner, "report")
 
     in_cluster(test, nodes=5)
 
 
 @pytest.mark.parametrize("image", ["with the first content", "with the deletion"])
-def test_a_later_generation_outlives_an_old_image_of_its_replicas(image: str) -> None:
-    """Two replicas come back with empty disks, and one with the record of what was deleted."""
+def test_reimported_task_survives_replica_restored_from_old_snapshot(image: str) -> None:
+    """Two replicas restart with empty disks, and one with the deleted generation's record."""
 
     async def test(world: SimCluster) -> None:
         owner, replicas, (former, holder) = await world.locate_record("n0", "report")
@@ -197,7 +197,7 @@ def test_a_later_generation_outlives_an_old_image_of_its_replicas(image: str) ->
     in_cluster(test, nodes=5)
 
 
-def test_a_node_that_was_away_asks_before_it_exports_its_copy() -> None:
+def test_restarted_holder_checks_record_before_exporting() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n3", "report")
@@ -213,7 +213,7 @@ def test_a_node_that_was_away_asks_before_it_exports_its_copy() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_only_the_publisher_may_delete_where_the_policy_says_so() -> None:
+def test_publisher_policy_rejects_delete_from_other_nodes() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NotPermitted, match="publisher, n0"):
@@ -224,7 +224,7 @@ def test_only_the_publisher_may_delete_where_the_policy_says_so() -> None:
     in_cluster(test, write="publisher")
 
 
-def test_a_copy_goes_also_after_its_linked_output_was_changed() -> None:
+def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n1"].disk
@@ -238,7 +238,7 @@ def test_a_copy_goes_also_after_its_linked_output_was_changed() -> None:
     in_cluster(test)
 
 
-def test_the_last_complete_copy_is_dropped_only_by_force() -> None:
+def test_local_delete_of_last_copy_requires_force() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NotPermitted, match="last complete copy"):
@@ -255,8 +255,8 @@ def test_the_last_complete_copy_is_dropped_only_by_force() -> None:
 
 
 @pytest.mark.parametrize("policy", ["anyone", "publisher"])
-def test_a_deletion_that_the_record_does_not_know_drops_nothing(policy: WritePolicy) -> None:
-    """A member signs a manifest of its own making for the task, and its deletion."""
+def test_tombstone_is_ignored_unless_record_confirms_it(policy: WritePolicy) -> None:
+    """A malicious member signs both a fabricated manifest and a tombstone for it."""
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -270,7 +270,7 @@ def test_a_deletion_that_the_record_does_not_know_drops_nothing(policy: WritePol
         with pytest.raises(NotPermitted, match="no deletion"):
             await liar.transport.request(world.node("n0").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n0").list_tasks() == (before,)
-        # Nor does a node that holds nothing of the task remember it.
+        # A node without a copy must not record the tombstone either.
         await liar.transport.request(world.node("n2").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n2").services.store.dead_generation(genuine.task_id) == 0
         await world.export("n2", "report")
@@ -279,8 +279,8 @@ def test_a_deletion_that_the_record_does_not_know_drops_nothing(policy: WritePol
 
 
 @pytest.mark.parametrize("write", ["anyone", "publisher"])
-def test_a_deletion_outlives_the_disks_of_all_its_schedulers(write: WritePolicy) -> None:
-    """A node that deleted the task or had a copy remembers the deletion."""
+def test_deletion_survives_rollback_of_all_record_replicas(write: WritePolicy) -> None:
+    """The deleting node and former holders keep the tombstone and can restore it."""
 
     async def test(world: SimCluster) -> None:
         owner, replicas, (other, *_) = await world.locate_record("n0", "report")
@@ -302,7 +302,7 @@ def test_a_deletion_outlives_the_disks_of_all_its_schedulers(write: WritePolicy)
     in_cluster(test, nodes=4, write=write)
 
 
-def test_a_user_deletes_what_this_user_has_published_and_nothing_else() -> None:
+def test_user_can_delete_only_own_tasks() -> None:
     user = 1000
 
     async def put(world: SimCluster, data: bytes, by: int | None) -> None:
@@ -313,7 +313,7 @@ def test_a_user_deletes_what_this_user_has_published_and_nothing_else() -> None:
     async def test(world: SimCluster) -> None:
         store, task_id = world.node("n0").services.store, derive_task_id("k", "")
         await put(world, b"of the user", user)
-        store.remove(task_id, "deleted")  # as `gc` does
+        store.remove(task_id, "deleted")  # Simulate garbage collection.
         await put(world, b"of the administrator", None)
         store.remove(task_id, "deleted")
         await put(world, b"of the administrator", user)

@@ -1,4 +1,4 @@
-"""`node drain`: a node leaves, and nothing that only this node had is lost."""
+"""Tests for `node drain`, which replicates a node's files before it leaves."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.node.harness import PIECE_BYTES, SimCluster, forget, in_cluster
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
 SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
-"""A copy of `LONG` bytes takes eight seconds."""
+"""Limits the upload rate so that copying `LONG` bytes takes eight seconds."""
 
 
 async def drain(node: SimNode) -> DrainResult:
@@ -26,7 +26,7 @@ async def drain(node: SimNode) -> DrainResult:
 
 
 def holders(world: SimCluster, cid: str) -> list[str]:
-    """The nodes with a complete copy."""
+    """Return the names of the running nodes that store a complete copy."""
     return [
         name
         for name in world.running_names()
@@ -35,12 +35,12 @@ def holders(world: SimCluster, cid: str) -> list[str]:
 
 
 async def holders_seen(world: SimCluster, cid: str) -> list[str]:
-    """The complete holders that the cluster counts."""
+    """Return the names of the complete holders that `stat` reports."""
     found = await world.stat("n1", cid)
     return sorted(holder.name for holder in found.holders if holder.complete)
 
 
-def test_others_get_what_only_this_node_has() -> None:
+def test_drain_copies_unreplicated_tasks() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "shared"):
             await world.import_content("n0", cid, SIZE)
@@ -53,7 +53,7 @@ def test_others_get_what_only_this_node_has() -> None:
     in_cluster(test)
 
 
-def test_each_task_keeps_the_copies_that_were_asked_for() -> None:
+def test_drain_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         assert (await world.run_on("n0", drain)).copied == 1
@@ -64,7 +64,7 @@ def test_each_task_keeps_the_copies_that_were_asked_for() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_fewer_copies_suffice_if_there_are_fewer_nodes() -> None:
+def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
         assert (await world.run_on("n0", drain)).copied == 0
@@ -72,7 +72,7 @@ def test_fewer_copies_suffice_if_there_are_fewer_nodes() -> None:
     in_cluster(test)
 
 
-def test_no_other_node_may_drop_its_copy_afterwards() -> None:
+def test_drained_copy_does_not_count_for_last_copy_check() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.run_on("n0", drain)
@@ -84,7 +84,7 @@ def test_no_other_node_may_drop_its_copy_afterwards() -> None:
     in_cluster(test)
 
 
-def test_a_node_without_others_stays_and_names_its_tasks() -> None:
+def test_drain_fails_and_lists_tasks_when_no_other_node_is_alive() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NoSpace, match=r"'report' \(no other node is alive\)"):
@@ -96,7 +96,7 @@ def test_a_node_without_others_stays_and_names_its_tasks() -> None:
     in_cluster(test, nodes=1)
 
 
-def test_a_node_stays_if_the_others_have_no_room() -> None:
+def test_drain_fails_when_other_nodes_are_full() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "three"):
             await world.import_content("n0", cid, SIZE)
@@ -119,7 +119,7 @@ def test_a_node_stays_if_the_others_have_no_room() -> None:
     in_cluster(start, nodes=0)
 
 
-def test_a_drain_that_is_broken_off_leaves_the_node_as_it_was() -> None:
+def test_cancelled_drain_restores_normal_operation() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "small", SIZE)
         await world.import_content("n0", "long", LONG)
@@ -139,7 +139,7 @@ def test_a_drain_that_is_broken_off_leaves_the_node_as_it_was() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_a_node_that_dies_while_it_fetches_is_replaced() -> None:
+def test_drain_picks_another_target_when_first_one_dies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
 
@@ -157,7 +157,7 @@ def test_a_node_that_dies_while_it_fetches_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.0, 2.0, 3.0, 4.0, 6.0, 10.0])
-def test_the_copy_of_a_node_that_has_just_died_does_not_count(after_s: float) -> None:
+def test_drain_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         (holder,) = [name for name in holders(world, "report") if name != "n0"]
@@ -170,7 +170,7 @@ def test_the_copy_of_a_node_that_has_just_died_does_not_count(after_s: float) ->
     in_cluster(test)
 
 
-def test_two_nodes_that_leave_together_do_not_count_on_each_other() -> None:
+def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report", sync=True)
@@ -185,7 +185,7 @@ def test_two_nodes_that_leave_together_do_not_count_on_each_other() -> None:
     in_cluster(test)
 
 
-def test_what_is_imported_meanwhile_is_copied_too() -> None:
+def test_drain_copies_tasks_imported_while_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
 
@@ -204,8 +204,8 @@ def test_what_is_imported_meanwhile_is_copied_too() -> None:
 
 
 @pytest.mark.parametrize("size", [SIZE, LONG])
-def test_new_content_of_a_task_is_copied_too(size: int) -> None:
-    """The old content is copied already (`SIZE`), or under way."""
+def test_drain_copies_content_replaced_while_draining(size: int) -> None:
+    """At the time of replacement, the old copy is complete (`SIZE`) or in progress (`LONG`)."""
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "name", size)
@@ -224,7 +224,7 @@ def test_new_content_of_a_task_is_copied_too(size: int) -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_a_task_that_is_deleted_meanwhile_keeps_no_node_from_leaving() -> None:
+def test_drain_skips_task_deleted_while_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "long", LONG)
         await world.import_content("n0", "other", SIZE)
@@ -241,7 +241,7 @@ def test_a_task_that_is_deleted_meanwhile_keeps_no_node_from_leaving() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_the_progress_ends_at_the_size_of_all_tasks() -> None:
+def test_drain_progress_is_monotonic_and_reaches_total() -> None:
     async def test(world: SimCluster) -> None:
         seen = list[Progress]()
         for cid in ("one", "two"):
@@ -256,7 +256,7 @@ def test_the_progress_ends_at_the_size_of_all_tasks() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_a_node_tells_what_only_it_has() -> None:
+def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("b", "a", "shared"):
             await world.import_content("n0", cid, SIZE)

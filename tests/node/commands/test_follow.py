@@ -1,4 +1,4 @@
-"""`follow`: a node always keeps the newest content of a task."""
+"""Tests for `follow`, which keeps the latest version of a task on a node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.node.harness import PIECE_BYTES, SimCluster, exporting, in_cluster, q
 
 LONG = 64 * PIECE_BYTES
 SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
-"""A copy of `LONG` bytes takes eight seconds."""
+"""Limits the upload rate so that copying `LONG` bytes takes eight seconds."""
 
 
 async def follow(world: SimCluster, *names: str) -> None:
@@ -29,7 +29,7 @@ def state(world: SimCluster, name: str) -> FollowedTask:
 
 
 def has(world: SimCluster, name: str, digest: str) -> bool:
-    """Whether the node says that it has this content, and has it."""
+    """Return whether the node both stores this content and reports it as complete."""
     one = state(world, name)
     stored = world.node(name).services.store.tasks()
     is_here = any(task.complete and task.signed.manifest.digest == digest for task in stored)
@@ -43,7 +43,7 @@ async def wait_for(world: SimCluster, digest: str, *names: str, within_s: float 
 
 
 @pytest.mark.parametrize("size", [100, SIZE])
-def test_followers_get_each_new_content_without_being_asked(size: int) -> None:
+def test_followers_download_each_new_version(size: int) -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1", "n2", "n3")
         assert state(world, "n1").state == "waiting"
@@ -55,7 +55,7 @@ def test_followers_get_each_new_content_without_being_asked(size: int) -> None:
     in_cluster(test, nodes=5)
 
 
-def test_a_follower_that_was_away_and_one_that_joins_late_catch_up() -> None:
+def test_restarted_and_late_followers_catch_up() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         first = await move(world, "n0", content(0))
@@ -72,7 +72,7 @@ def test_a_follower_that_was_away_and_one_that_joins_late_catch_up() -> None:
     in_cluster(test)
 
 
-def test_a_deleted_task_is_awaited_and_comes_back_also_with_the_same_content() -> None:
+def test_follower_waits_for_reimport_after_deletion() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         for _ in range(2):
@@ -88,7 +88,7 @@ def test_a_deleted_task_is_awaited_and_comes_back_also_with_the_same_content() -
     in_cluster(test)
 
 
-def test_a_full_store_is_told_and_the_content_comes_when_there_is_room() -> None:
+def test_follower_reports_full_store_and_retries() -> None:
     async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES)).name
         await world.start(small)
@@ -106,7 +106,7 @@ def test_a_full_store_is_told_and_the_content_comes_when_there_is_room() -> None
     in_cluster(test)
 
 
-def test_the_newest_content_is_never_evicted() -> None:
+def test_followed_task_is_not_evicted() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         moved = await move(world, "n0", content(0))
@@ -123,7 +123,7 @@ def test_the_newest_content_is_never_evicted() -> None:
 
 
 async def here(world: SimCluster, name: str, **pins: str) -> bytes | None:
-    """What `export --local` gives, or without it an export that pins the digest."""
+    """Export from the local cache, or by digest if `pins` has one, and return the content."""
     request = exporting("latest", "out", overwrite=True, local=not pins)
     request = request._replace(task=query("latest", **pins))
     world.machines[name].put_file("out", b"")
@@ -131,7 +131,7 @@ async def here(world: SimCluster, name: str, **pins: str) -> bytes | None:
     return read(world, name, "out")
 
 
-def test_the_old_content_stays_until_the_new_one_is_complete() -> None:
+def test_old_version_is_served_until_new_one_is_complete() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         old = await move(world, "n0", content(0, LONG))
@@ -154,7 +154,7 @@ def test_the_old_content_stays_until_the_new_one_is_complete() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_who_drops_the_copy_of_a_node_drops_the_old_content_too() -> None:
+def test_local_delete_also_removes_superseded_version() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         old = await move(world, "n0", content(0, LONG))
@@ -170,7 +170,7 @@ def test_who_drops_the_copy_of_a_node_drops_the_old_content_too() -> None:
 
 
 @patch("gossipcache.node.content.eviction.KEPT_S", 5)
-def test_the_old_content_outlives_its_time_for_as_long_as_the_task_is_followed() -> None:
+def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         old = await move(world, "n0", content(0, LONG))
@@ -188,7 +188,7 @@ def test_the_old_content_outlives_its_time_for_as_long_as_the_task_is_followed()
     in_cluster(test, transfer=SLOW)
 
 
-def test_the_old_content_goes_first_if_there_is_no_room_for_both() -> None:
+def test_old_version_is_evicted_when_both_do_not_fit() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         for number in range(3):
@@ -198,8 +198,8 @@ def test_the_old_content_goes_first_if_there_is_no_room_for_both() -> None:
     in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
-def test_followers_finish_a_version_before_they_take_the_newest() -> None:
-    """So they always have something if the name moves faster than its content travels."""
+def test_follower_finishes_current_download_before_starting_next() -> None:
+    """Otherwise no download would complete when updates arrive faster than they transfer."""
 
     async def test(world: SimCluster) -> None:
         await follow(world, "n1", "n2")
@@ -216,7 +216,7 @@ def test_followers_finish_a_version_before_they_take_the_newest() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_an_export_waits_until_its_node_has_finished_an_earlier_version() -> None:
+def test_export_returns_latest_version_while_older_one_is_downloading() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         await move(world, "n0", content(0, LONG))

@@ -1,4 +1,4 @@
-"""`push`: copies on nodes that the user chooses."""
+"""Tests for `push`, which copies a task to selected nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
 SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
-"""A copy of `LONG` bytes takes eight seconds."""
+"""Limits the upload rate so that copying `LONG` bytes takes eight seconds."""
 
 
 async def push(
@@ -44,7 +44,7 @@ def holders(world: SimCluster) -> set[str]:
     }
 
 
-def test_all_nodes_get_a_copy_whoever_asks() -> None:
+def test_push_to_all_works_from_node_without_copy() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         result = await push(world, "n2", "all")
@@ -55,7 +55,7 @@ def test_all_nodes_get_a_copy_whoever_asks() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_nodes_are_named_by_name_address_or_id_and_only_these_get_it() -> None:
+def test_push_selects_targets_by_name_address_or_id() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         one, two = (world.machines[name].identity.node_id.hex() for name in ("n1", "n2"))
@@ -71,7 +71,7 @@ def test_nodes_are_named_by_name_address_or_id_and_only_these_get_it() -> None:
     in_cluster(test, nodes=6)
 
 
-def test_the_content_crosses_into_a_zone_about_once() -> None:
+def test_push_sends_content_across_zones_about_once() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(4):
             machine = world.add_machine(zone="far" if number else "here", transfer=SLOW)
@@ -86,7 +86,7 @@ def test_the_content_crosses_into_a_zone_about_once() -> None:
     in_cluster(test, nodes=0)
 
 
-def test_a_node_without_room_and_a_dead_one_are_named_with_the_cause() -> None:
+def test_push_reports_cause_for_full_and_dead_targets() -> None:
     async def test(world: SimCluster) -> None:
         full = world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES))
         await world.start(full.name)
@@ -102,7 +102,7 @@ def test_a_node_without_room_and_a_dead_one_are_named_with_the_cause() -> None:
     in_cluster(test)
 
 
-def test_nodes_that_send_copies_take_turns_at_the_receiver() -> None:
+def test_target_serves_pushing_nodes_fairly() -> None:
     async def test(world: SimCluster) -> None:
         many = [f"report {number}" for number in range(12)]
         for cid in many:
@@ -115,7 +115,7 @@ def test_nodes_that_send_copies_take_turns_at_the_receiver() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_one_lost_answer_does_not_end_a_long_copy() -> None:
+def test_long_push_survives_lost_response() -> None:
     async def test(world: SimCluster) -> None:
         links: Any = world.node("n1").services.transport
         handlers = links._transport._handlers._handlers
@@ -137,7 +137,7 @@ def test_one_lost_answer_does_not_end_a_long_copy() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_a_node_whose_disk_failed_once_can_be_sent_the_copy_again() -> None:
+def test_push_can_be_retried_after_disk_error_on_target() -> None:
     async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
         await world.start(small.name)
@@ -145,7 +145,7 @@ def test_a_node_whose_disk_failed_once_can_be_sent_the_copy_again() -> None:
         await world.import_content("n0", "old", SIZE)
         assert states(await push(world, "n0", small.name, cid="old")) == {small.name: "complete"}
         await world.import_content("n0", "report", SIZE)
-        small.disk.fail_next("remove")  # when the old copy has to make room
+        small.disk.fail_next("remove")  # Fail the eviction of the old copy.
         assert states(await push(world, "n0", small.name)) == {small.name: "missing"}
         await trio.sleep(2.0)
         assert states(await push(world, "n0", small.name)) == {small.name: "complete"}
@@ -153,7 +153,7 @@ def test_a_node_whose_disk_failed_once_can_be_sent_the_copy_again() -> None:
     in_cluster(test)
 
 
-def test_it_ends_when_the_time_is_over_or_at_once_if_nobody_waits() -> None:
+def test_push_honors_timeout_and_no_wait() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
         result = await push(world, "n0", "n1", timeout_s=2.0)
@@ -166,7 +166,7 @@ def test_it_ends_when_the_time_is_over_or_at_once_if_nobody_waits() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_nodes_get_the_new_content_if_the_name_moves_meanwhile() -> None:
+def test_push_delivers_new_version_when_replaced_midway() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, LONG))
         results = list[PushResult]()
@@ -185,8 +185,10 @@ def test_nodes_get_the_new_content_if_the_name_moves_meanwhile() -> None:
 
 
 async def ask_and_die(world: SimCluster, count: int) -> int:
-    """`n0` asks `n1` to keep so many small tasks, and dies before `n1` has any of them. Returns how
-    many `n1` refused."""
+    """Queue `count` small tasks from `n0` on `n1`, then kill `n0` before any is copied.
+
+    Return the number of requests that `n1` refused.
+    """
     await world.import_many("n0", [f"{number}" for number in range(count)], 100)
     target, refused = world.node("n1").services.node_id, 0
 
@@ -204,7 +206,7 @@ async def ask_and_die(world: SimCluster, count: int) -> int:
     return refused
 
 
-def test_a_node_soon_gives_up_many_small_tasks_whose_holder_has_died() -> None:
+def test_queued_copies_fail_quickly_when_holder_dies() -> None:
     async def test(world: SimCluster) -> None:
         assert await ask_and_die(world, 200) == 0
         metrics = world.node("n1").metrics
@@ -215,7 +217,7 @@ def test_a_node_soon_gives_up_many_small_tasks_whose_holder_has_died() -> None:
     in_cluster(test)
 
 
-def test_a_node_that_asks_for_too_many_copies_takes_no_turn_from_others() -> None:
+def test_replication_queue_limit_applies_per_requester() -> None:
     async def test(world: SimCluster) -> None:
         assert await ask_and_die(world, MAX_WAITING + FETCHES_AT_ONCE + 3) == 3
         await world.import_content("n2", "report", SIZE)

@@ -1,4 +1,4 @@
-"""What nodes tell of the transfers and changes in the cluster, and of a task that cannot be had."""
+"""Tests for listing transfers and changes, and for diagnosing unavailable tasks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def told(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:
     return [(change.cid, change.action, change.node.name) for change in changes]
 
 
-def test_any_node_tells_who_fetches_what_from_whom() -> None:
+def test_list_transfers_shows_active_download_on_every_node() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
         request = PushRequest(query("report"), ("n1",), no_wait=True)
@@ -49,7 +49,7 @@ def test_any_node_tells_who_fetches_what_from_whom() -> None:
     in_cluster(test, nodes=4, transfer=SLOW)
 
 
-def test_any_node_tells_who_published_replaced_and_deleted_what() -> None:
+def test_list_changes_shows_action_and_node() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, PIECE_BYTES))
         await move(world, "n1", content(1, PIECE_BYTES))
@@ -71,7 +71,7 @@ def test_any_node_tells_who_published_replaced_and_deleted_what() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_the_holder_that_is_gone_is_named_until_an_export_succeeds() -> None:
+def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
         request = importing(path, "k")
@@ -102,7 +102,7 @@ def test_the_holder_that_is_gone_is_named_until_an_export_succeeds() -> None:
     in_cluster(test)
 
 
-def test_a_read_that_takes_too_long_is_a_failed_export() -> None:
+def test_diagnose_reports_read_timeout_as_failed_export() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "k", 10)
 

@@ -1,4 +1,4 @@
-"""`watch`: a node tells when a task has new content."""
+"""Tests for `watch`, which reports new versions of a task."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SLOW = DiskTiming(operation_s=0.1)
 async def next_of(
     world: SimCluster, name: str, after: int, timeout_s: float = 30.0
 ) -> TaskVersion | None:
-    """What the node tells to somebody who knows the version `after`."""
+    """Wait for a version newer than `after`. Return None on timeout."""
     found = await world.run_on(
         name, lambda node: node.wait_for_version(query("latest"), after, timeout_s=timeout_s)
     )
@@ -28,7 +28,7 @@ async def next_of(
 
 
 async def follow(world: SimCluster, name: str, seen: list[tuple[float, TaskVersion]]) -> None:
-    """Notes each version with the time at which it is told."""
+    """Append each new version and its arrival time to `seen`."""
     after = 0
     while True:
         if (found := await next_of(world, name, after)) is not None:
@@ -36,7 +36,7 @@ async def follow(world: SimCluster, name: str, seen: list[tuple[float, TaskVersi
             after = found.version
 
 
-def test_watchers_on_all_nodes_know_each_new_content_at_once() -> None:
+def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
     async def test(world: SimCluster) -> None:
         seen: dict[str, list[tuple[float, TaskVersion]]] = {
             name: [] for name in world.running_names()
@@ -58,7 +58,7 @@ def test_watchers_on_all_nodes_know_each_new_content_at_once() -> None:
     in_cluster(test, nodes=5)
 
 
-def test_of_many_watchers_on_a_node_one_reads_the_record() -> None:
+def test_watchers_on_one_node_share_record_read() -> None:
     async def test(world: SimCluster) -> None:
         seen: list[tuple[float, TaskVersion]] = []
         await move(world, "n0", content(0, 100))
@@ -77,7 +77,7 @@ def test_of_many_watchers_on_a_node_one_reads_the_record() -> None:
     in_cluster(test)
 
 
-def test_others_hear_of_news_if_the_watcher_that_asks_goes_away() -> None:
+def test_remaining_watcher_takes_over_when_polling_watcher_exits() -> None:
     async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0, 100))
         known = await next_of(world, "n1", 0)
@@ -95,7 +95,7 @@ def test_others_hear_of_news_if_the_watcher_that_asks_goes_away() -> None:
     in_cluster(test)
 
 
-def test_expired_content_is_no_news() -> None:
+def test_watch_ignores_expired_version() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100), ttl_s=5.0)
         assert await next_of(world, "n1", 0) is not None
@@ -105,7 +105,7 @@ def test_expired_content_is_no_news() -> None:
     in_cluster(test)
 
 
-def test_a_slow_watcher_gets_the_newest_version_only() -> None:
+def test_slow_watcher_skips_to_latest_version() -> None:
     async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0, 100))
         known = await next_of(world, "n1", 0)
@@ -121,7 +121,7 @@ def test_a_slow_watcher_gets_the_newest_version_only() -> None:
     in_cluster(test)
 
 
-def test_a_longer_life_and_a_deletion_are_no_news() -> None:
+def test_watch_ignores_renewal_and_deletion() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100), replace=False, ttl_s=1000.0)
         known = await next_of(world, "n1", 0)
@@ -141,7 +141,7 @@ def test_a_longer_life_and_a_deletion_are_no_news() -> None:
 
 
 @pytest.mark.parametrize("dies", [0, 1, 2])
-def test_the_death_of_a_scheduler_hides_no_version(dies: int) -> None:
+def test_watch_survives_scheduler_crash(dies: int) -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100))
         owner, replicas, (watcher, writer) = await world.locate_record("n0", "latest")
@@ -160,10 +160,10 @@ def test_the_death_of_a_scheduler_hides_no_version(dies: int) -> None:
 
 
 @pytest.mark.parametrize("old_holder_dies", [False, True])
-def test_who_looks_as_soon_as_a_name_has_moved_sees_where_the_content_is(
+def test_stat_finds_holder_immediately_after_watch_fires(
     old_holder_dies: bool,
 ) -> None:
-    """The record names the new content some time before its holder is known."""
+    """The record is updated some time before the new holder is announced."""
 
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100))
@@ -184,7 +184,7 @@ def test_who_looks_as_soon_as_a_name_has_moved_sees_where_the_content_is(
         async with trio.open_nursery() as nursery:
             for name in watchers:
                 nursery.start_soon(look, name)
-            await trio.sleep(10)  # Then a missing copy counts as lost.
+            await trio.sleep(10)  # Wait until a missing copy counts as lost.
             world.machines["n1"].disk.medium.timing = SLOW
             await move(world, "n1", content(1, 100))
         assert sorted(looked) == sorted(watchers)
