@@ -39,7 +39,7 @@ def put(world: SimCluster, machine: str, number: int) -> PurePath:
     return world.machines[machine].put_file(f"file {number}", b"content %d" % number)
 
 
-def test_each_file_becomes_a_task_of_its_own() -> None:
+def test_batch_import_creates_one_task_per_file() -> None:
     async def test(world: SimCluster) -> None:
         requests = [importing(put(world, "n0", one), f"task {one}") for one in range(FILES)]
         for one, outcome in enumerate(await import_all(world, "n0", requests)):
@@ -61,7 +61,7 @@ def test_each_file_becomes_a_task_of_its_own() -> None:
     in_cluster(test)
 
 
-def test_one_that_fails_fails_alone() -> None:
+def test_failed_item_does_not_affect_rest_of_batch() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "taken", 100)
         paths = [put(world, "n0", one) for one in range(4)]
@@ -99,7 +99,7 @@ def test_one_that_fails_fails_alone() -> None:
     in_cluster(test)
 
 
-def test_many_files_replace_what_stands_under_their_names() -> None:
+def test_batch_import_replaces_existing_content() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "elsewhere", 100)
         await world.import_content("n0", "here", 100)
@@ -116,7 +116,7 @@ def test_many_files_replace_what_stands_under_their_names() -> None:
     in_cluster(test)
 
 
-def test_what_was_deleted_is_imported_anew() -> None:
+def test_batch_import_recreates_deleted_task() -> None:
     async def test(world: SimCluster) -> None:
         path = put(world, "n0", 0)
         await import_all(world, "n0", [importing(path, "report")])
@@ -128,7 +128,7 @@ def test_what_was_deleted_is_imported_anew() -> None:
     in_cluster(test)
 
 
-def test_a_piece_that_rotted_is_fetched_again() -> None:
+def test_batch_export_refetches_corrupt_piece() -> None:
     async def test(world: SimCluster) -> None:
         for machine in ("n0", "n1"):
             await import_all(world, machine, [importing(put(world, machine, 0), "report")])
@@ -148,7 +148,7 @@ def test_a_piece_that_rotted_is_fetched_again() -> None:
     in_cluster(test)
 
 
-def test_each_file_has_one_answer_also_if_the_whole_batch_fails() -> None:
+def test_each_item_gets_one_result_when_whole_batch_fails() -> None:
     async def test(world: SimCluster) -> None:
         node, told = world.node("n0"), list[tuple[int, str]]()
         cids = (f"sha256:{'0' * 64}", "one", "two")
@@ -162,7 +162,7 @@ def test_each_file_has_one_answer_also_if_the_whole_batch_fails() -> None:
     in_cluster(test)
 
 
-def test_small_files_that_are_exported_count_as_used() -> None:
+def test_batch_export_updates_last_use() -> None:
     async def test(world: SimCluster) -> None:
         requests = [importing(put(world, "n0", one), f"task {one}") for one in range(2)]
         await import_all(world, "n0", requests)
@@ -174,7 +174,7 @@ def test_small_files_that_are_exported_count_as_used() -> None:
     in_cluster(test)
 
 
-def test_an_import_that_is_cancelled_is_settled_later() -> None:
+def test_cancelled_batch_import_is_recovered() -> None:
     async def test(world: SimCluster) -> None:
         found: dict[int, BatchItemResult] = {}
         for step in range(1, 16):

@@ -37,7 +37,7 @@ from tests.node.harness import (
 SIZE = 5 * PIECE_BYTES + 3
 
 
-def test_an_export_leaves_this_node_a_holder_that_others_use() -> None:
+def test_exporting_node_becomes_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         first = await world.export("n1", "report")
@@ -51,7 +51,7 @@ def test_an_export_leaves_this_node_a_holder_that_others_use() -> None:
     in_cluster(test)
 
 
-def test_an_existing_file_is_replaced_only_on_demand() -> None:
+def test_export_replaces_existing_file_only_with_overwrite() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("out", b"precious")
@@ -66,7 +66,7 @@ def test_an_existing_file_is_replaced_only_on_demand() -> None:
     in_cluster(test)
 
 
-def test_what_nobody_has_is_not_found_and_leaves_nothing() -> None:
+def test_export_of_missing_task_raises_not_found_and_writes_nothing() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].put_file("other", b"")
         began_at = trio.current_time()
@@ -84,7 +84,7 @@ def test_what_nobody_has_is_not_found_and_leaves_nothing() -> None:
     in_cluster(test)
 
 
-def test_a_timeout_ends_the_work_and_a_second_export_resumes() -> None:
+def test_export_resumes_after_timeout() -> None:
     size = 100 * PIECE_BYTES
 
     async def test(world: SimCluster) -> None:
@@ -103,7 +103,7 @@ def test_a_timeout_ends_the_work_and_a_second_export_resumes() -> None:
 
 
 @pytest.mark.parametrize("timeout_s", [0.2, 60.0])
-def test_what_has_rotted_on_this_disk_is_fetched_again(timeout_s: float) -> None:
+def test_export_refetches_corrupt_piece(timeout_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
         with suppress(TimedOut):
@@ -116,7 +116,7 @@ def test_what_has_rotted_on_this_disk_is_fetched_again(timeout_s: float) -> None
     in_cluster(test)
 
 
-def test_damage_on_this_disk_is_no_false_digest() -> None:
+def test_local_corruption_is_not_reported_as_digest_mismatch() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
@@ -129,7 +129,7 @@ def test_damage_on_this_disk_is_no_false_digest() -> None:
     in_cluster(test)
 
 
-def test_reading_keeps_no_file_open_and_few_listings_in_memory(
+def test_reader_closes_files_and_bounds_archive_cache(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reading, "MAX_CACHED_ARCHIVE_ENTRIES", 1)
@@ -151,7 +151,7 @@ def test_reading_keeps_no_file_open_and_few_listings_in_memory(
     in_cluster(test, nodes=1)
 
 
-def test_of_a_part_only_its_pieces_are_fetched() -> None:
+def test_range_read_fetches_only_needed_pieces() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
         async with world.node("n1").open_reader(query("report"), prefetch=False) as reader:
@@ -162,7 +162,7 @@ def test_of_a_part_only_its_pieces_are_fetched() -> None:
     in_cluster(test)
 
 
-def test_an_export_that_is_cancelled_at_any_moment_leaves_no_file_open() -> None:
+def test_cancelled_export_leaks_no_open_files() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         disk, node = world.machines["n0"].disk, world.node("n0")
@@ -178,7 +178,7 @@ def test_an_export_that_is_cancelled_at_any_moment_leaves_no_file_open() -> None
     in_cluster(test, nodes=1)
 
 
-def test_an_output_is_a_copy_if_the_store_has_no_room_to_note_the_link() -> None:
+def test_export_copies_when_link_cannot_be_journaled() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n0"].disk
@@ -196,7 +196,7 @@ def test_an_output_is_a_copy_if_the_store_has_no_room_to_note_the_link() -> None
     in_cluster(test, nodes=1)
 
 
-def test_exports_of_one_task_at_once_share_one_download() -> None:
+def test_concurrent_exports_share_download() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 50 * PIECE_BYTES)
         async with trio.open_nursery() as nursery:
@@ -208,7 +208,7 @@ def test_exports_of_one_task_at_once_share_one_download() -> None:
     in_cluster(test)
 
 
-def test_a_pinned_digest_or_publisher_must_fit() -> None:
+def test_pinned_digest_and_publisher_must_match() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("other", b"")
@@ -226,7 +226,7 @@ def test_a_pinned_digest_or_publisher_must_fit() -> None:
     in_cluster(test)
 
 
-def test_ranges_are_read_from_a_task_that_is_still_elsewhere() -> None:
+def test_reader_reads_ranges_of_remote_task() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         content = world.contents["report", ""]
@@ -241,7 +241,7 @@ def test_ranges_are_read_from_a_task_that_is_still_elsewhere() -> None:
     in_cluster(test)
 
 
-def test_an_error_of_a_reader_does_not_cost_the_node_its_whole_copy() -> None:
+def test_exception_in_reader_block_keeps_cached_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         node = world.node("n1")
@@ -254,7 +254,7 @@ def test_an_error_of_a_reader_does_not_cost_the_node_its_whole_copy() -> None:
     in_cluster(test)
 
 
-def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
+def test_directory_exports_as_tree_and_reads_as_tar() -> None:
     async def test(world: SimCluster) -> None:
         disk = world.machines["n0"].disk
         folder = world.machines["n0"].put_file("other", b"").with_name("tree")
@@ -278,7 +278,7 @@ def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
     in_cluster(test)
 
 
-def test_an_export_whose_only_holder_is_dead_ends_and_succeeds_when_it_is_back() -> None:
+def test_export_fails_until_only_holder_restarts() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].put_file("other", b"")
         await world.import_content("n0", "report", SIZE)
@@ -294,7 +294,7 @@ def test_an_export_whose_only_holder_is_dead_ends_and_succeeds_when_it_is_back()
     in_cluster(test)
 
 
-def test_an_output_survives_a_power_cut_if_asked() -> None:
+def test_synced_export_survives_power_loss() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("other", b"")
@@ -305,7 +305,7 @@ def test_an_output_survives_a_power_cut_if_asked() -> None:
     in_cluster(test)
 
 
-def test_many_outputs_survive_a_power_cut_too() -> None:
+def test_synced_batch_export_survives_power_loss() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_many("n0", ["a", "b"], SIZE)
         world.machines["n1"].put_file("other", b"")
@@ -317,7 +317,7 @@ def test_many_outputs_survive_a_power_cut_too() -> None:
     in_cluster(test)
 
 
-def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
+def test_pinned_digest_is_verified_for_cached_content(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     claimed = f"blake3:{'0' * 64}"
@@ -342,7 +342,7 @@ def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
     in_cluster(test)
 
 
-def test_ranges_come_early_but_never_add_up_to_content_with_another_digest(
+def test_range_reads_fail_before_completing_content_with_wrong_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     claimed, pieces = f"blake3:{'0' * 64}", 50
@@ -366,7 +366,7 @@ def test_ranges_come_early_but_never_add_up_to_content_with_another_digest(
     in_cluster(test)
 
 
-def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_right_one(
+def test_range_reads_fail_before_completing_member_with_wrong_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     size, header_bytes = 2 * PIECE_BYTES, tarfile.BLOCKSIZE

@@ -43,11 +43,11 @@ from tests.node.harness import (
     ("size", "times"),
     [(0, 1), (2**31 - 1, 1), (2**31, 2), (2**36 - 1, 2), (2**36, 4), (2**50, 4)],
 )
-def test_large_content_has_larger_pieces(size: int, times: int) -> None:
+def test_piece_size_grows_with_content_size(size: int, times: int) -> None:
     assert piece_size(TransferConfig(piece_size_bytes=1000), size) == times * 1000
 
 
-def test_another_node_finds_the_task_as_soon_as_import_returns() -> None:
+def test_imported_task_is_immediately_visible_on_other_nodes() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", 3 * PIECE_BYTES + 1)
         found = await world.stat("n1", "report")
@@ -60,7 +60,7 @@ def test_another_node_finds_the_task_as_soon_as_import_returns() -> None:
     in_cluster(test)
 
 
-def test_without_a_cid_the_content_names_itself() -> None:
+def test_cid_defaults_to_sha256_digest() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"content")
         imported = await world.run_on("n0", lambda node: node.import_file(importing(path, None)))
@@ -75,7 +75,7 @@ def test_without_a_cid_the_content_names_itself() -> None:
     ["0" * 64, hashlib.sha256(b"content").hexdigest().upper(), "ed70", ""],
     ids=["other", "capitals", "cut", "none"],
 )
-def test_a_digest_cid_that_does_not_fit_stores_nothing(digits: str) -> None:
+def test_import_stores_nothing_when_digest_cid_does_not_match(digits: str) -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"content")
         wrong = f"sha256:{digits}"
@@ -86,7 +86,7 @@ def test_a_digest_cid_that_does_not_fit_stores_nothing(digits: str) -> None:
     in_cluster(test)
 
 
-def test_the_same_content_again_succeeds_and_makes_a_second_holder() -> None:
+def test_import_of_same_content_adds_holder() -> None:
     async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
         again = await world.import_content("n1", "report", PIECE_BYTES)
@@ -99,7 +99,7 @@ def test_the_same_content_again_succeeds_and_makes_a_second_holder() -> None:
     in_cluster(test)
 
 
-def test_other_content_under_the_same_name_is_a_conflict_and_the_old_stays() -> None:
+def test_import_of_different_content_raises_conflict() -> None:
     async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].put_file("other", b"something else")
@@ -111,7 +111,7 @@ def test_other_content_under_the_same_name_is_a_conflict_and_the_old_stays() -> 
     in_cluster(test)
 
 
-def test_a_large_file_is_refused_before_it_is_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_import_is_rejected_before_copying(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].put_file("large", bytes(MAX_COPIED_BYTES + 1))
@@ -124,7 +124,7 @@ def test_a_large_file_is_refused_before_it_is_copied(monkeypatch: pytest.MonkeyP
     in_cluster(test, write="publisher")
 
 
-def test_a_stream_is_imported_as_it_comes() -> None:
+def test_import_accepts_stream() -> None:
     async def chunks() -> AsyncIterator[bytes]:
         for _ in range(3):
             yield bytes(PIECE_BYTES)
@@ -138,7 +138,7 @@ def test_a_stream_is_imported_as_it_comes() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 3 * PIECE_BYTES])
-def test_any_size_can_be_imported_and_exported(size: int) -> None:
+def test_import_export_round_trip(size: int) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", size)
         exported = await world.export("n1", "report")
@@ -147,7 +147,7 @@ def test_any_size_can_be_imported_and_exported(size: int) -> None:
     in_cluster(test)
 
 
-def test_a_path_that_is_not_there_is_the_callers_error() -> None:
+def test_import_of_missing_path_raises_usage_error() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"").with_name("missing")
         with pytest.raises(UsageError, match="does not exist"):
@@ -157,7 +157,7 @@ def test_a_path_that_is_not_there_is_the_callers_error() -> None:
 
 
 @pytest.mark.parametrize("killed_after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
-def test_an_import_killed_at_any_moment_is_whole_or_gone(killed_after_s: float) -> None:
+def test_import_is_atomic_when_node_is_killed(killed_after_s: float) -> None:
     async def test(world: SimCluster) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_import_until_killed, world)
@@ -178,7 +178,7 @@ def test_an_import_killed_at_any_moment_is_whole_or_gone(killed_after_s: float) 
 
 
 @pytest.mark.parametrize("after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
-def test_an_import_interrupted_at_any_moment_is_whole_or_gone(after_s: float) -> None:
+def test_import_is_atomic_when_cancelled(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
         with trio.move_on_after(after_s):
             await world.import_content("n0", "report", PIECE_BYTES)
@@ -194,7 +194,7 @@ def test_an_import_interrupted_at_any_moment_is_whole_or_gone(after_s: float) ->
 
 
 @pytest.mark.parametrize("is_stream", [False, True])
-def test_an_import_that_is_interrupted_leaves_no_file_behind(is_stream: bool) -> None:
+def test_cancelled_import_leaks_no_files(is_stream: bool) -> None:
     async def chunks() -> AsyncIterator[bytes]:
         for _ in range(3):
             await trio.sleep(0.001)
@@ -252,7 +252,7 @@ async def _delete_and_import_others(world: SimCluster) -> None:
         (True, _delete_and_import_others, OTHERS),
     ],
 )
-def test_an_import_that_ended_around_the_write_of_its_record_is_settled_by_what_stands(
+def test_interrupted_import_is_recovered_from_current_record(
     is_written: bool,
     meanwhile: Callable[[SimCluster], Awaitable[None]],
     stands: bytes | None,
@@ -288,7 +288,7 @@ def test_an_import_that_ended_around_the_write_of_its_record_is_settled_by_what_
 
 
 @pytest.mark.parametrize("is_content_damaged", [False, True])
-def test_an_interrupted_import_is_settled_though_its_piece_digests_are_damaged(
+def test_interrupted_import_is_recovered_when_sidecar_is_corrupt(
     is_content_damaged: bool,
 ) -> None:
     async def test(world: SimCluster) -> None:
@@ -354,9 +354,7 @@ async def _get(world: SimCluster, name: str, **options: object) -> bytes | None:
 @pytest.mark.parametrize("size", [1, 100, PIECE_BYTES, 70 * PIECE_BYTES])
 @pytest.mark.parametrize("in_batch", [False, True])
 @pytest.mark.parametrize("damage", ["a byte", "the end", "the file"])
-def test_the_import_of_the_right_file_mends_a_damaged_copy(
-    size: int, in_batch: bool, damage: str
-) -> None:
+def test_reimport_repairs_corrupt_copy(size: int, in_batch: bool, damage: str) -> None:
     content = bytes(range(251)) * (size // 251) + bytes(size % 251)
 
     async def test(world: SimCluster) -> None:
@@ -381,7 +379,7 @@ def test_the_import_of_the_right_file_mends_a_damaged_copy(
 
 
 @pytest.mark.parametrize("size", [100, 20 * PIECE_BYTES])
-def test_a_second_import_that_is_killed_loses_nothing(size: int) -> None:
+def test_power_loss_during_reimport_keeps_content(size: int) -> None:
     content = bytes(range(250)) * (size // 250 + 1)
 
     async def test(world: SimCluster) -> None:
@@ -418,7 +416,7 @@ def _damage(world: SimCluster, name: str, damage: str) -> None:
                 file.write_at(stored.start, bytes([byte ^ 1]))
 
 
-def test_the_import_of_the_right_folder_mends_a_damaged_copy() -> None:
+def test_reimport_repairs_corrupt_directory() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_tree("n0", "k", {"a": b"content of a", "b/c": b"content of c"})
         _damage(world, "n0", "a byte")
@@ -429,7 +427,7 @@ def test_the_import_of_the_right_folder_mends_a_damaged_copy() -> None:
     in_cluster(test)
 
 
-def test_an_import_mends_a_copy_whose_linked_file_the_user_has_edited() -> None:
+def test_reimport_repairs_copy_when_linked_file_was_edited() -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
         linked = machine.put_file("linked", MINE)
@@ -444,7 +442,7 @@ def test_an_import_mends_a_copy_whose_linked_file_the_user_has_edited() -> None:
     in_cluster(test)
 
 
-def test_a_second_import_links_or_copies_as_it_is_told() -> None:
+def test_reimport_switches_between_link_and_copy() -> None:
     async def test(world: SimCluster) -> None:
         store = world.node("n0").services.store
         for link in (False, True, False):
@@ -455,7 +453,7 @@ def test_a_second_import_links_or_copies_as_it_is_told() -> None:
     in_cluster(test)
 
 
-def test_no_link_is_made_to_a_file_of_another_user_of_the_node() -> None:
+def test_import_does_not_link_file_of_unprivileged_user() -> None:
     async def test(world: SimCluster) -> None:
         linked = world.machines["n0"].put_file("linked", MINE)
         request = importing(linked, "k", link=True)._replace(user=1000)
@@ -465,7 +463,7 @@ def test_no_link_is_made_to_a_file_of_another_user_of_the_node() -> None:
     in_cluster(test)
 
 
-def test_a_second_import_pins_and_none_unpins() -> None:
+def test_reimport_can_pin_but_never_unpins() -> None:
     async def test(world: SimCluster) -> None:
         for pin, is_pinned in ((False, False), (True, True), (False, True)):
             await _put(world, "n0", MINE, pin=pin)
@@ -485,7 +483,7 @@ async def _wait_and_collect(world: SimCluster, seconds: float) -> None:
 @pytest.mark.parametrize(
     ("first_s", "second_s", "lives_s"), [(5, None, None), (5, 50, 50), (50, 5, 50), (None, 5, None)]
 )
-def test_a_task_lives_as_long_as_the_import_that_asks_for_most(
+def test_longest_ttl_of_all_imports_applies(
     again_on: str, first_s: float | None, second_s: float | None, lives_s: float | None
 ) -> None:
     async def test(world: SimCluster) -> None:
@@ -509,7 +507,7 @@ def test_a_task_lives_as_long_as_the_import_that_asks_for_most(
     in_cluster(test)
 
 
-def test_other_holders_learn_at_once_that_a_task_lives_longer() -> None:
+def test_ttl_extension_reaches_other_holders_promptly() -> None:
     async def test(world: SimCluster) -> None:
         await _put(world, "n0", MINE, ttl_s=20)
         second = await _put(world, "n1", MINE, ttl_s=100)
@@ -520,7 +518,7 @@ def test_other_holders_learn_at_once_that_a_task_lives_longer() -> None:
     in_cluster(test)
 
 
-def test_a_holder_that_missed_the_longer_life_asks_before_it_drops_its_copy() -> None:
+def test_holder_checks_record_before_removing_expired_copy() -> None:
     async def test(world: SimCluster) -> None:
         await _put(world, "n1", MINE, ttl_s=20)
         await world.kill("n1")
@@ -536,7 +534,7 @@ def test_a_holder_that_missed_the_longer_life_asks_before_it_drops_its_copy() ->
 
 
 @pytest.mark.parametrize("again_on", ["n0", "n1"])
-def test_a_second_import_gets_the_copies_that_it_asks_for(again_on: str) -> None:
+def test_reimport_raises_copy_count(again_on: str) -> None:
     async def test(world: SimCluster) -> None:
         await _put(world, "n0", MINE)
         await _put(world, again_on, MINE, copies=3)
@@ -549,7 +547,7 @@ def test_a_second_import_gets_the_copies_that_it_asks_for(again_on: str) -> None
     in_cluster(test)
 
 
-def test_a_task_that_was_renewed_can_be_deleted_and_imported_anew() -> None:
+def test_renewed_task_can_be_deleted_and_imported_again() -> None:
     async def test(world: SimCluster) -> None:
         await _put(world, "n0", MINE, ttl_s=60)
         await _put(world, "n1", MINE, ttl_s=100, copies=2)
@@ -572,7 +570,7 @@ def _unpublished(world: SimCluster, name: str = "n0") -> int:
     return sum(not task.published for task in tasks)
 
 
-def test_an_import_finds_out_that_the_standing_record_lies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_import_detects_record_with_forged_digest(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another publisher named the digest of this content, and gave other pieces."""
     right = random.Random(1).randbytes(5 * PIECE_BYTES)
 
@@ -611,7 +609,9 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.parametrize("size", [0, 10, 3 * PIECE_BYTES])
 @pytest.mark.parametrize("link", [False, True])
-def test_an_import_waits_for_three_syncs_in_a_row(waits: list[str], size: int, link: bool) -> None:
+def test_import_needs_at_most_three_sequential_syncs(
+    waits: list[str], size: int, link: bool
+) -> None:
     """One for the content and its entry, two for the record."""
 
     async def test(world: SimCluster) -> None:
@@ -624,7 +624,7 @@ def test_an_import_waits_for_three_syncs_in_a_row(waits: list[str], size: int, l
     in_cluster(test, nodes=1)
 
 
-def test_many_small_imports_wait_for_as_many_syncs_as_one(waits: list[str]) -> None:
+def test_batch_import_needs_no_more_syncs_than_single_import(waits: list[str]) -> None:
     async def test(world: SimCluster) -> None:
         paths = [world.machines["n0"].put_file(f"in {one}", bytes(one)) for one in range(20)]
         requests = [importing(path, path.name) for path in paths]

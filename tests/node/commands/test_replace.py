@@ -78,17 +78,17 @@ def moved_in_turn(times: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [100, SIZE])
-def test_a_name_that_moves_is_never_missing_and_never_goes_back(size: int) -> None:
+def test_reads_are_monotonic_during_replacement(size: int) -> None:
     moved_in_turn(30, size)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("size", [100, SIZE])
-def test_the_same_a_thousand_times(size: int) -> None:
+def test_reads_are_monotonic_over_thousand_replacements(size: int) -> None:
     moved_in_turn(1000, size)
 
 
-def test_a_node_that_knows_of_new_content_does_not_give_the_old_when_schedulers_are_slow() -> None:
+def test_export_does_not_return_known_stale_version_on_record_timeout() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         assert await seen_by(world, "n1") == content(0)
@@ -105,7 +105,7 @@ def test_a_node_that_knows_of_new_content_does_not_give_the_old_when_schedulers_
 
 
 @pytest.mark.parametrize("ends_by", ["a power cut", "Ctrl-C"])
-def test_a_name_always_has_content_when_its_replacement_is_interrupted(ends_by: str) -> None:
+def test_interrupted_replace_leaves_old_or_new_content(ends_by: str) -> None:
     async def replace(world: SimCluster, number: int, within_s: float) -> None:
         with suppress(NodeKilled), trio.move_on_after(within_s if ends_by == "Ctrl-C" else 10.0):
             await move(world, "n0", content(number))
@@ -136,7 +136,7 @@ def test_a_name_always_has_content_when_its_replacement_is_interrupted(ends_by: 
     in_cluster(test)
 
 
-def test_an_interrupted_replacement_can_be_repeated_at_once() -> None:
+def test_interrupted_replace_can_be_retried_immediately() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         for number in range(1, 15):
@@ -149,7 +149,7 @@ def test_an_interrupted_replacement_can_be_repeated_at_once() -> None:
 
 
 @pytest.mark.parametrize("size", [100, SIZE])
-def test_an_export_beside_a_replacement_takes_nothing_from_it(size: int) -> None:
+def test_concurrent_export_does_not_disturb_replace(size: int) -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n1", content(0, size))
 
@@ -168,7 +168,7 @@ def test_an_export_beside_a_replacement_takes_nothing_from_it(size: int) -> None
     in_cluster(test)
 
 
-def test_racing_writers_end_in_one_order() -> None:
+def test_concurrent_replacements_converge_on_one_version() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         digests: dict[str, int] = {}
@@ -189,7 +189,7 @@ def test_racing_writers_end_in_one_order() -> None:
     in_cluster(test, nodes=5)
 
 
-def test_a_condition_must_hold() -> None:
+def test_replace_enforces_if_digest() -> None:
     async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(1), replace=False, if_digest="none")
         with pytest.raises(Conflict, match="other content"):
@@ -205,7 +205,7 @@ def test_a_condition_must_hold() -> None:
     in_cluster(test)
 
 
-def test_who_loses_a_race_can_try_again_at_once() -> None:
+def test_conditional_replace_can_be_retried_after_losing_race() -> None:
     async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0))
         lost: list[str] = []
@@ -227,7 +227,7 @@ def test_who_loses_a_race_can_try_again_at_once() -> None:
     in_cluster(test)
 
 
-def test_one_of_many_wins_a_free_name() -> None:
+def test_exactly_one_concurrent_create_succeeds() -> None:
     async def test(world: SimCluster) -> None:
         won: list[int] = []
 
@@ -247,7 +247,7 @@ def test_one_of_many_wins_a_free_name() -> None:
     in_cluster(test)
 
 
-def test_content_that_is_replaced_before_its_first_piece_comes_is_read_all_the_same() -> None:
+def test_reader_gets_old_version_when_replaced_before_first_piece() -> None:
     async def test(world: SimCluster) -> None:
         async def find_in_time(*args: Any) -> Any:
             found = await find_one(*args)
@@ -265,7 +265,7 @@ def test_content_that_is_replaced_before_its_first_piece_comes_is_read_all_the_s
     in_cluster(test)
 
 
-def test_who_has_opened_a_name_reads_the_content_of_that_moment() -> None:
+def test_open_reader_keeps_its_version_after_replace() -> None:
     async def test(world: SimCluster) -> None:
         async def read_late(node: SimNode) -> bytes:
             async with node.open_reader(query("latest")) as reader:
@@ -278,7 +278,7 @@ def test_who_has_opened_a_name_reads_the_content_of_that_moment() -> None:
     in_cluster(test)
 
 
-def test_a_reader_gets_new_content_also_while_others_still_fetch_the_old() -> None:
+def test_new_reader_gets_new_version_while_old_one_is_downloading() -> None:
     async def test(world: SimCluster) -> None:
         began = trio.Event()
 
@@ -297,7 +297,7 @@ def test_a_reader_gets_new_content_also_while_others_still_fetch_the_old() -> No
     in_cluster(test, transfer=TransferConfig(PIECE_BYTES, upload_rate=10 * PIECE_BYTES))
 
 
-def test_who_reads_parts_of_replaced_content_can_go_on() -> None:
+def test_partial_reader_continues_after_replace() -> None:
     """Meanwhile an export of the new content waits on this machine, and says why."""
 
     async def test(world: SimCluster) -> None:

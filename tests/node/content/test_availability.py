@@ -66,7 +66,7 @@ async def failed_export(world: SimCluster, name: str) -> Failure:
     ],
     ids=["a firewall", "a frozen holder", "a dead holder", "a bad disk"],
 )
-def test_an_export_names_the_holder_that_cannot_give(fault: AnyFault, cause: str) -> None:
+def test_export_error_names_unavailable_holder(fault: AnyFault, cause: str) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await FaultInjector(world).inject(fault)
@@ -78,7 +78,7 @@ def test_an_export_names_the_holder_that_cannot_give(fault: AnyFault, cause: str
     in_cluster(test)
 
 
-def test_damage_of_the_only_copy_is_told_at_once_and_by_stat_too() -> None:
+def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store = world.node("n0").services.store
@@ -93,7 +93,7 @@ def test_damage_of_the_only_copy_is_told_at_once_and_by_stat_too() -> None:
     in_cluster(test)
 
 
-def test_a_timeout_of_the_user_names_who_was_waited_for() -> None:
+def test_export_timeout_names_offline_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
@@ -104,7 +104,7 @@ def test_a_timeout_of_the_user_names_who_was_waited_for() -> None:
     in_cluster(test)
 
 
-def test_a_wrong_clock_of_the_holder_keeps_nobody_from_its_copy() -> None:
+def test_export_succeeds_when_holder_clock_is_wrong() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOR_EVER_S))
         await world.import_content("n0", "report", SIZE)
@@ -113,7 +113,7 @@ def test_a_wrong_clock_of_the_holder_keeps_nobody_from_its_copy() -> None:
     in_cluster(test)
 
 
-def test_a_lone_node_tells_at_once_that_its_copy_is_damaged() -> None:
+def test_standalone_export_fails_fast_when_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store = world.node("n0").services.store
@@ -125,7 +125,7 @@ def test_a_lone_node_tells_at_once_that_its_copy_is_damaged() -> None:
     in_cluster(test, nodes=1)
 
 
-def test_a_holder_that_comes_back_in_time_is_waited_for() -> None:
+def test_export_waits_for_restarting_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
@@ -137,7 +137,7 @@ def test_a_holder_that_comes_back_in_time_is_waited_for() -> None:
     in_cluster(test)
 
 
-def test_a_holder_that_comes_back_in_time_is_waited_for_although_another_is_gone_for_long() -> None:
+def test_export_waits_for_restarting_holder_when_another_is_long_dead() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report", sync=True)
@@ -152,7 +152,7 @@ def test_a_holder_that_comes_back_in_time_is_waited_for_although_another_is_gone
     in_cluster(test)
 
 
-def test_the_publisher_may_announce_its_copy_later_than_the_record() -> None:
+def test_export_waits_for_late_announcement() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         publisher = world.node("n0").services
@@ -167,7 +167,7 @@ def test_the_publisher_may_announce_its_copy_later_than_the_record() -> None:
     in_cluster(test)
 
 
-def test_the_only_copy_is_named_by_whoever_joined_after_its_node_died() -> None:
+def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n3", "report", sync=True)
@@ -184,7 +184,7 @@ def test_the_only_copy_is_named_by_whoever_joined_after_its_node_died() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_many_silent_holders_are_asked_side_by_side_and_not_all_named(
+def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """One member can make many keys, and announce the task with each of them."""
@@ -209,7 +209,7 @@ def test_many_silent_holders_are_asked_side_by_side_and_not_all_named(
     in_cluster(test)
 
 
-def test_not_found_tells_its_causes_apart() -> None:
+def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
     async def test(world: SimCluster) -> None:
         async def why(cid: str, tag: str = "") -> str:
             failed = await failure(
@@ -235,7 +235,7 @@ def test_not_found_tells_its_causes_apart() -> None:
     in_cluster(test)
 
 
-def test_nobody_who_gave_no_tag_is_told_to_leave_it_out() -> None:
+def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
         absent = await world.run_on(
@@ -246,7 +246,7 @@ def test_nobody_who_gave_no_tag_is_told_to_leave_it_out() -> None:
     in_cluster(test)
 
 
-def test_a_tag_in_a_command_to_copy_is_quoted() -> None:
+def test_not_found_hint_shell_quotes_tag() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE, tag="$(reboot)")
         with pytest.raises(TaskNotFound) as caught:
@@ -256,7 +256,7 @@ def test_a_tag_in_a_command_to_copy_is_quoted() -> None:
     in_cluster(test)
 
 
-def test_one_fast_clock_ends_no_task() -> None:
+def test_one_fast_clock_does_not_expire_task() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOR_EVER_S))
         await world.import_content("n0", "short", SIZE, ttl_s=300.0)
@@ -265,7 +265,7 @@ def test_one_fast_clock_ends_no_task() -> None:
     in_cluster(test)
 
 
-def test_a_node_that_sees_nobody_says_so() -> None:
+def test_stat_reports_isolation() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
         await trio.sleep(60.0)
@@ -282,7 +282,7 @@ def test_a_node_that_sees_nobody_says_so() -> None:
     ids=["a firewall", "a frozen holder"],
 )
 @pytest.mark.parametrize("nodes", [2, 3])
-def test_stat_tells_soon_that_the_only_holder_does_not_answer(fault: AnyFault, nodes: int) -> None:
+def test_stat_fails_fast_when_only_holder_is_unresponsive(fault: AnyFault, nodes: int) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await FaultInjector(world).inject(fault)
@@ -293,7 +293,7 @@ def test_stat_tells_soon_that_the_only_holder_does_not_answer(fault: AnyFault, n
     in_cluster(test, nodes=nodes)
 
 
-def test_stat_marks_a_holder_that_has_just_died() -> None:
+def test_stat_marks_crashed_holder_unreachable() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report", sync=True)
@@ -304,7 +304,7 @@ def test_stat_marks_a_holder_that_has_just_died() -> None:
     in_cluster(test)
 
 
-def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[NodeId] = []
 
     async def count(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockOffset:
@@ -323,7 +323,7 @@ def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPa
     in_cluster(test)
 
 
-def test_stat_finds_an_empty_file_without_its_holder() -> None:
+def test_stat_finds_empty_file_without_live_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "empty", 0)
         await world.kill("n0")

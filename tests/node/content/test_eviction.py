@@ -32,7 +32,7 @@ async def fill(world: SimCluster) -> None:
         await trio.sleep(2.0)
 
 
-def test_an_export_makes_room_by_least_recent_use() -> None:
+def test_export_evicts_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
         await fill(world)
         await world.export("n1", "a")  # used again: b is the oldest now
@@ -43,7 +43,7 @@ def test_an_export_makes_room_by_least_recent_use() -> None:
     in_cluster(test, store=ROOM_FOR_FOUR)
 
 
-def test_an_import_makes_room_too_from_a_path_and_from_a_stream() -> None:
+def test_file_and_stream_imports_evict_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
         await fill(world)
         await world.import_content("n1", "e", SIZE)
@@ -54,7 +54,7 @@ def test_an_import_makes_room_too_from_a_path_and_from_a_stream() -> None:
     in_cluster(test, store=ROOM_FOR_FOUR)
 
 
-def test_a_file_that_the_disk_does_not_remove_keeps_no_other_one_from_going() -> None:
+def test_eviction_skips_file_that_cannot_be_removed() -> None:
     async def test(world: SimCluster) -> None:
         await fill(world)
         world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
@@ -64,7 +64,7 @@ def test_a_file_that_the_disk_does_not_remove_keeps_no_other_one_from_going() ->
     in_cluster(test, store=ROOM_FOR_FOUR)
 
 
-def test_so_does_an_import_of_many() -> None:
+def test_batch_import_evicts_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
         await fill(world)
         machine, found = world.machines["n1"], dict[int, BatchItemResult]()
@@ -77,7 +77,7 @@ def test_so_does_an_import_of_many() -> None:
     in_cluster(test, store=ROOM_FOR_FOUR)
 
 
-def test_what_is_pinned_busy_or_the_last_copy_stays() -> None:
+def test_eviction_keeps_pinned_open_and_last_copies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
         await world.import_content("n0", "spare", SIZE)
@@ -98,7 +98,7 @@ def test_what_is_pinned_busy_or_the_last_copy_stays() -> None:
     in_cluster(test, store=ROOM_FOR_FOUR)
 
 
-def test_nothing_goes_for_what_fits_no_store() -> None:
+def test_import_evicts_nothing_when_content_exceeds_quota() -> None:
     async def test(world: SimCluster) -> None:
         await fill(world)
         with pytest.raises(NoSpace):
@@ -108,7 +108,7 @@ def test_nothing_goes_for_what_fits_no_store() -> None:
     in_cluster(test, store=ROOM_FOR_FOUR)
 
 
-def test_what_others_have_just_replaced_goes_at_once() -> None:
+def test_content_replaced_by_another_node_is_evictable_immediately() -> None:
     async def test(world: SimCluster) -> None:
         for mover in ("n0", "n1"):
             for cid in "abcd":
@@ -123,7 +123,7 @@ def test_what_others_have_just_replaced_goes_at_once() -> None:
     in_cluster(test, store=ROOM_FOR_FOUR)
 
 
-def test_a_name_that_moves_often_never_runs_out_of_room() -> None:
+def test_repeated_replacement_does_not_exhaust_quota() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(40):
             await move(world, f"n{number // 4 % 3}", content(number, SIZE))

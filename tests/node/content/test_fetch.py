@@ -109,7 +109,7 @@ def altered(honest: Answer) -> Answer:
     return lie
 
 
-def test_a_small_file_comes_in_a_reply_and_makes_a_holder() -> None:
+def test_small_file_is_fetched_inline_and_announced() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
         result = await export_one(world, "n1", 0)
@@ -124,7 +124,7 @@ def test_a_small_file_comes_in_a_reply_and_makes_a_holder() -> None:
     in_cluster(test)
 
 
-def test_the_first_read_of_a_small_task_takes_one_round_trip() -> None:
+def test_first_read_of_small_file_takes_one_round_trip() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         world.fabric.profile = LinkProfile(latency_s=0.05)
@@ -140,7 +140,7 @@ def test_the_first_read_of_a_small_task_takes_one_round_trip() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, MAX_INLINE_CONTENT_BYTES])
-def test_it_comes_so_up_to_64_kib(size: int) -> None:
+def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2, size)
         for outcome in await export_all(world, "n1", 2):
@@ -153,7 +153,7 @@ def test_it_comes_so_up_to_64_kib(size: int) -> None:
     in_cluster(test)
 
 
-def test_what_is_larger_is_downloaded() -> None:
+def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
         await export_one(world, "n1", 0)
@@ -163,7 +163,7 @@ def test_what_is_larger_is_downloaded() -> None:
     in_cluster(test)
 
 
-def test_many_come_in_few_replies_from_whoever_holds_them() -> None:
+def test_batch_export_fetches_inline_from_holder() -> None:
     """Most replicas of these tasks hold none of them: they name who does."""
 
     async def test(world: SimCluster) -> None:
@@ -185,7 +185,7 @@ def test_many_come_in_few_replies_from_whoever_holds_them() -> None:
     in_cluster(test, nodes=5)
 
 
-def test_wrong_content_is_not_kept() -> None:
+def test_corrupt_inline_content_is_discarded() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 3)
         answering(world, "n0", altered)
@@ -203,7 +203,7 @@ def test_wrong_content_is_not_kept() -> None:
     in_cluster(test)
 
 
-def test_content_of_another_generation_is_not_taken() -> None:
+def test_inline_content_for_another_manifest_is_ignored() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
 
@@ -226,7 +226,7 @@ def test_content_of_another_generation_is_not_taken() -> None:
     in_cluster(test)
 
 
-def test_a_deletion_while_the_content_comes_wins() -> None:
+def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 4)
 
@@ -265,7 +265,7 @@ def never(_honest: Answer) -> Answer:
     return answer
 
 
-def test_if_one_holder_says_nothing_another_one_gives_the_content() -> None:
+def test_inline_fetch_falls_back_to_another_holder() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 8)
         await export_all(world, "n2", 8)
@@ -277,7 +277,7 @@ def test_if_one_holder_says_nothing_another_one_gives_the_content() -> None:
     in_cluster(test)
 
 
-def test_a_small_copy_that_has_rotted_is_given_to_nobody() -> None:
+def test_corrupt_small_copy_is_refetched() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
         await export_one(world, "n1", 0)
@@ -290,7 +290,7 @@ def test_a_small_copy_that_has_rotted_is_given_to_nobody() -> None:
     in_cluster(test)
 
 
-def test_a_holder_that_answers_more_than_it_was_asked_does_no_harm() -> None:
+def test_inline_fetch_tolerates_extra_response_entries() -> None:
     def doubled(honest: Answer) -> Answer:
         async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
             return InlineContentResponse(contents=2 * (await honest(peer, message)).contents)
@@ -305,7 +305,7 @@ def test_a_holder_that_answers_more_than_it_was_asked_does_no_harm() -> None:
     in_cluster(test)
 
 
-def test_a_holder_that_says_nothing_is_not_waited_for_long() -> None:
+def test_inline_fetch_times_out_quickly_on_unresponsive_holder() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         answering(world, "n0", never)
@@ -317,7 +317,7 @@ def test_a_holder_that_says_nothing_is_not_waited_for_long() -> None:
     in_cluster(test)
 
 
-def test_the_limits_of_uploads_and_downloads_hold() -> None:
+def test_inline_fetch_honors_upload_rate() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 64, 16 * 1024)
         started = trio.current_time()
@@ -329,7 +329,7 @@ def test_the_limits_of_uploads_and_downloads_hold() -> None:
     in_cluster(test, transfer=TransferConfig(upload_rate=512 * 1024))
 
 
-def test_a_target_that_exists_is_left_as_it_is() -> None:
+def test_batch_export_keeps_existing_destination() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         world.machines["n1"].put_file("out 0", b"mine")
@@ -366,7 +366,7 @@ async def fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, bytes])
     ],
     ids=["one file changed", "all files renamed", "nothing changed"],
 )
-def test_files_of_an_earlier_version_are_not_fetched(
+def test_unchanged_files_are_copied_from_local_version(
     files: Mapping[str, bytes], most_bytes: int
 ) -> None:
     async def test(world: SimCluster) -> None:
@@ -378,7 +378,7 @@ def test_files_of_an_earlier_version_are_not_fetched(
     in_cluster(test, nodes=2)
 
 
-def test_single_files_are_found_in_folders_and_folders_in_single_files() -> None:
+def test_dedup_works_between_files_and_directories() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, "v1", PARTS)
         await fetched_bytes(world, "v1", PARTS)
@@ -393,7 +393,7 @@ def test_single_files_are_found_in_folders_and_folders_in_single_files() -> None
     in_cluster(test, nodes=2)
 
 
-def test_a_damaged_copy_is_fetched_instead() -> None:
+def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, "v1", PARTS)
         await fetched_bytes(world, "v1", PARTS)
@@ -407,7 +407,7 @@ def test_a_damaged_copy_is_fetched_instead() -> None:
     in_cluster(test, nodes=2)
 
 
-def test_content_that_was_replaced_is_not_waited_for() -> None:
+def test_fetch_fails_fast_when_content_was_replaced() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "name", 3 * PIECE_BYTES)
         (old,) = world.node("n0").services.store.tasks()

@@ -20,7 +20,7 @@ from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
 SIZE = 4 * PIECE_BYTES
 
 
-def test_list_names_what_is_here_sorted() -> None:
+def test_list_tasks_is_sorted_by_name() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "b", SIZE)
         await world.import_content("n0", "a", SIZE, pin=True)
@@ -33,7 +33,7 @@ def test_list_names_what_is_here_sorted() -> None:
     in_cluster(test)
 
 
-def test_gc_takes_what_idles_but_neither_pinned_nor_last_copies() -> None:
+def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "only", SIZE)
         await world.import_content("n0", "spare", SIZE)
@@ -52,7 +52,7 @@ def test_gc_takes_what_idles_but_neither_pinned_nor_last_copies() -> None:
     in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
 
 
-def test_gc_leaves_content_that_replaced_the_old_one_at_this_moment() -> None:
+def test_gc_keeps_content_replaced_during_collection() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         await seen_by(world, "n1")
@@ -72,7 +72,7 @@ def test_gc_leaves_content_that_replaced_the_old_one_at_this_moment() -> None:
     in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
 
 
-def test_a_time_to_live_ends_even_the_last_copy() -> None:
+def test_gc_removes_expired_last_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, ttl_s=30.0)
         assert await world.stat("n1", "report")
@@ -85,7 +85,7 @@ def test_a_time_to_live_ends_even_the_last_copy() -> None:
     in_cluster(test)
 
 
-def test_verify_finds_rot_and_gets_the_piece_again() -> None:
+def test_verify_repairs_corrupt_piece() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
@@ -100,7 +100,7 @@ def test_verify_finds_rot_and_gets_the_piece_again() -> None:
     in_cluster(test)
 
 
-def test_verify_tells_two_tags_of_one_cid_apart() -> None:
+def test_verify_reports_each_tag_separately() -> None:
     async def test(world: SimCluster) -> None:
         node = world.node("n0")
         for tag in ("v1", "v2"):
@@ -121,7 +121,7 @@ def test_verify_tells_two_tags_of_one_cid_apart() -> None:
     in_cluster(test, nodes=1)
 
 
-def test_a_task_whose_damage_cannot_be_noted_is_told_and_the_others_are_verified_too() -> None:
+def test_verify_continues_when_corruption_cannot_be_recorded() -> None:
     async def test(world: SimCluster) -> None:
         disk, store = world.machines["n1"].disk, world.node("n1").services.store
         for cid in ("a", "b"):
@@ -140,7 +140,7 @@ def test_a_task_whose_damage_cannot_be_noted_is_told_and_the_others_are_verified
     in_cluster(test)
 
 
-def test_a_task_that_the_disk_takes_no_piece_of_is_not_mended_until_it_does() -> None:
+def test_repair_succeeds_on_retry_after_write_error() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
@@ -158,7 +158,7 @@ def test_a_task_that_the_disk_takes_no_piece_of_is_not_mended_until_it_does() ->
     in_cluster(test)
 
 
-def test_waiting_for_members_says_how_many_there_are() -> None:
+def test_wait_for_members_timeout_reports_live_count() -> None:
     async def test(world: SimCluster) -> None:
         assert len(await world.node("n0").wait_for_members(3, 1.0)) == 3
         with pytest.raises(TimedOut, match="3 members are alive"):
@@ -167,7 +167,7 @@ def test_waiting_for_members_says_how_many_there_are() -> None:
     in_cluster(test)
 
 
-def test_the_ring_names_the_same_replicas_on_every_node() -> None:
+def test_all_nodes_agree_on_record_replicas() -> None:
     async def test(world: SimCluster) -> None:
         rings = [world.node(name).ring(query("report")) for name in world.running_names()]
         assert len({(ring.epoch, ring.owner, ring.replicas) for ring in rings}) == 1

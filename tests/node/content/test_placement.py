@@ -9,7 +9,7 @@ TASK = TaskId(b"t" * 16)
 NODES = [NodeId(bytes((number,)) * 16) for number in range(9)]
 
 
-def test_without_zones_tasks_spread_over_all_nodes() -> None:
+def test_placement_spreads_tasks_over_all_nodes_without_zones() -> None:
     able = dict.fromkeys(NODES, "")
     places = next_places(TASK, able, [""])
     assert sorted(places) == NODES
@@ -17,7 +17,7 @@ def test_without_zones_tasks_spread_over_all_nodes() -> None:
     assert first == set(NODES)
 
 
-def test_zones_with_the_fewest_copies_come_first() -> None:
+def test_placement_prefers_zones_with_fewest_copies() -> None:
     able = {node: "abc"[number % 3] for number, node in enumerate(NODES)}
     zones = [able[node] for node in next_places(TASK, able, ["a", "a", "b"])]
     assert zones[0] == "c"

@@ -31,7 +31,7 @@ def _holders(world: SimCluster) -> int:
     return len(_who(world))
 
 
-def test_an_import_returns_when_as_many_nodes_have_the_content_as_it_wants() -> None:
+def test_import_waits_for_requested_copies() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", LONG, copies=3)
         assert (result.copies, result.warnings) == (3, ())
@@ -41,7 +41,7 @@ def test_an_import_returns_when_as_many_nodes_have_the_content_as_it_wants() -> 
     in_cluster(test, nodes=5, transfer=SLOW)
 
 
-def test_small_new_content_reaches_the_other_copies_in_a_reply() -> None:
+def test_small_content_is_replicated_inline() -> None:
     async def test(world: SimCluster) -> None:
         for content in (b"old", b"new", b""):
             done = await world.import_content(
@@ -55,7 +55,7 @@ def test_small_new_content_reaches_the_other_copies_in_a_reply() -> None:
     in_cluster(test, nodes=2)
 
 
-def test_with_no_wait_an_import_returns_before_the_copies_are_made() -> None:
+def test_import_with_no_wait_replicates_in_background() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", LONG, copies=3, no_wait=True)
         assert (result.copies, result.warnings) == (1, ())
@@ -66,7 +66,7 @@ def test_with_no_wait_an_import_returns_before_the_copies_are_made() -> None:
 
 
 @pytest.mark.parametrize("no_wait", [False, True])
-def test_an_import_does_not_wait_for_nodes_that_do_not_exist(no_wait: bool) -> None:
+def test_import_warns_when_cluster_has_too_few_nodes(no_wait: bool) -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", SIZE, copies=4, no_wait=no_wait)
         assert result.copies == (1 if no_wait else 2)
@@ -82,7 +82,7 @@ def test_an_import_does_not_wait_for_nodes_that_do_not_exist(no_wait: bool) -> N
     in_cluster(test, nodes=2)
 
 
-def test_a_node_that_dies_before_its_copy_is_complete_is_replaced() -> None:
+def test_import_picks_another_target_when_first_one_dies() -> None:
     async def test(world: SimCluster) -> None:
         results = list[ImportResult]()
 
@@ -104,7 +104,7 @@ def test_a_node_that_dies_before_its_copy_is_complete_is_replaced() -> None:
     in_cluster(test, nodes=4, transfer=SLOW)
 
 
-def test_a_node_without_room_is_replaced_or_named() -> None:
+def test_import_skips_full_targets_and_names_them_in_warning() -> None:
     async def test(world: SimCluster) -> None:
         full = [world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES)) for _ in range(2)]
         for machine in full:
@@ -121,7 +121,7 @@ def test_a_node_without_room_is_replaced_or_named() -> None:
     in_cluster(test, nodes=2)
 
 
-def test_a_full_node_takes_smaller_copies_and_all_when_it_has_had_time() -> None:
+def test_full_target_is_offered_only_smaller_copies_during_backoff() -> None:
     async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=4 * PIECE_BYTES))
         await world.start(small.name)
@@ -142,7 +142,7 @@ def test_a_full_node_takes_smaller_copies_and_all_when_it_has_had_time() -> None
     in_cluster(test, nodes=1)
 
 
-def test_an_import_that_runs_out_of_time_says_that_the_content_is_there() -> None:
+def test_replication_timeout_reports_that_import_succeeded() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(TimedOut, match="'report' is imported, but 2 nodes do not have all"):
             await world.import_content("n0", "report", LONG, copies=2, timeout_s=3)
@@ -151,7 +151,7 @@ def test_an_import_that_runs_out_of_time_says_that_the_content_is_there() -> Non
     in_cluster(test, transfer=SLOW)
 
 
-def test_the_progress_counts_the_bytes_of_all_copies() -> None:
+def test_import_progress_counts_bytes_of_all_copies() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("long", b"x" * LONG)
         seen = list[Progress]()
@@ -165,7 +165,7 @@ def test_the_progress_counts_the_bytes_of_all_copies() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_a_batch_waits_for_the_copies_of_each_file() -> None:
+def test_batch_import_waits_for_copies_of_each_file() -> None:
     async def test(world: SimCluster) -> None:
         machine, ended = world.machines["n0"], dict[int, BatchItemResult]()
         paths = [machine.put_file(f"file-{number}", bytes((number,)) * 9) for number in range(40)]
@@ -177,7 +177,7 @@ def test_a_batch_waits_for_the_copies_of_each_file() -> None:
     in_cluster(test)
 
 
-def test_lost_copies_are_replaced() -> None:
+def test_repair_replaces_lost_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
         await trio.sleep(120)
@@ -190,7 +190,7 @@ def test_lost_copies_are_replaced() -> None:
     in_cluster(test, nodes=5)
 
 
-def test_a_lost_copy_is_replaced_also_if_the_first_choice_is_full() -> None:
+def test_repair_skips_full_targets() -> None:
     async def test(world: SimCluster) -> None:
         for _ in range(3):
             full = world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES))
@@ -206,7 +206,7 @@ def test_a_lost_copy_is_replaced_also_if_the_first_choice_is_full() -> None:
     in_cluster(test, nodes=2)
 
 
-def test_copies_for_one_node_do_not_hold_up_those_for_others() -> None:
+def test_backlog_from_one_node_does_not_starve_others() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(20):
             await world.import_content("n0", f"{number}", LONG, copies=2, no_wait=True)
@@ -217,7 +217,7 @@ def test_copies_for_one_node_do_not_hold_up_those_for_others() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-def test_copies_from_a_slow_node_do_not_hold_up_those_from_others() -> None:
+def test_slow_uploader_does_not_block_copies_from_others() -> None:
     async def test(world: SimCluster) -> None:
         slow = world.add_machine(transfer=replace(SLOW, upload_rate=LONG // 40))
         await world.start(slow.name)
@@ -240,7 +240,7 @@ def test_copies_from_a_slow_node_do_not_hold_up_those_from_others() -> None:
     in_cluster(test, nodes=2, transfer=SLOW)
 
 
-def test_a_copy_that_takes_several_turns_is_made_once() -> None:
+def test_slow_copy_resumes_across_time_slices() -> None:
     async def test(world: SimCluster) -> None:
         slow = world.add_machine(transfer=replace(SLOW, upload_rate=LONG // 100))
         await world.start(slow.name)
@@ -253,7 +253,7 @@ def test_a_copy_that_takes_several_turns_is_made_once() -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.0, 2.0, 3.0, 4.0])
-def test_a_second_import_does_not_count_a_node_that_has_just_died(after_s: float) -> None:
+def test_reimport_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         (dead,) = [name for name in _who(world) if name != "n0"]
@@ -265,7 +265,7 @@ def test_a_second_import_does_not_count_a_node_that_has_just_died(after_s: float
     in_cluster(test)
 
 
-def test_one_copy_is_enough_unless_more_are_asked_for() -> None:
+def test_import_keeps_one_copy_by_default() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n2")
@@ -275,7 +275,7 @@ def test_one_copy_is_enough_unless_more_are_asked_for() -> None:
     in_cluster(test, nodes=4)
 
 
-def test_a_full_store_evicts_a_copy_only_if_enough_others_remain() -> None:
+def test_eviction_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         (second,) = [name for name in _who(world) if name != "n0"]
@@ -292,7 +292,7 @@ def test_a_full_store_evicts_a_copy_only_if_enough_others_remain() -> None:
     in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
-def test_copies_stand_in_different_zones_first() -> None:
+def test_copies_are_spread_across_zones() -> None:
     async def test(world: SimCluster) -> None:
         for _ in range(6):
             machine = world.add_machine(zone="east" if len(world.machines) < 5 else "west")
@@ -305,7 +305,7 @@ def test_copies_stand_in_different_zones_first() -> None:
     in_cluster(test, nodes=0)
 
 
-def test_copies_that_are_wanted_do_not_idle() -> None:
+def test_idle_eviction_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
         for name in world.running_names():
@@ -319,7 +319,7 @@ def test_copies_that_are_wanted_do_not_idle() -> None:
     in_cluster(test, nodes=5, store=StoreConfig(idle_ttl_s=60.0, gc_interval_s=40.0))
 
 
-def test_many_copies_are_restored_side_by_side() -> None:
+def test_repair_restores_copies_concurrently() -> None:
     async def test(world: SimCluster) -> None:
         names = [f"part-{number}" for number in range(48)]
         for name in names:

@@ -98,7 +98,7 @@ async def publisher(cluster: Governed) -> str:
         {"piece_size": PIECE_BYTES},
     ],
 )
-def test_an_import_replaces_it(importer: str, wrong: dict[str, int]) -> None:
+def test_import_replaces_forged_manifest(importer: str, wrong: dict[str, int]) -> None:
     async def test(cluster: Governed, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE, **wrong))
         with pytest.raises(NodeUnreachable):
@@ -111,7 +111,7 @@ def test_an_import_replaces_it(importer: str, wrong: dict[str, int]) -> None:
     with_peers(test)
 
 
-def test_readers_never_get_false_bytes_and_then_the_true_ones() -> None:
+def test_export_rejects_forged_content_and_succeeds_after_import() -> None:
     async def test(cluster: Governed, liar: SimMachine) -> None:
         lie = lie_of(liar, FALSE)
         await publish(cluster, liar, lie)
@@ -124,7 +124,7 @@ def test_readers_never_get_false_bytes_and_then_the_true_ones() -> None:
     with_peers(test)
 
 
-def test_an_export_that_has_begun_gets_the_true_content() -> None:
+def test_running_export_switches_to_genuine_manifest() -> None:
     async def test(cluster: Governed, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE))
         async with trio.open_nursery() as nursery:
@@ -135,7 +135,7 @@ def test_an_export_that_has_begun_gets_the_true_content() -> None:
     with_peers(test)
 
 
-def test_of_many_importers_all_succeed() -> None:
+def test_concurrent_imports_all_succeed_over_forged_manifest() -> None:
     async def test(cluster: Governed, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE))
         async with trio.open_nursery() as nursery:
@@ -147,7 +147,7 @@ def test_of_many_importers_all_succeed() -> None:
 
 
 @pytest.mark.parametrize("content", [FALSE, CONTENT], ids=["false", "true"])
-def test_a_peer_replaces_no_true_manifest(content: bytes) -> None:
+def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
     """Also not by one that is true, but has other pieces."""
 
     async def test(cluster: Governed, liar: SimMachine) -> None:

@@ -28,7 +28,7 @@ SIZE = 4 * PIECE_BYTES
 @pytest.mark.parametrize(
     ("is_readable", "bad"), [(True, 1), (False, 0)], ids=["a bit", "its digests"]
 )
-def test_rot_is_found_and_mended_in_the_background(is_readable: bool, bad: int) -> None:
+def test_background_scrub_repairs_corruption(is_readable: bool, bad: int) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
@@ -45,7 +45,7 @@ def test_rot_is_found_and_mended_in_the_background(is_readable: bool, bad: int) 
     in_cluster(test, store=StoreConfig(scrub_age_s=100.0, gc_interval_s=10.0))
 
 
-def test_what_cannot_be_read_is_fetched_anew_and_the_other_tasks_are_read_back_too() -> None:
+def test_verify_refetches_unreadable_task_and_continues() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
@@ -59,7 +59,7 @@ def test_what_cannot_be_read_is_fetched_anew_and_the_other_tasks_are_read_back_t
     in_cluster(test)
 
 
-def test_pieces_that_have_not_come_yet_are_not_bad() -> None:
+def test_verify_ignores_missing_pieces_of_partial_download() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 8 * SIZE)
         with pytest.raises(TimedOut):
@@ -73,7 +73,7 @@ def test_pieces_that_have_not_come_yet_are_not_bad() -> None:
     in_cluster(test, transfer=slow)
 
 
-def test_a_task_that_cannot_be_mended_is_told_and_the_others_are_read_back_too() -> None:
+def test_verify_reports_unrepairable_task_and_continues() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
@@ -84,7 +84,7 @@ def test_a_task_that_cannot_be_mended_is_told_and_the_others_are_read_back_too()
     in_cluster(test)
 
 
-def test_a_task_without_a_good_copy_is_lost_and_stays_so() -> None:
+def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store = world.node("n0").services.store
@@ -99,7 +99,7 @@ def test_a_task_without_a_good_copy_is_lost_and_stays_so() -> None:
     in_cluster(test)
 
 
-def test_a_linked_file_that_has_grown_still_serves_other_nodes() -> None:
+def test_linked_file_is_still_served_after_append() -> None:
     """As a log does."""
 
     async def test(world: SimCluster) -> None:
@@ -115,7 +115,7 @@ def test_a_linked_file_that_has_grown_still_serves_other_nodes() -> None:
     in_cluster(test)
 
 
-def test_other_nodes_wait_while_a_large_linked_file_is_read_back() -> None:
+def test_export_waits_while_holder_reverifies_linked_file() -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
         store, log = world.node("n0").services.store, world.machines["n0"].put_file("log", content)
@@ -134,7 +134,7 @@ def test_other_nodes_wait_while_a_large_linked_file_is_read_back() -> None:
     in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
 
 
-def test_a_task_that_cannot_be_read_back_is_tried_again_with_pauses() -> None:
+def test_failed_reverification_is_retried_with_backoff() -> None:
     async def test(world: SimCluster) -> None:
         node, log = world.node("n0"), world.machines["n0"].put_file("log", b"x" * SIZE)
         await node.import_file(importing(log, "log", link=True))
@@ -152,7 +152,7 @@ def test_a_task_that_cannot_be_read_back_is_tried_again_with_pauses() -> None:
     in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=10.0))
 
 
-def test_a_holder_with_a_damaged_index_serves_again_by_itself() -> None:
+def test_holder_serves_content_after_index_corruption() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         index = world.node("n0").services.config.home / "store" / "index"

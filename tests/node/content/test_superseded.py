@@ -76,7 +76,7 @@ async def after_a_restart(world: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("when", [at_once, later, after_a_restart])
-def test_of_a_folder_that_is_replaced_only_the_changed_file_travels(
+def test_replaced_directory_transfers_only_changed_file(
     when: Callable[[SimCluster], Awaitable[None]],
 ) -> None:
     async def test(world: SimCluster) -> None:
@@ -93,7 +93,7 @@ def test_of_a_folder_that_is_replaced_only_the_changed_file_travels(
     in_cluster(test)
 
 
-def test_of_a_large_file_only_the_changed_pieces_travel() -> None:
+def test_replaced_file_transfers_only_changed_pieces() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         old = bytearray(b"".join(content(number, PIECE_BYTES) for number in range(20)))
@@ -106,7 +106,7 @@ def test_of_a_large_file_only_the_changed_pieces_travel() -> None:
     in_cluster(test)
 
 
-def test_replaced_content_that_nobody_needs_goes_in_the_end() -> None:
+def test_superseded_content_is_removed_after_retention_period() -> None:
     async def test(world: SimCluster) -> None:
         await replace(world)
         with pytest.raises(TaskNotFound):
@@ -120,7 +120,7 @@ def test_replaced_content_that_nobody_needs_goes_in_the_end() -> None:
         in_cluster(test)
 
 
-def test_a_deletion_drops_replaced_content_too() -> None:
+def test_delete_removes_superseded_content() -> None:
     async def test(world: SimCluster) -> None:
         await replace(world)
         await world.delete("n0", "latest")
@@ -131,7 +131,7 @@ def test_a_deletion_drops_replaced_content_too() -> None:
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
-def test_replaced_content_is_the_first_to_make_room(is_disk_full: bool) -> None:
+def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "other", SIZE)
         await move(world, "n0", content(0))
@@ -152,7 +152,7 @@ def test_replaced_content_is_the_first_to_make_room(is_disk_full: bool) -> None:
     in_cluster(test, store=StoreConfig(quota_bytes=quota_bytes))
 
 
-def test_an_import_finds_room_though_the_disk_does_not_remove_replaced_content_at_once() -> None:
+def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
     async def test(world: SimCluster) -> None:
         await replace(world)
         await world.import_content("n0", "other", SIZE)
