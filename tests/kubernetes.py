@@ -1,6 +1,6 @@
-"""What the API server of a real Kubernetes says about `deploy/helm`. Run by `make deploy`.
+"""Validate `deploy/helm` against a real Kubernetes API server. Run with `make deploy`.
 
-The API server has no machines, so no pod starts. Skipped where a program is missing.
+The cluster has no nodes, so no pod starts. The tests are skipped if a program is missing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PROGRAMS = ("etcd", "kube-apiserver", "kubectl", "helm")
 
 @pytest.fixture(scope="module")
 def settings_file(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Tells `kubectl` and `helm` of an API server on this machine."""
+    """Start a local API server and yield a kubeconfig for it."""
     if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")
     folder = tmp_path_factory.mktemp("kubernetes")
@@ -93,18 +93,18 @@ VALUES = [
 
 
 def run(*command: str | Path) -> str:
-    """Runs a program that must not even warn."""
+    """Run a program and assert that it succeeds without warnings."""
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done.stderr + done.stdout
     return done.stdout
 
 
 @pytest.mark.parametrize("values", VALUES, ids=["defaults", "all values"])
-def test_the_api_server_takes_the_chart(
+def test_api_server_accepts_chart(
     settings_file: Path, tmp_path: Path, values: dict[str, object]
 ) -> None:
     given, made = tmp_path / "values.yaml", tmp_path / "made.yaml"
-    given.write_text(json.dumps(values))  # YAML contains JSON
+    given.write_text(json.dumps(values))  # JSON is valid YAML.
     made.write_text(run("helm", "template", "cache", CHART, "--values", given))
     here = f"--kubeconfig={settings_file}"
     run("kubectl", "apply", "--server-side", "--warnings-as-errors", "-f", made, here)

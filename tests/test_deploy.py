@@ -1,4 +1,4 @@
-"""The files in `deploy/` fit the options and metrics of a node."""
+"""Tests that the files in `deploy/` match the node's options and metrics."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def promtool(*arguments: str | Path) -> None:
 
 
 @pytest.mark.parametrize("path", [RULES, DASHBOARD], ids=lambda path: path.name)
-def test_each_metric_that_is_named_exists(path: Path) -> None:
+def test_referenced_metrics_exist(path: Path) -> None:
     known = {metric.full_name for metric in METRICS if metric.kind != "histogram"}
     for metric in METRICS:
         if metric.kind == "histogram":
@@ -36,7 +36,7 @@ def test_each_metric_that_is_named_exists(path: Path) -> None:
     assert named <= known
 
 
-def test_the_documentation_says_what_to_do_about_each_alert() -> None:
+def test_every_alert_has_runbook_section() -> None:
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text())
     assert alerts
     links = re.findall(r"runbook: docs/how-to/operate-cluster\.md#(\w+)", RULES.read_text())
@@ -46,20 +46,20 @@ def test_the_documentation_says_what_to_do_about_each_alert() -> None:
 
 
 @needs_promtool
-def test_prometheus_understands_the_dashboard(tmp_path: Path) -> None:
+def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     panels = json.loads(DASHBOARD.read_text())["panels"]
     asked = [target["expr"] for panel in panels for target in panel["targets"]]
     rules = [
         {"record": f"panel_{number}", "expr": query.replace("$__rate_interval", "1m")}
         for number, query in enumerate(asked)
     ]
-    made = tmp_path / "rules.json"  # YAML contains JSON
+    made = tmp_path / "rules.json"  # JSON is valid YAML.
     made.write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
     promtool("check", "rules", made)
 
 
 @needs_promtool
-def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
+def test_alerts_fire_at_expected_times(tmp_path: Path) -> None:
     def series(name: str, instance: str, values: str, labels: str = "") -> dict[str, str]:
         named = f'{name}{{job="gossipcache",instance="{instance}"{labels}}}'
         return {"series": named, "values": values}
@@ -67,7 +67,7 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
     alive = ',state="alive"'
     inputs = [
         series("gossipcache_members", "a", "3x60", alive),
-        series("gossipcache_members", "b", "3x20 2x40", alive),  # it loses sight of one
+        series("gossipcache_members", "b", "3x20 2x40", alive),  # Loses one member.
         series("gossipcache_requests_without_room_total", "a", "0x40 1x20"),
         series("up", "a", "1x60"),
         series("up", "b", "1x50 0x10"),
@@ -100,7 +100,7 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
         "systemd/gossipcache.service",
     ],
 )
-def test_a_node_is_started_by_options_that_exist(file: str) -> None:
+def test_deployment_uses_only_existing_options(file: str) -> None:
     text = (ROOT / "deploy" / file).read_text()
     started = text[text.index("run", text.index("node")) :].partition("\n\n")[0]
     known = {name for option in node_group.commands["run"].params for name in option.opts}

@@ -1,4 +1,4 @@
-"""What strangers, web pages and holders of tokens try at a gateway, and what comes of it."""
+"""Tests for attacks on the gateway by anonymous clients, web pages and token holders."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MIB = 2**20
 
 
 class Line:
-    """A connection to a gateway for requests that no proper client sends."""
+    """A raw connection to a gateway, for sending malformed requests."""
 
     def __init__(self, door: Door) -> None:
         host, _, port = door.address.rpartition(":")
@@ -49,26 +49,26 @@ class Line:
         self.socket.close()
 
     def send(self, head: bytes, body: bytes = b"") -> None:
-        """Sends a request. Its host is added."""
+        """Send a request, appending the Host header to `head`."""
         self.socket.sendall(head + self._host + body)
 
     def status(self) -> int:
-        """The status of the next answer, which must have no body."""
+        """Read the next response, which must have no body, and return its status."""
         status = int(self._answers.readline().split()[1])
         while self._answers.readline().strip():
             pass
         return status
 
     def ends(self) -> bool:
-        """Whether the gateway ends the connection without a further answer."""
+        """Return whether the gateway closes the connection without sending anything more."""
         return self._answers.read() == b""
 
 
-# More than a token allows
+# Privilege escalation
 
 
-def test_a_reader_writes_nothing_by_a_repository_with_the_name_of_a_question(guarded: Door) -> None:
-    """`paths-info` is the one POST that a reader may send."""
+def test_read_token_cannot_write_to_repository_named_paths_info(guarded: Door) -> None:
+    """`paths-info` is the only POST endpoint that a read token may use."""
     reader, writer = bearer(READ_TOKEN), bearer(WRITE_TOKEN)
     content = b64encode(b"by a reader").decode()
     commit = json.dumps({"key": "file", "value": {"path": "a", "content": content}}).encode()
@@ -87,7 +87,7 @@ def test_a_reader_writes_nothing_by_a_repository_with_the_name_of_a_question(gua
     assert guarded("POST", f"{here}/paths-info/main", b'{"paths": []}', reader).status == 200
 
 
-def test_a_folder_of_the_gateway_is_no_task_of_the_user(doors: Doors) -> None:
+def test_frontend_root_does_not_alias_task_of_same_name(doors: Doors) -> None:
     one, _ = doors
     one.node.import_bytes(b"precious", "cache")
     assert one("DELETE", "/cache").status == 405
@@ -95,7 +95,7 @@ def test_a_folder_of_the_gateway_is_no_task_of_the_user(doors: Doors) -> None:
     assert one.node.read("cache") == b"precious"
 
 
-def test_a_signed_url_for_one_object_copies_no_other(guarded: Door) -> None:
+def test_presigned_put_cannot_copy_other_object(guarded: Door) -> None:
     guarded("PUT", "/s3/private/object", b"secret", bearer(WRITE_TOKEN))
     time = strftime("%Y%m%dT%H%M%SZ", gmtime())
     query = {
@@ -117,7 +117,7 @@ def test_a_signed_url_for_one_object_copies_no_other(guarded: Door) -> None:
     assert guarded("GET", "/s3/public/upload", headers=bearer(READ_TOKEN)).body == b"data"
 
 
-def test_a_link_for_one_upload_opens_nothing_else(guarded: Door) -> None:
+def test_lfs_upload_url_grants_no_other_access(guarded: Door) -> None:
     writer, oid = bearer(WRITE_TOKEN), hashlib.sha256(b"linked").hexdigest()
     guarded("POST", "/api/repos/create", b'{"name": "links"}', writer)
     wanted = json.dumps({"objects": [{"oid": oid, "size": 6}]}).encode()
@@ -129,12 +129,12 @@ def test_a_link_for_one_upload_opens_nothing_else(guarded: Door) -> None:
     assert guarded("PUT", f"/lfs/{oid}?{signature}", b"linked").status == 200
 
 
-# Pages in a browser
+# Browser-based attacks
 
 
 @pytest.mark.parametrize("site", ["cross-site", "same-site"])
-def test_a_page_of_another_site_includes_no_file(doors: Doors, site: str) -> None:
-    """Browsers name no origin when a page includes a script or an image."""
+def test_cross_site_subresource_request_is_refused(doors: Doors, site: str) -> None:
+    """Browsers send no Origin header when a page loads a script or an image."""
     one, _ = doors
     one("PUT", "/cache/settings.js", b"secret = 1", {"Content-Type": "text/javascript"})
     script = {"Sec-Fetch-Site": site, "Sec-Fetch-Mode": "no-cors"}
@@ -143,7 +143,7 @@ def test_a_page_of_another_site_includes_no_file(doors: Doors, site: str) -> Non
     assert one("GET", "/cache/settings.js", headers=link).status == 200
 
 
-def test_no_stored_page_acts_for_the_user_who_looks_at_it(doors: Doors) -> None:
+def test_stored_html_is_served_with_sandbox_csp(doors: Doors) -> None:
     one, _ = doors
     page = b"<script>fetch('/cache/x', {method: 'DELETE'})</script>"
     one("PUT", "/cache/page", page, {"Content-Type": "text/html"})
@@ -160,10 +160,10 @@ def test_no_stored_page_acts_for_the_user_who_looks_at_it(doors: Doors) -> None:
         assert got.headers["content-security-policy"] == "sandbox"
 
 
-# Broken words
+# Malformed input
 
 
-def test_a_type_that_is_no_header_does_not_make_a_name_unreadable(doors: Doors) -> None:
+def test_invalid_media_type_cannot_inject_headers_or_break_reads(doors: Doors) -> None:
     one, two = doors
     one("PUT", "/cache/type", b"data", {"Content-Type": "text/\xe9"})
     assert two("GET", "/cache/type").headers["content-type"] == "text/\xe9"
@@ -179,8 +179,8 @@ def test_a_type_that_is_no_header_does_not_make_a_name_unreadable(doors: Doors) 
     assert one("GET", "/s3/type?list-type=2&continuation-token=x").status == 400
 
 
-def test_a_made_up_id_of_an_upload_brings_no_headers_of_its_own(doors: Doors) -> None:
-    """The id holds the headers of the object."""
+def test_forged_upload_id_cannot_inject_headers(doors: Doors) -> None:
+    """The upload ID encodes the object's headers."""
     one, _ = doors
     made_up = {"type": "a/b", "metadata": {"set-cookie": "evil", "x-amz-meta-a": "b"}, "salt": ""}
     upload = "/s3/headers/key?uploadId=" + urlsafe_b64encode(json.dumps(made_up).encode()).decode()
@@ -192,7 +192,7 @@ def test_a_made_up_id_of_an_upload_brings_no_headers_of_its_own(doors: Doors) ->
     assert "set-cookie" not in got.headers
 
 
-def test_numbers_of_thousands_of_digits(guarded: Door) -> None:
+def test_huge_integers_do_not_cause_server_errors(guarded: Door) -> None:
     digits, writer = "9" * 5000, bearer(WRITE_TOKEN)
     guarded("PUT", "/cache/numbers", b"data", writer)
     ranged = {"Range": f"bytes={digits}-"}
@@ -212,9 +212,7 @@ BROKEN = [
 
 
 @pytest.mark.parametrize("body", BROKEN)
-def test_no_request_is_smuggled_in_a_chunk_that_a_proxy_reads_differently(
-    doors: Doors, body: bytes
-) -> None:
+def test_ambiguous_chunk_framing_cannot_smuggle_request(doors: Doors, body: bytes) -> None:
     one, _ = doors
     head = b"PUT /cache/smuggled HTTP/1.1\r\nTransfer-Encoding: chunked\r\nExpect: 100-continue\r\n"
     with Line(one) as line:
@@ -225,7 +223,7 @@ def test_no_request_is_smuggled_in_a_chunk_that_a_proxy_reads_differently(
     assert one("HEAD", "/cache/smuggled").status == 404
 
 
-def test_no_request_is_smuggled_behind_a_second_length(doors: Doors) -> None:
+def test_content_length_with_chunked_encoding_is_rejected(doors: Doors) -> None:
     one, _ = doors
     with Line(one) as line:
         line.send(
@@ -236,8 +234,8 @@ def test_no_request_is_smuggled_behind_a_second_length(doors: Doors) -> None:
         assert line.ends()
 
 
-def test_a_name_that_is_too_long_disturbs_nobody_else(doors: Doors) -> None:
-    """Small files are read and written in rounds for all clients."""
+def test_overlong_path_does_not_affect_other_requests(doors: Doors) -> None:
+    """Small reads and writes from all clients are batched together."""
     one, _ = doors
     one("PUT", "/cache/other", b"data")
     for _ in range(10):
@@ -246,7 +244,7 @@ def test_a_name_that_is_too_long_disturbs_nobody_else(doors: Doors) -> None:
     assert one("GET", "/cache/other").body == b"data"
 
 
-def test_a_disk_that_refuses_an_upload_does_not_end_the_node() -> None:
+def test_disk_error_during_upload_does_not_crash_node() -> None:
     with cluster(nodes=1, settings={"gateway.listen": "127.0.0.1:0"}) as (node,):
         door = Door(node)
         place = door("POST", "/v2/app/blobs/uploads/", b"").headers["location"]
@@ -257,8 +255,8 @@ def test_a_disk_that_refuses_an_upload_does_not_end_the_node() -> None:
         assert door("PUT", "/cache/later", bytes(2 * MIB)).status == 201
 
 
-def test_a_wrong_digest_takes_no_content_from_others(doors: Doors) -> None:
-    """Others may have put the same content while the upload went on."""
+def test_digest_mismatch_does_not_delete_uploaded_content(doors: Doors) -> None:
+    """Another client may have uploaded the same content in the meantime."""
     one, _ = doors
     layer = os.urandom(2 * MIB)
     place = one("POST", "/v2/app/blobs/uploads/", b"").headers["location"]
@@ -273,10 +271,10 @@ SPOILT: list[dict[str, object]] = [
     {"size": -1},
     {"type": "text/plain\x01"},
 ]
-"""What no gateway writes under a name."""
+"""Ref metadata that a correct gateway never writes."""
 
 
-def test_a_name_that_another_member_has_spoilt_spoils_no_list(doors: Doors) -> None:
+def test_malformed_ref_does_not_break_listings(doors: Doors) -> None:
     one, two = doors
     one("PUT", "/cache/shared/good", b"data")
     one("PUT", "/s3/shared/good", b"data")
@@ -291,8 +289,8 @@ def test_a_name_that_another_member_has_spoilt_spoils_no_list(doors: Doors) -> N
         assert any("good" in (each.text or "") or each.text == "shared" for each in listed.iter())
 
 
-def test_a_list_of_folders_has_an_end_whatever_their_names(doors: Doors) -> None:
-    """A client asks for the next page from the last folder on, which must not come again."""
+def test_prefix_pagination_terminates_for_any_key(doors: Doors) -> None:
+    """Clients use the last common prefix as the next marker, so it must not be returned again."""
     one, _ = doors
     last = quote("\U0010ffff")
     for key in (f"a/{last}x", "b"):
@@ -302,8 +300,8 @@ def test_a_list_of_folders_has_an_end_whatever_their_names(doors: Doors) -> None
     assert b"<Key>b</Key>" in one("GET", page + "a/").body
 
 
-def test_a_commit_that_another_member_has_made_up_leads_nowhere(doors: Doors) -> None:
-    """Its paths could name other places at the origin, or take all memory."""
+def test_forged_commit_with_unsafe_path_is_rejected(doors: Doors) -> None:
+    """Such paths could address other resources at the origin or exhaust memory."""
     one, two = doors
     for path in ("../../secret", "a/" * 100_000 + "a"):
         made_up = json.dumps({"files": {path: {"size": 1, "digest": ""}}}).encode()
@@ -323,15 +321,15 @@ HARD_TO_READ = {
 
 
 @pytest.mark.parametrize("document", HARD_TO_READ.values(), ids=HARD_TO_READ)
-def test_a_document_that_is_hard_to_read_is_not_read(doors: Doors, document: bytes) -> None:
-    """The first of these kept a node busy for a minute."""
+def test_pathological_xml_is_rejected(doors: Doors, document: bytes) -> None:
+    """Parsing the first of these documents would block a node for a minute."""
     one, _ = doors
     answer = one("POST", "/s3/bucket?delete", document)
     assert (answer.status, b"MalformedXML" in answer.body) == (400, True)
 
 
-def test_a_commit_has_no_more_folders_than_files(doors: Doors) -> None:
-    """Lists name each folder by its whole path, so a short commit could make a very long list."""
+def test_commit_directory_depth_and_count_are_limited(doors: Doors) -> None:
+    """Listings include each directory's full path, so a small commit could yield a huge one."""
     one, _ = doors
     one("POST", "/api/repos/create", b'{"name": "folders"}')
     digest = hashlib.sha256(b"data").hexdigest()
@@ -344,18 +342,18 @@ def test_a_commit_has_no_more_folders_than_files(doors: Doors) -> None:
         assert one("POST", "/api/models/folders/commit/main", commit).status == 400
 
 
-def test_headers_without_end_behind_an_upload(doors: Doors) -> None:
+def test_excessive_trailers_are_rejected(doors: Doors) -> None:
     one, _ = doors
     trailers = b"".join(b"x-%d: data\r\n" % number for number in range(100))
     signed = {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
     assert one("PUT", "/s3/bucket/key", b"0\r\n" + trailers + b"\r\n", signed).status == 400
 
 
-# Places and memory
+# Connection and memory exhaustion
 
 
 def serve(client: Callable[[Callable[[], Awaitable[trio.SocketStream]]], Awaitable[None]]) -> None:
-    """Runs `client` with a function that connects it to a server with two places."""
+    """Run `client` against a two-connection server, passing it a connect function."""
 
     async def give(exchange: Exchange) -> None:
         await exchange.authenticate(lambda: None)
@@ -389,7 +387,7 @@ STALLED = [
 
 
 @pytest.mark.parametrize("request_", STALLED)
-def test_clients_that_take_or_send_nothing_lose_their_places_to_others(
+def test_stalled_clients_are_evicted_for_new_clients(
     monkeypatch: pytest.MonkeyPatch, request_: bytes
 ) -> None:
     async def client(connect: Callable[[], Awaitable[trio.SocketStream]]) -> None:
@@ -405,7 +403,7 @@ def test_clients_that_take_or_send_nothing_lose_their_places_to_others(
 
 
 @pytest.mark.parametrize("request_", STALLED)
-def test_a_client_that_takes_or_sends_nothing_is_left_in_the_end(
+def test_stalled_client_is_disconnected_after_idle_timeout(
     monkeypatch: pytest.MonkeyPatch, request_: bytes
 ) -> None:
     async def client(connect: Callable[[], Awaitable[trio.SocketStream]]) -> None:
@@ -423,7 +421,7 @@ def test_a_client_that_takes_or_sends_nothing_is_left_in_the_end(
     serve(client)
 
 
-def test_requests_that_are_sent_all_at_once_take_no_memory(doors: Doors) -> None:
+def test_pipelined_requests_do_not_exhaust_memory(doors: Doors) -> None:
     one, _ = doors
     request = f"GET /cache/none HTTP/1.1\r\nHost: {one.address}\r\n\r\n".encode()
     with Line(one) as line:

@@ -1,4 +1,4 @@
-"""Who may use a gateway."""
+"""Tests for gateway authentication and authorization."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def password(token: str) -> dict[str, str]:
     return {"Authorization": "Basic " + b64encode(f"any:{token}".encode()).decode()}
 
 
-def test_each_token_has_its_right(guarded: Door) -> None:
+def test_token_permissions_are_enforced(guarded: Door) -> None:
     refused = guarded("PUT", "/cache/x", b"data")
     assert refused.status == 401
     assert refused.headers["www-authenticate"].startswith("Basic")
@@ -50,7 +50,7 @@ def test_each_token_has_its_right(guarded: Door) -> None:
     assert guarded("GET", "/cache/x", headers=proxied | page).status == 403
 
 
-def test_no_page_of_another_site_gets_in_without_tokens(doors: tuple[Door, Door]) -> None:
+def test_tokenless_gateway_refuses_foreign_host_and_origin(doors: tuple[Door, Door]) -> None:
     one, _ = doors
     assert one("GET", "/cache/", headers={"Host": "evil.example"}).status == 403
     assert one("PUT", "/cache/x", b"", {"Origin": "http://evil.example"}).status == 403
@@ -86,7 +86,7 @@ def test_every_listener_refuses_cross_site_requests() -> None:
 
 
 @pytest.mark.parametrize(("port", "scheme"), [(80, "http"), (443, "https")])
-def test_clients_leave_out_the_usual_port(port: int, scheme: str) -> None:
+def test_site_check_accepts_omitted_default_port(port: int, scheme: str) -> None:
     access = AccessPolicy(None, Address("::1", port))
 
     def come(host: str) -> None:
@@ -100,7 +100,7 @@ def test_clients_leave_out_the_usual_port(port: int, scheme: str) -> None:
             come(host)
 
 
-def test_a_refused_upload_need_not_be_sent(guarded: Door) -> None:
+def test_unauthorized_upload_is_refused_before_body(guarded: Door) -> None:
     connection = http.client.HTTPConnection(guarded.address, timeout=LIMIT_S)
     connection.putrequest("PUT", "/cache/x")
     connection.putheader("Content-Length", str(2**30))
@@ -110,7 +110,7 @@ def test_a_refused_upload_need_not_be_sent(guarded: Door) -> None:
     connection.close()
 
 
-def test_a_file_of_tokens() -> None:
+def test_token_file_is_parsed_and_validated() -> None:
     text = f"# for CI\nwrite {WRITE_TOKEN}\n\n read\t{'c' * 16} \n"
     assert parse_token_file(text, "tokens") == (("write", WRITE_TOKEN), ("read", "c" * 16))
     for wrong in ("write", "own x", "write a b", "write ä", "", "# none", "read " + "c" * 15):
@@ -118,7 +118,7 @@ def test_a_file_of_tokens() -> None:
             parse_token_file(wrong, "tokens")
 
 
-def test_a_missing_file_of_tokens_ends_the_start(tmp_path: Path) -> None:
+def test_node_refuses_to_start_when_token_file_is_missing(tmp_path: Path) -> None:
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tmp_path / "none")}
     with pytest.raises(Exception, match="cannot read the tokens"), cluster(1, settings):
         pass
@@ -136,8 +136,8 @@ def test_node_refuses_to_start_when_token_file_is_open_to_all(tmp_path: Path, mo
 
 @pytest.mark.parametrize("size", [0, 1, 2**20 + 1, 5 * 2**20])
 @pytest.mark.parametrize("waits", [False, True])
-def test_the_next_request_begins_behind_the_body(guarded: Door, size: int, waits: bool) -> None:
-    """Two requests are sent at once, and a third one on the same connection."""
+def test_pipelined_request_is_parsed_after_body(guarded: Door, size: int, waits: bool) -> None:
+    """Two requests are pipelined, and a third then reuses the connection."""
     host, _, port = guarded.address.rpartition(":")
     secret = f"Authorization: Bearer {WRITE_TOKEN}"
     put = f"PUT /cache/behind HTTP/1.1\r\nHost: x\r\n{secret}\r\nContent-Length: {size}\r\n"
@@ -164,8 +164,8 @@ def test_the_next_request_begins_behind_the_body(guarded: Door, size: int, waits
         assert answer() == (b"200", b"x" * size)
 
 
-def test_a_client_can_go_on_after_an_upload_that_was_refused_halfway(guarded: Door) -> None:
-    """It learns that its next request needs a new connection."""
+def test_client_can_continue_after_upload_is_rejected_midway(guarded: Door) -> None:
+    """The response tells the client to open a new connection for its next request."""
     connection = http.client.HTTPConnection(guarded.address, timeout=LIMIT_S)
     chunks = bearer(WRITE_TOKEN) | {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
     connection.request("PUT", "/s3/bucket/wrong", b"no length" * 2**20, chunks)

@@ -1,4 +1,4 @@
-"""What was put on one node survives the death of this node."""
+"""Tests that uploads survive the loss of the node that received them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.gateway.conftest import Door
 from tests.gateway.test_oci import push_image
 
 
-def test_what_was_put_outlives_its_node() -> None:
+def test_upload_survives_node_crash() -> None:
     with cluster(nodes=3, settings={"gateway.listen": "127.0.0.1:0"}) as nodes:
         one, two, _ = map(Door, nodes)
         data = os.urandom(2**21)
@@ -23,7 +23,7 @@ def test_what_was_put_outlives_its_node() -> None:
         assert two("GET", "/cache/file").body == b"new"
 
 
-def test_content_whose_only_node_died_is_refused_soon() -> None:
+def test_request_fails_fast_when_only_holder_is_dead() -> None:
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.copies": "1"}
     with cluster(nodes=2, settings=settings) as nodes:
         one, two = map(Door, nodes)

@@ -1,4 +1,4 @@
-"""Gateways serve no incomplete listing, because sync tools delete what it lacks."""
+"""Tests that incomplete listings fail, because sync tools delete whatever is missing."""
 
 from __future__ import annotations
 

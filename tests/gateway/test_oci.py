@@ -1,7 +1,7 @@
-"""The OCI registry: pushed to one node, pulled from another.
+"""Tests for the OCI registry, pushing to one node and pulling from another.
 
-The cases for push and pull of the conformance suite of the specification are here. `make clients`
-runs the suite's own program if it is there.
+They cover the push and pull cases of the OCI conformance suite. `make clients` runs the suite
+itself if it is installed.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def image(*layers: str, **fields: object) -> bytes:
 
 
 def push_image(door: Door, tag: str, repository: str = "app") -> bytes:
-    """Pushes an image of random content. Returns its manifest."""
+    """Push an image with random content and return its manifest."""
     manifest = image(*(push_blob(door, os.urandom(100), repository) for _ in range(2)))
     put = door("PUT", f"/v2/{repository}/manifests/{tag}", manifest, {"Content-Type": IMAGE})
     assert put.status == 201
@@ -60,7 +60,7 @@ def begin(door: Door) -> str:
     return begun.headers["location"]
 
 
-def test_the_registry_is_there(doors: Doors, guarded: Door) -> None:
+def test_version_endpoint_responds_or_requests_authentication(doors: Doors, guarded: Door) -> None:
     assert doors[0]("GET", "/v2/").status == 200
     wanted = guarded("GET", "/v2/")
     assert (wanted.status, code_of(wanted)) == (401, "UNAUTHORIZED")
@@ -69,7 +69,7 @@ def test_the_registry_is_there(doors: Doors, guarded: Door) -> None:
 
 @pytest.mark.parametrize("size", [0, 10, 70_000, 5 * 2**20])
 @pytest.mark.parametrize("way", ["post", "put", "stream", "chunks"])
-def test_a_blob_is_pushed_and_pulled(doors: Doors, way: str, size: int) -> None:
+def test_blob_round_trip(doors: Doors, way: str, size: int) -> None:
     one, two = doors
     data = os.urandom(size)
     digest = digest_of(data)
@@ -98,7 +98,7 @@ def test_a_blob_is_pushed_and_pulled(doors: Doors, way: str, size: int) -> None:
     assert (got.status, got.body, got.headers["docker-content-digest"]) == (200, data, digest)
 
 
-def test_an_upload_goes_on_where_it_was(doors: Doors) -> None:
+def test_chunked_upload_resumes_at_reported_offset(doors: Doors) -> None:
     one, _ = doors
     place = begin(one)
     assert one("PATCH", place, b"0123", {"Content-Range": "0-3"}).status == 202
@@ -112,7 +112,7 @@ def test_an_upload_goes_on_where_it_was(doors: Doors) -> None:
 
 
 @pytest.mark.parametrize("size", [10, 70_000])
-def test_wrong_content_is_refused(doors: Doors, size: int) -> None:
+def test_blob_with_wrong_digest_is_rejected(doors: Doors, size: int) -> None:
     one, _ = doors
     data, wrong = os.urandom(size), digest_of(b"other" * size)
     place = begin(one)
@@ -123,7 +123,7 @@ def test_wrong_content_is_refused(doors: Doors, size: int) -> None:
     assert one("HEAD", f"/v2/app/blobs/{wrong}").status == 404
 
 
-def test_an_upload_can_be_given_up(doors: Doors) -> None:
+def test_upload_can_be_cancelled(doors: Doors) -> None:
     one, _ = doors
     place = begin(one)
     one("PATCH", place, os.urandom(70_000))
@@ -131,7 +131,7 @@ def test_an_upload_can_be_given_up(doors: Doors) -> None:
     assert one("GET", place).status == 404
 
 
-def test_what_is_there_need_not_be_pushed(doors: Doors) -> None:
+def test_existing_blob_can_be_mounted(doors: Doors) -> None:
     one, two = doors
     digest = push_blob(one, b"shared")
     assert two("POST", f"/v2/b/blobs/uploads/?mount={digest}&from=app").status == 201
@@ -139,14 +139,14 @@ def test_what_is_there_need_not_be_pushed(doors: Doors) -> None:
     assert two("POST", f"/v2/b/blobs/uploads/?mount={missing}&from=app").status == 202
 
 
-def test_ranges_of_a_blob(doors: Doors) -> None:
+def test_blob_supports_range_requests(doors: Doors) -> None:
     one, two = doors
     place = f"/v2/app/blobs/{push_blob(one, b'0123456789')}"
     got = two("GET", place, headers={"Range": "bytes=2-4"})
     assert (got.status, got.body) == (206, b"234")
 
 
-def test_a_manifest_by_tag_and_digest(doors: Doors) -> None:
+def test_manifest_is_available_by_tag_and_digest(doors: Doors) -> None:
     one, two = doors
     manifest = push_image(one, "v1")
     digest = digest_of(manifest)
@@ -163,14 +163,14 @@ def test_a_manifest_by_tag_and_digest(doors: Doors) -> None:
     assert code_of(two("GET", "/v2/app/manifests/none")) == "MANIFEST_UNKNOWN"
 
 
-def test_a_tag_moves(doors: Doors) -> None:
+def test_push_updates_existing_tag(doors: Doors) -> None:
     one, two = doors
     for _ in range(3):
         manifest = push_image(one, "latest")
         assert two("GET", "/v2/app/manifests/latest").body == manifest
 
 
-def test_a_tag_moves_only_to_what_is_there(doors: Doors) -> None:
+def test_manifest_with_missing_blob_is_rejected(doors: Doors) -> None:
     one, _ = doors
     before = push_image(one, "whole")
     lacking = image(push_blob(one, b"config"), digest_of(b"evicted"))
@@ -184,7 +184,7 @@ def test_a_tag_moves_only_to_what_is_there(doors: Doors) -> None:
     assert one("PUT", "/v2/app/manifests/foreign", foreign).status == 201
 
 
-def test_tags_are_listed_by_pages(doors: Doors) -> None:
+def test_tag_list_is_paginated(doors: Doors) -> None:
     one, two = doors
     for tag in ("c", "a", "b"):
         push_image(one, tag, "listed")
@@ -204,7 +204,7 @@ def test_tags_are_listed_by_pages(doors: Doors) -> None:
     assert code_of(two("GET", "/v2/unlisted/tags/list")) == "NAME_UNKNOWN"
 
 
-def test_tags_are_deleted(doors: Doors) -> None:
+def test_tags_can_be_deleted_by_name_or_digest(doors: Doors) -> None:
     one, two = doors
     digest = digest_of(push_image(one, "v1", "gone"))
     manifest = two("GET", "/v2/gone/manifests/v1").body
@@ -218,8 +218,8 @@ def test_tags_are_deleted(doors: Doors) -> None:
     assert json.loads(two("GET", "/v2/gone/tags/list").body)["tags"] == ["v3"]
 
 
-def test_an_image_is_deleted_by_its_digest_although_another_repository_has_it(doors: Doors) -> None:
-    """`skopeo delete` asks for the digest of the tag, and deletes that."""
+def test_delete_by_digest_does_not_affect_other_repository(doors: Doors) -> None:
+    """`skopeo delete` resolves the tag to a digest and deletes by digest."""
     one, two = doors
     manifest = push_image(one, "v1", "mine")
     assert one("PUT", "/v2/theirs/manifests/v1", manifest).status == 201
@@ -230,7 +230,7 @@ def test_an_image_is_deleted_by_its_digest_although_another_repository_has_it(do
     assert code_of(two("DELETE", place)) == "UNSUPPORTED", "nothing is left to delete"
 
 
-def test_mirrors_of_two_registries_are_not_mixed_up(doors: Doors) -> None:
+def test_mirror_namespaces_are_isolated(doors: Doors) -> None:
     one, two = doors
     manifest = push_image(one, "v1", "docker.io/library/tool")
     assert two("GET", "/v2/library/tool/manifests/v1?ns=docker.io").body == manifest
@@ -238,7 +238,7 @@ def test_mirrors_of_two_registries_are_not_mixed_up(doors: Doors) -> None:
     assert two("GET", "/v2/library/tool/manifests/v1").status == 404
 
 
-def test_what_no_registry_takes(doors: Doors) -> None:
+def test_invalid_requests_return_oci_error_codes(doors: Doors) -> None:
     one, _ = doors
     assert code_of(one("GET", "/v2/UPPER/manifests/x")) == "NAME_INVALID"
     assert code_of(one("PUT", "/v2/app/manifests/x", b"no json")) == "MANIFEST_INVALID"
@@ -247,7 +247,7 @@ def test_what_no_registry_takes(doors: Doors) -> None:
     assert one("GET", "/v2/app").status == 404
 
 
-def test_signatures_are_found_by_what_they_sign(doors: Doors) -> None:
+def test_referrers_api_lists_manifests_by_subject(doors: Doors) -> None:
     one, two = doors
     signed = digest_of(push_image(one, "signed"))
     place = f"/v2/app/referrers/{signed}"

@@ -1,4 +1,4 @@
-"""A gateway with a certificate speaks HTTPS."""
+"""Tests for serving the gateway over HTTPS."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Place = tuple[Door, Path]
 
 
 def certificate(folder: Path) -> tuple[Path, Path]:
-    """A new certificate for 127.0.0.1 and its key, as files in PEM."""
+    """Create a self-signed certificate for 127.0.0.1 and return the PEM certificate and key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "node")])
     now = datetime.datetime.now(datetime.UTC)
@@ -54,7 +54,7 @@ def certificate(folder: Path) -> tuple[Path, Path]:
 
 @pytest.fixture(scope="module")
 def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
-    """A gateway, and the certificate by which clients know it."""
+    """Yield an HTTPS gateway and the path of its certificate."""
     cert, key = certificate(tmp_path_factory.mktemp("tls"))
     settings = {
         "gateway.listen": "127.0.0.1:0",
@@ -74,7 +74,7 @@ def connection(place: Place) -> Iterator[http.client.HTTPSConnection]:
     connection.close()
 
 
-def test_files_travel_both_ways_on_one_connection(
+def test_upload_and_download_share_one_tls_connection(
     connection: http.client.HTTPSConnection,
 ) -> None:
     for size in (0, 1, 5 * 2**20 + 1):
@@ -87,12 +87,12 @@ def test_files_travel_both_ways_on_one_connection(
             assert connection.getresponse().read() == data + (b"" if body is data else b"end")
 
 
-def test_links_to_the_gateway_begin_with_https(connection: http.client.HTTPSConnection) -> None:
+def test_generated_urls_use_https(connection: http.client.HTTPSConnection) -> None:
     connection.request("POST", "/api/repos/create", json.dumps({"name": "model"}))
     assert json.loads(connection.getresponse().read())["url"].startswith("https://127.0.0.1:")
 
 
-def test_plain_http_gets_no_answer_and_harms_nobody(
+def test_plain_http_request_fails_without_affecting_tls_clients(
     place: Place, connection: http.client.HTTPSConnection
 ) -> None:
     door, _ = place
@@ -102,7 +102,7 @@ def test_plain_http_gets_no_answer_and_harms_nobody(
     assert connection.getresponse().status == 200
 
 
-def test_a_wrong_file_is_named(tmp_path: Path) -> None:
+def test_load_tls_context_error_identifies_bad_file(tmp_path: Path) -> None:
     cert, key = map(str, certificate(tmp_path))
     (tmp_path / "other").mkdir()
     _, other_key = map(str, certificate(tmp_path / "other"))

@@ -1,4 +1,4 @@
-"""Clients without a valid token cannot keep out clients that have one."""
+"""Tests that unauthenticated clients cannot lock out authenticated ones."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ ATTACKS = {
 
 
 class Connector:
-    """Opens connections to a server, and waits until it has handled each."""
+    """A helper that opens connections and waits for the server to handle each one."""
 
     def __init__(self, port: int, streams: AsyncExitStack) -> None:
         self._port = port

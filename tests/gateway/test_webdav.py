@@ -1,4 +1,4 @@
-"""Plain HTTP at `/cache/`: put on one node, got on another."""
+"""Tests for plain HTTP and WebDAV under `/cache/`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Doors = tuple[Door, Door]
 
 
 @pytest.mark.parametrize("size", [0, 1, 2**20, 2**20 + 1, 9 * 2**20])
-def test_a_file_that_is_put_on_one_node_comes_from_the_other(doors: Doors, size: int) -> None:
+def test_file_round_trip_across_nodes(doors: Doors, size: int) -> None:
     one, two = doors
     data = os.urandom(size)
     path = f"/cache/dir/file-{size}"
@@ -30,7 +30,7 @@ def test_a_file_that_is_put_on_one_node_comes_from_the_other(doors: Doors, size:
     assert (head.status, head.headers["content-length"], head.body) == (200, str(size), b"")
 
 
-def test_a_body_of_unknown_length(doors: Doors) -> None:
+def test_put_accepts_chunked_body(doors: Doors) -> None:
     one, two = doors
     parts = [os.urandom(300_000) for _ in range(10)]
     assert one("PUT", "/cache/chunked", iter(parts)).status == 201
@@ -38,7 +38,7 @@ def test_a_body_of_unknown_length(doors: Doors) -> None:
 
 
 @pytest.mark.parametrize("folder", ["cache", "s3/bucket"])
-def test_a_connection_stays_open_for_the_next_file(doors: Doors, folder: str) -> None:
+def test_connection_is_kept_alive_after_put(doors: Doors, folder: str) -> None:
     connection = http.client.HTTPConnection(doors[0].address, timeout=10)
     with closing(connection):
         for number in range(3):
@@ -49,7 +49,7 @@ def test_a_connection_stays_open_for_the_next_file(doors: Doors, folder: str) ->
             assert not select.select([connection.sock], [], [], 0.1)[0], "the node closed it"
 
 
-def test_ranges(doors: Doors) -> None:
+def test_get_supports_range_requests(doors: Doors) -> None:
     one, two = doors
     one("PUT", "/cache/ranges", b"0123456789")
     some = two("GET", "/cache/ranges", headers={"Range": "bytes=5-6"})
@@ -61,7 +61,7 @@ def test_ranges(doors: Doors) -> None:
     assert two("GET", "/cache/ranges", headers=old).status == 200
 
 
-def test_a_name_moves_to_other_content(doors: Doors) -> None:
+def test_path_can_be_overwritten_and_deleted(doors: Doors) -> None:
     one, two = doors
     for number in range(3):
         assert one("PUT", "/cache/moves", b"%d" % number).status == 201
@@ -73,7 +73,7 @@ def test_a_name_moves_to_other_content(doors: Doors) -> None:
     assert one("GET", "/cache/moves").body == b"0"
 
 
-def test_conditions(doors: Doors) -> None:
+def test_conditional_requests_compare_etags(doors: Doors) -> None:
     one, two = doors
     fresh = {"If-None-Match": "*"}
     assert one("PUT", "/cache/only", b"first", fresh).status == 201
@@ -90,7 +90,7 @@ def test_conditions(doors: Doors) -> None:
     assert one("DELETE", "/cache/only", headers={"If-Match": etag}).status == 204
 
 
-def test_content_itself(doors: Doors) -> None:
+def test_cas_path_verifies_digest_and_forbids_delete(doors: Doors) -> None:
     one, two = doors
     digest = hashlib.sha256(b"content").hexdigest()
     assert two("GET", f"/cache/cas/{digest}").status == 404
@@ -102,7 +102,7 @@ def test_content_itself(doors: Doors) -> None:
     assert one("DELETE", f"/cache/cas/{digest}").status == 405, "names may need it"
 
 
-def test_folders(doors: Doors) -> None:
+def test_get_directory_returns_html_index(doors: Doors) -> None:
     one, two = doors
     for path in ("a%20b.whl", "sub/1", "sub/2", "sub/deep/3", "z%3C"):
         one("PUT", f"/cache/folder/{path}", path.encode())
@@ -115,7 +115,7 @@ def test_folders(doors: Doors) -> None:
     assert two("GET", "/cache/folde").status == 404
 
 
-def test_webdav(doors: Doors) -> None:
+def test_webdav_propfind_mkcol_and_options(doors: Doors) -> None:
     one, two = doors
     one("PUT", "/cache/dav/file", b"data")
     one("PUT", "/cache/dav/sub/file", b"data")
@@ -131,7 +131,7 @@ def test_webdav(doors: Doors) -> None:
     assert two("OPTIONS", "/cache/").headers["dav"] == "1"
 
 
-def test_what_a_path_cannot_be(doors: Doors) -> None:
+def test_invalid_paths_and_methods_are_rejected(doors: Doors) -> None:
     one, _ = doors
     assert one("PUT", "/cache/folder/", b"data").status == 405
     assert one("PUT", "/cache", b"data").status == 405

@@ -1,6 +1,6 @@
-"""The Hugging Face Hub: uploaded to one node, downloaded from another.
+"""Tests for the Hugging Face Hub API, uploading to one node and downloading from another.
 
-`make clients` does the same with huggingface_hub itself.
+`make clients` runs similar tests with huggingface_hub itself.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ JSON = {"Content-Type": "application/json"}
 
 
 def ask(door: Door, method: str, path: str, body: object = None, **headers: str) -> Any:
-    """The JSON in an answer that must be a success."""
+    """Send a request, assert that it succeeds and return the JSON body."""
     answer = tell(door, method, path, body, **headers)
     assert answer.status == 200, answer
     return json.loads(answer.body) if answer.body else None
@@ -42,7 +42,7 @@ def small(path: str, data: bytes) -> dict[str, Any]:
 
 
 def commit(door: Door, repository: str, *lines: Mapping[str, Any], parent: str = "") -> Answer:
-    """Commits to the branch `main`."""
+    """Commit to the `main` branch."""
     header = {"summary": "a title", "description": ""} | (
         {"parentCommit": parent} if parent else {}
     )
@@ -58,7 +58,7 @@ def commit_id(answer: Answer) -> str:
 
 
 def upload(door: Door, repository: str, data: bytes, **headers: str) -> str:
-    """Puts content by Git LFS, if it is not there yet, and returns its id."""
+    """Upload content through Git LFS unless it is already stored, and return its OID."""
     oid = hashlib.sha256(data).hexdigest()
     batch = {"operation": "upload", "objects": [{"oid": oid, "size": len(data)}]}
     (told,) = ask(door, "POST", f"/{repository}.git/info/lfs/objects/batch", batch, **headers)[
@@ -74,7 +74,7 @@ def large(path: str, oid: str) -> dict[str, Any]:
     return {"key": "lfsFile", "value": {"path": path, "algo": "sha256", "oid": oid}}
 
 
-def test_a_model_that_is_uploaded_to_one_node_comes_from_the_other(doors: Doors) -> None:
+def test_model_round_trip_across_nodes(doors: Doors) -> None:
     one, two = doors
     create(one, "model")
     weights = os.urandom(3 * 2**20)
@@ -105,7 +105,7 @@ def git_id(data: bytes) -> str:
     return hashlib.sha1(b"blob %d\0" % len(data) + data).hexdigest()
 
 
-def test_what_is_there_need_not_be_sent_again(doors: Doors) -> None:
+def test_upload_is_skipped_for_stored_content(doors: Doors) -> None:
     one, two = doors
     create(one, "again")
     upload(one, "me/again", b"weights")
@@ -119,7 +119,7 @@ def test_what_is_there_need_not_be_sent_again(doors: Doors) -> None:
     assert [file.get("oid") for file in plan["files"]] == [git_id(b"a"), oid, None]
 
 
-def test_a_branch_moves_and_its_commits_stay(doors: Doors) -> None:
+def test_branches_and_tags_track_immutable_commits(doors: Doors) -> None:
     one, two = doors
     create(one, "moves", "dataset")
     first = commit_id(commit(one, "datasets/me/moves", small("a/x", b"1"), small("b", b"1")))
@@ -144,7 +144,7 @@ def test_a_branch_moves_and_its_commits_stay(doors: Doors) -> None:
     assert tell(one, "POST", "/api/datasets/me/moves/branch/v1", {}).status == 409
 
 
-def test_commits_at_the_same_time_are_all_kept_and_stored_once(doors: Doors) -> None:
+def test_concurrent_commits_are_all_kept_and_stored_once(doors: Doors) -> None:
     one, two = doors
     create(one, "many")
     before = len(one.node.tasks("hub/models/me/many"))
@@ -159,7 +159,7 @@ def test_commits_at_the_same_time_are_all_kept_and_stored_once(doors: Doors) -> 
     assert len(one.node.tasks("hub/models/me/many")) == before + 4
 
 
-def test_the_files_of_a_folder(doors: Doors) -> None:
+def test_tree_and_paths_info_list_directory_entries(doors: Doors) -> None:
     one, two = doors
     create(one, "tree")
     commit_id(commit(one, "models/me/tree", *(small(path, b"") for path in ("a", "b/c", "b/d/e"))))
@@ -175,7 +175,7 @@ def test_the_files_of_a_folder(doors: Doors) -> None:
     assert [entry["path"] for entry in json.loads(form.body)] == ["b", "b/c"]
 
 
-def test_clients_tell_apart_what_is_missing(doors: Doors) -> None:
+def test_not_found_responses_have_distinct_error_codes(doors: Doors) -> None:
     one, two = doors
     create(one, "there")
     for path, code in (
@@ -197,8 +197,8 @@ def test_clients_tell_apart_what_is_missing(doors: Doors) -> None:
     assert one("GET", "/api/models/me/there").status == 404
 
 
-def test_a_repository_that_is_there_is_not_made_again(doors: Doors) -> None:
-    """Clients ask for this before each upload."""
+def test_creating_existing_repository_stores_nothing(doors: Doors) -> None:
+    """Clients send this request before every upload."""
     one, _ = doors
     create(one, "twice")
     before = len(one.node.tasks())
@@ -206,7 +206,7 @@ def test_a_repository_that_is_there_is_not_made_again(doors: Doors) -> None:
     assert (again.status, len(one.node.tasks())) == (409, before)
 
 
-def test_the_rest_of_a_repository_can_be_deleted_after_a_failure(doors: Doors) -> None:
+def test_repository_deletion_removes_main_last_so_it_can_be_retried(doors: Doors) -> None:
     one, _ = doors
     create(one, "rest")
     ask(one, "POST", "/api/models/me/rest/tag/main", {"tag": "v1"})
@@ -215,7 +215,7 @@ def test_the_rest_of_a_repository_can_be_deleted_after_a_failure(doors: Doors) -
     assert (last["cid"], last["tag"]) == ("hub/models/me/rest", "main")
 
 
-def test_an_id_without_an_owner(doors: Doors) -> None:
+def test_repository_without_owner_gets_default_namespace(doors: Doors) -> None:
     one, two = doors
     told = ask(one, "POST", "/api/repos/create", {"name": "alone", "type": "model"})
     assert told["url"].endswith("/gossipcache/alone")
@@ -224,7 +224,7 @@ def test_an_id_without_an_owner(doors: Doors) -> None:
     assert two("GET", "/gossipcache/alone/resolve/main/a").body == b"1"
 
 
-def test_what_a_commit_cannot_have(doors: Doors) -> None:
+def test_invalid_commits_and_repository_names_are_rejected(doors: Doors) -> None:
     one, _ = doors
     create(one, "strict")
     missing = large("w", hashlib.sha256(b"never sent").hexdigest())
@@ -249,14 +249,14 @@ def test_what_a_commit_cannot_have(doors: Doors) -> None:
     assert tell(one, "POST", "/api/repos/create", taken).status == 400
 
 
-def test_tokens(guarded: Door) -> None:
+def test_hub_api_enforces_token_permissions(guarded: Door) -> None:
     writing = {"Authorization": f"Bearer {WRITE_TOKEN}"}
     reading = {"Authorization": f"Bearer {READ_TOKEN}"}
     name = {"name": "guarded", "organization": "me"}
     assert tell(guarded, "POST", "/api/repos/create", name).status == 401
     assert tell(guarded, "POST", "/api/repos/create", name, **reading).status == 403
     ask(guarded, "POST", "/api/repos/create", name, **writing)
-    oid = upload(guarded, "me/guarded", b"x" * 2**21, **writing)  # whose PUT has no token
+    oid = upload(guarded, "me/guarded", b"x" * 2**21, **writing)  # The PUT sends no token.
     for link in (f"/lfs/{oid}", f"/lfs/{oid}?until=9999999999&signature={'0' * 64}"):
         assert guarded("PUT", link, b"x" * 2**21).status == 401
     info = "/api/models/me/guarded/paths-info/main"
@@ -264,7 +264,7 @@ def test_tokens(guarded: Door) -> None:
     assert guarded("GET", "/api/models/me/guarded").status == 401
 
 
-def test_a_model_survives_the_node_that_got_it() -> None:
+def test_model_survives_crash_of_receiving_node() -> None:
     with cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as nodes:
         doors = [Door(node) for node in nodes]
         create(doors[0], "model")

@@ -1,4 +1,4 @@
-"""Nothing that a peer publishes makes a gateway serve other bytes than the origin's."""
+"""Tests that a malicious peer cannot make the mirror serve content other than the origin's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Models that the cluster does not have come from the Hub on the internet, each file once."""
+"""Tests for fetching missing models from the upstream Hub, once per cluster."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ PATIENCE_OF_CLIENTS_S = 10.0
 
 
 class CountingHub(ThreadingHTTPServer):
-    """A Hub on loopback with the model `me/model`. It counts its answers by path."""
+    """A fake Hub on loopback that serves `me/model` and counts requests by path."""
 
     daemon_threads = True
 
@@ -54,17 +54,17 @@ class CountingHub(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.answers: Counter[str] = Counter()
         self.came = threading.Event()
-        """Set when a file is wanted."""
+        """Set when a file is requested."""
         self.holds_back = False
-        """Whether the next file ends in its middle, with the connection open."""
+        """Whether to stall halfway through the next file, leaving the connection open."""
         self.breaks_after: int | None = None
-        """The connection for a file breaks after so many bytes."""
+        """Number of bytes after which each file response is cut off."""
         self.says: bytes | None = None
-        """What comes instead of each file."""
+        """Body to send in place of every file."""
         self.is_silent = False
-        """Whether questions get no answer."""
+        """Whether to leave requests without a response."""
         self.leads_to = ""
-        """The server to which the next request for a file is redirected."""
+        """Server to redirect the next file request to."""
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     @property
@@ -121,11 +121,11 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(data[:sent_bytes])
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002
-        """Silent."""
+        """Suppress the request log."""
 
 
 def entry(path: str, data: bytes) -> dict[str, object]:
-    """A file in the list of the Hub. Large files are in Git LFS."""
+    """Return the Hub's tree entry for a file, with Git LFS metadata if it is large."""
     told = {"type": "file", "path": path, "size": len(data), "oid": git_id(data)}
     if len(data) > 2**20:
         told["lfs"] = {"oid": hashlib.sha256(data).hexdigest(), "size": len(data)}
@@ -144,7 +144,7 @@ def settings(hub: CountingHub) -> dict[str, object]:
 
 
 def download(door: Door) -> dict[str, bytes]:
-    """All files of the model, several at once, as clients do."""
+    """Download all of the model's files concurrently, as clients do."""
     about = json.loads(get(door, "/api/models/me/model/revision/main"))
     assert (about["sha"], about["pipeline_tag"]) == (COMMIT, "x")
     names = [file["rfilename"] for file in about["siblings"]]
@@ -154,7 +154,7 @@ def download(door: Door) -> dict[str, bytes]:
 
 
 def get(door: Door, path: str) -> bytes:
-    """A file. Clients try again too if the node is busy."""
+    """Return the response body, retrying on 503 and 504 as clients do."""
     for _ in range(5):
         answer = door("GET", path)
         if answer.status == 200:
@@ -164,7 +164,7 @@ def get(door: Door, path: str) -> bytes:
     raise AssertionError(answer)
 
 
-def test_the_origin_sends_each_file_once_to_a_cluster(hub: CountingHub) -> None:
+def test_origin_sends_each_file_once_per_cluster(hub: CountingHub) -> None:
     with cluster(nodes=3, settings=settings(hub)) as nodes:
         doors = [Door(node) for node in nodes]
         with ThreadPoolExecutor(3) as pool:
@@ -183,7 +183,7 @@ def test_the_origin_sends_each_file_once_to_a_cluster(hub: CountingHub) -> None:
         assert doors[2]("GET", f"/me/model/resolve/{own}/empty").body == b""
 
 
-def test_another_node_takes_over_when_the_one_that_downloads_dies(hub: CountingHub) -> None:
+def test_download_fails_over_when_fetching_node_dies(hub: CountingHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/weights/0.bin"
     with cluster(nodes=3, settings=settings(hub)) as nodes, ThreadPoolExecutor(2) as pool:
         doors = [Door(node) for node in nodes]
@@ -201,7 +201,7 @@ def test_another_node_takes_over_when_the_one_that_downloads_dies(hub: CountingH
         assert lost.exception() is not None
 
 
-def test_another_node_takes_over_although_the_one_that_downloaded_is_back(hub: CountingHub) -> None:
+def test_download_fails_over_when_fetching_node_restarts(hub: CountingHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/weights/0.bin"
     with cluster(nodes=3, settings=settings(hub)) as nodes, ThreadPoolExecutor(2) as pool:
         doors = [Door(node) for node in nodes]
@@ -213,7 +213,7 @@ def test_another_node_takes_over_although_the_one_that_downloaded_is_back(hub: C
         assert get(doors[1], path) == FILES["weights/0.bin"]
 
 
-def test_the_branches_of_a_model_that_nobody_has_used(hub: CountingHub) -> None:
+def test_refs_of_uncached_model_come_from_origin(hub: CountingHub) -> None:
     with cluster(nodes=1, settings=settings(hub)) as (node,):
         refs = json.loads(get(Door(node), "/api/models/me/model/refs"))
         assert [each["name"] for each in refs["branches"]] == ["main"]
@@ -260,13 +260,13 @@ def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) ->
 
 
 def make_old(node: LocalNode) -> None:
-    """Lets the cluster ask the origin again for the branch."""
+    """Backdate the cached branch, so that the next request revalidates it with the origin."""
     branch = "hub/models/me/model", "main"
     value = json.loads(node.read(*branch)) | {"modified_at": 1}
     node.import_bytes(json.dumps(value).encode(), *branch, replace=True)
 
 
-def test_a_branch_that_has_not_moved_is_not_stored_again(hub: CountingHub) -> None:
+def test_unchanged_branch_is_not_stored_again(hub: CountingHub) -> None:
     with cluster(nodes=1, settings=settings(hub)) as (node,):
         get(Door(node), "/api/models/me/model")
         before = len(node.tasks())
@@ -276,7 +276,7 @@ def test_a_branch_that_has_not_moved_is_not_stored_again(hub: CountingHub) -> No
         assert len(node.tasks()) == before
 
 
-def test_an_origin_that_does_not_answer_keeps_no_client_waiting(hub: CountingHub) -> None:
+def test_stale_branch_is_served_promptly_when_origin_hangs(hub: CountingHub) -> None:
     with cluster(nodes=1, settings=settings(hub)) as (node,):
         get(Door(node), "/api/models/me/model")
         make_old(node)
@@ -287,7 +287,7 @@ def test_an_origin_that_does_not_answer_keeps_no_client_waiting(hub: CountingHub
 
 
 async def download_by_itself(hub: CountingHub, path: str, size: int) -> bytes:
-    """What a node gets of a file that has this size by the list of the Hub."""
+    """Download a file of the listed `size` directly from the origin, without a cluster."""
     origin, data = UpstreamHub(hub.address), b""
     async with trio.open_nursery() as nursery:
         await nursery.start(origin.run)
@@ -299,7 +299,7 @@ async def download_by_itself(hub: CountingHub, path: str, size: int) -> bytes:
     return data
 
 
-async def test_a_download_goes_on_as_long_as_each_connection_brings_something(
+async def test_download_retries_while_each_attempt_makes_progress(
     hub: CountingHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
@@ -310,7 +310,7 @@ async def test_a_download_goes_on_as_long_as_each_connection_brings_something(
 
 
 @pytest.mark.parametrize("said", [b"", b"<html>Log in first</html>"])
-async def test_a_file_that_the_origin_lists_and_does_not_give_is_given_up(
+async def test_download_stops_retrying_when_origin_sends_short_body(
     hub: CountingHub, monkeypatch: pytest.MonkeyPatch, said: bytes
 ) -> None:
     monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
@@ -321,10 +321,10 @@ async def test_a_file_that_the_origin_lists_and_does_not_give_is_given_up(
 
 
 @pytest.mark.parametrize(("version", "status"), [("1.1", b"100"), ("1.0", b"200")])
-async def test_a_client_is_asked_for_patience_if_it_knows_the_words(
+async def test_interim_response_is_sent_only_to_http_1_1_clients(
     version: str, status: bytes
 ) -> None:
-    """A proxy that speaks HTTP/1.0 would take the status 100 for the answer."""
+    """An HTTP/1.0 proxy would treat the 100 status as the final response."""
 
     async def answer(exchange: Exchange) -> None:
         await exchange.send_interim_response()
@@ -343,7 +343,7 @@ async def test_a_client_is_asked_for_patience_if_it_knows_the_words(
         nursery.cancel_scope.cancel()
 
 
-def test_the_authority_of_an_origin_can_be_told(
+def test_origin_ca_can_be_set_with_ssl_cert_file(
     hub: CountingHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cert, key = certificate(tmp_path)
@@ -360,7 +360,7 @@ def test_the_authority_of_an_origin_can_be_told(
         assert download(Door(node)) == FILES
 
 
-def test_a_redirect_leads_to_no_other_server_of_this_machine(hub: CountingHub) -> None:
+def test_redirect_to_other_local_server_is_refused(hub: CountingHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/config.json"
     with cluster(nodes=1, settings=settings(hub)) as (node,):
         door = Door(node)
@@ -389,7 +389,7 @@ def test_a_redirect_leads_to_no_other_server_of_this_machine(hub: CountingHub) -
         ("http://10.0.0.1", "http://10.0.0.2/file", False),
     ],
 )
-async def test_a_public_origin_cannot_reach_into_private_networks(
+async def test_public_origin_cannot_redirect_to_private_address(
     origin: str, target: str, is_allowed: bool
 ) -> None:
     request = httpx2.Request("GET", target)

@@ -1,4 +1,4 @@
-"""The protocol of Amazon S3: put on one node, got from the other."""
+"""Tests for the S3 API, writing to one node and reading from another."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Answer, Doo
 
 Doors = tuple[Door, Door]
 SECRET = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
-"""The secret key of the examples in the documentation of AWS."""
+"""The secret key used in the examples in the AWS documentation."""
 EMPTY = hashlib.sha256().hexdigest()
 
 
 def texts(answer: Answer, name: str) -> list[str]:
-    """The texts of all elements of this name in an answer."""
+    """Return the text of every XML element called `name` in a response."""
     found = ElementTree.fromstring(answer.body).iter()
     return [one.text or "" for one in found if one.tag.rpartition("}")[2] == name]
 
@@ -45,7 +45,7 @@ def texts(answer: Answer, name: str) -> list[str]:
 def example(
     method: str, target: str, signed: Mapping[str, str], signature: str = "", *, host: str = ""
 ) -> HttpRequest:
-    """A request of the documentation, which was signed on 24 May 2013."""
+    """Build a request from the AWS documentation, signed on 24 May 2013."""
     headers = {
         "host": host or "examplebucket.s3.amazonaws.com",
         "x-amz-content-sha256": EMPTY,
@@ -94,7 +94,7 @@ def example(
         ),
     ],
 )
-def test_signatures_of_the_documentation(
+def test_sigv4_matches_aws_examples(
     method: str, target: str, headers: Mapping[str, str], signature: str
 ) -> None:
     claim = parse_sigv4(example(method, target, headers, signature))
@@ -103,7 +103,7 @@ def test_signatures_of_the_documentation(
     assert not claim.is_signed_by("another")
 
 
-def test_the_signed_url_of_the_documentation() -> None:
+def test_presigned_url_matches_aws_example() -> None:
     query = {
         "X-Amz-Algorithm": "AWS4-HMAC-SHA256",
         "X-Amz-Credential": "AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request",
@@ -120,15 +120,15 @@ def test_the_signed_url_of_the_documentation() -> None:
     assert claim.not_after - claim.not_before == 86400 + 900
 
 
-def test_a_signature_covers_the_bytes_of_a_header() -> None:
-    """Here "à" is in UTF-8, as of clients in Go. Its second byte alone would be a space."""
+def test_canonical_request_preserves_header_bytes() -> None:
+    """Go clients send "à" as UTF-8, and its second byte is a no-break space in Latin-1."""
     headers = {"x-amz-meta-a": "à  la carte".encode().decode("latin-1")}
     signed = build_canonical_request(example("GET", "/", headers), list(headers), "")
     assert "x-amz-meta-a:à la carte\n".encode() in signed
 
 
 def chunked_example() -> tuple[ChunkSignatureVerifier, bytes]:
-    """The body of the documentation in chunks, and what checks it."""
+    """Return the signature verifier and body for the AWS chunked upload example."""
     headers = {
         "x-amz-storage-class": "REDUCED_REDUNDANCY",
         "x-amz-content-sha256": "STREAMING-AWS4-HMAC-SHA256-PAYLOAD",
@@ -154,7 +154,7 @@ def chunked_example() -> tuple[ChunkSignatureVerifier, bytes]:
 
 
 @pytest.mark.parametrize("step", [1, 7, 1000, 100_000])
-def test_the_chunks_of_the_documentation(step: int) -> None:
+def test_chunked_upload_matches_aws_example(step: int) -> None:
     signatures, body = chunked_example()
     chunks = AwsChunkedDecoder(signatures)
     found = b"".join(chunks.decode(body[at : at + step]) for at in range(0, len(body), step))
@@ -162,7 +162,7 @@ def test_the_chunks_of_the_documentation(step: int) -> None:
     assert chunks.finish() == {}
 
 
-def test_the_headers_behind_the_chunks_of_the_documentation() -> None:
+def test_signed_trailers_match_aws_example() -> None:
     request = example("PUT", "/examplebucket/chunkObject.txt", {}, "?")
     claim = parse_sigv4(request)
     assert claim is not None
@@ -187,7 +187,7 @@ def test_the_headers_behind_the_chunks_of_the_documentation() -> None:
                 chunks.finish()
 
 
-def test_wrong_chunks() -> None:
+def test_invalid_chunks_are_rejected() -> None:
     signatures, body = chunked_example()
     with pytest.raises(IntegrityError, match="signature"):
         AwsChunkedDecoder(signatures).decode(body.replace(b"aaa\r", b"aab\r"))
@@ -201,7 +201,7 @@ def test_wrong_chunks() -> None:
 
 
 def signed(door: Door, method: str, target: str, body: bytes, token: str, at: float) -> Answer:
-    """Sends a request that was signed with this token at this time."""
+    """Send a request signed with `token` at time `at`."""
     time = format_utc(at).translate(str.maketrans(" ", "T", "-:"))
     headers = {
         "host": door.address,
@@ -221,7 +221,7 @@ def signed(door: Door, method: str, target: str, body: bytes, token: str, at: fl
     return door(method, target, body, authorized(signature))
 
 
-def test_a_token_is_the_secret_key(guarded: Door) -> None:
+def test_gateway_token_is_used_as_secret_key(guarded: Door) -> None:
     now = time.time()
     assert signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", WRITE_TOKEN, now).status == 200
     assert signed(guarded, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now).body == b"data"
@@ -237,8 +237,8 @@ def test_a_token_is_the_secret_key(guarded: Door) -> None:
     assert guarded("GET", "/s3/bucket/x", headers=malformed).status == 400
 
 
-def test_the_older_signature_of_urls() -> None:
-    """What `generate_presigned_url` of boto3 returns."""
+def test_sigv2_presigned_url_is_verified() -> None:
+    """This is the format that boto3's `generate_presigned_url` returns by default."""
     target = (
         "/s3/bucket/a%20b?response-content-type=a%2Fb&AWSAccessKeyId=any"
         "&Signature=qTtyyiAqaxgvEycEQuAuCfT%2FctI%3D&Expires=1798070327"
@@ -251,7 +251,7 @@ def test_the_older_signature_of_urls() -> None:
 
 
 @pytest.mark.parametrize("key", ["a b+c%é&<>\"'", "a//b/", "/a", "../a", "k" * 1024, "é" * 512])
-def test_any_key(doors: Doors, key: str) -> None:
+def test_unusual_keys_round_trip(doors: Doors, key: str) -> None:
     one, two = doors
     bucket = "any-key" + "-" * 55 + "b"
     put = one("PUT", f"/s3/{bucket}/{quote(key)}", key.encode(), {"x-amz-meta-a": "b"})
@@ -267,7 +267,7 @@ def test_any_key(doors: Doors, key: str) -> None:
     assert one("GET", f"/s3/{bucket}/{quote(key)}").status == 404
 
 
-def test_lists(doors: Doors) -> None:
+def test_list_objects_paginates_with_prefix_and_delimiter(doors: Doors) -> None:
     one, two = doors
     keys = ["a", "b/", "b/1", "b/2", "c", "d/1", "d/2/3", "e"]
     for key in keys:
@@ -296,7 +296,7 @@ def test_lists(doors: Doors) -> None:
     assert two("GET", "/s3/lists?max-keys=x").status == 400
 
 
-def test_buckets(doors: Doors) -> None:
+def test_buckets_can_be_created_listed_and_deleted(doors: Doors) -> None:
     one, two = doors
     assert two("HEAD", "/s3/made").status == 404
     assert texts(two("GET", "/s3/made"), "Code") == ["NoSuchBucket"]
@@ -317,7 +317,7 @@ def test_buckets(doors: Doors) -> None:
     assert texts(one("PUT", "/s3/No_Bucket"), "Code") == ["InvalidBucketName"]
 
 
-def test_conditions_and_ranges(doors: Doors) -> None:
+def test_conditional_and_range_requests(doors: Doors) -> None:
     one, two = doors
     path = "/s3/conditions/key"
     etag = one("PUT", path, b"0123456789", {"If-None-Match": "*"}).headers["etag"]
@@ -331,7 +331,7 @@ def test_conditions_and_ranges(doors: Doors) -> None:
     assert one("GET", path).body == b"second"
 
 
-def test_the_content_is_checked(doors: Doors) -> None:
+def test_put_rejects_checksum_mismatch(doors: Doors) -> None:
     one, _ = doors
     path, data = "/s3/checked/key", b"data" * 1000
     right = hashlib.sha256(data).hexdigest()
@@ -346,8 +346,8 @@ def test_the_content_is_checked(doors: Doors) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 5, 3 * 2**20])
-def test_unsigned_chunks_with_a_checksum_behind_them(doors: Doors, size: int) -> None:
-    """As boto3 sends them over TLS."""
+def test_unsigned_chunked_upload_verifies_trailing_checksum(doors: Doors, size: int) -> None:
+    """This is how boto3 uploads over TLS."""
     one, two = doors
     data, path = os.urandom(size), f"/s3/chunks/{size}"
     headers = {
@@ -366,8 +366,7 @@ def test_unsigned_chunks_with_a_checksum_behind_them(doors: Doors, size: int) ->
     assert (got.body, got.headers["content-encoding"]) == (data, "gzip")
 
 
-def test_multipart_uploads(doors: Doors) -> None:
-    """The parts come in any order, and to different nodes."""
+def test_multipart_upload_accepts_parts_in_any_order_on_any_node(doors: Doors) -> None:
     one, two = doors
     path, parts = "/s3/parts/key", [os.urandom(2**20 + 5), b"", b"end"]
     begun = one("POST", f"{path}?uploads", headers={"Content-Type": "x/y", "x-amz-meta-a": "b"})
@@ -401,7 +400,7 @@ def test_multipart_uploads(doors: Doors) -> None:
     assert two("DELETE", f"{path}?uploadId={upload_id}").status == 204
 
 
-def test_copies(doors: Doors) -> None:
+def test_copy_object_and_upload_part_copy(doors: Doors) -> None:
     one, two = doors
     one("PUT", "/s3/copies/a%20b", b"0123456789", {"x-amz-meta-a": "b"})
     source = {"x-amz-copy-source": "/copies/a%20b"}
@@ -434,7 +433,7 @@ def test_upload_part_copy_succeeds_when_range_spans_pieces(doors: Doors) -> None
     assert texts(copied, "ETag") == [f'"{hashlib.sha256(data[1:]).hexdigest()}"']
 
 
-def test_many_objects_are_deleted_at_once(doors: Doors) -> None:
+def test_delete_objects_removes_multiple_keys(doors: Doors) -> None:
     one, two = doors
     for key in ("a", "b", "c"):
         one("PUT", f"/s3/many/{key}", b"data")
@@ -451,7 +450,7 @@ def test_many_objects_are_deleted_at_once(doors: Doors) -> None:
     assert len(texts(two("POST", "/s3/many?delete", indented), "Key")) == 50
 
 
-def test_documents_with_entities_are_refused(doors: Doors) -> None:
+def test_xml_with_entities_or_bad_syntax_is_rejected(doors: Doors) -> None:
     one, _ = doors
     bomb = b'<!DOCTYPE a [<!ENTITY b "c">]><Delete><Object><Key>&b;</Key></Object></Delete>'
     for document in (bomb, b"<Delete>", b"", b"<Delete/>"):
@@ -459,7 +458,7 @@ def test_documents_with_entities_are_refused(doors: Doors) -> None:
         assert (refused.status, texts(refused, "Code")) == (400, ["MalformedXML"])
 
 
-def test_what_the_gateway_does_not_have(doors: Doors) -> None:
+def test_unsupported_operations_are_rejected(doors: Doors) -> None:
     one, _ = doors
     one("PUT", "/s3/others/key", b"data")
     refused = one("PUT", "/s3/others/key?acl", b"<x/>")
@@ -469,7 +468,7 @@ def test_what_the_gateway_does_not_have(doors: Doors) -> None:
     assert texts(one("PATCH", "/s3/others/key"), "Code") == ["MethodNotAllowed"]
 
 
-def test_many_small_objects_at_once(doors: Doors) -> None:
+def test_concurrent_small_objects_round_trip(doors: Doors) -> None:
     one, two = doors
     paths = [f"/s3/crowd/{number}" for number in range(40)]
     with ThreadPoolExecutor(len(paths)) as pool:
@@ -479,8 +478,8 @@ def test_many_small_objects_at_once(doors: Doors) -> None:
             assert [got.body for got in pool.map(partial(two, "GET"), paths)] == bodies
 
 
-def test_equal_files_can_be_put_at_once(doors: Doors) -> None:
-    """As `aws s3 sync` does with the files of a folder."""
+def test_concurrent_puts_of_identical_content_succeed(doors: Doors) -> None:
+    """`aws s3 sync` does this when a directory contains duplicate files."""
     one, _ = doors
     with ThreadPoolExecutor(10) as pool:
         paths = [f"/s3/equal/{number}" for number in range(40)]
@@ -488,7 +487,7 @@ def test_equal_files_can_be_put_at_once(doors: Doors) -> None:
         assert set(puts) == {200}
 
 
-def test_content_that_is_here_need_not_be_sent(doors: Doors) -> None:
+def test_put_skips_body_when_content_is_already_stored(doors: Doors) -> None:
     one, _ = doors
     data = os.urandom(2**20 + 1)
     assert one("PUT", "/s3/here/one", data).status == 200

@@ -1,4 +1,4 @@
-"""An S3 request is honoured in full or refused; it is never half-honoured."""
+"""Tests that an S3 request is either honoured in full or rejected."""
 
 from __future__ import annotations
 

@@ -133,8 +133,7 @@ class Hall:
         self.running: list[str] = []
         self.waiting: list[str] = []
         self._passed: dict[str, Counter[str]] = {}
-        """For each child's first upload, the slots granted to other children while it has
-        waited."""
+        """Slots granted to other children while each first upload has been waiting."""
         self._now = 0.0
 
     def ask(self, name: str) -> None:
