@@ -54,7 +54,7 @@ class _Storm:
 
     def has_old_disk(self) -> bool:
         """Whether a node runs on an old image of its disk, which knows nothing of the deletion. If
-        the other replicas are struck too, the task comes back for some seconds (docs/how-to/limit-resources.md)."""
+        the other replicas are struck too, the task comes back for some seconds (docs/how-to/operate-cluster.md)."""
         now = self.world.clock.now
         return any(
             isinstance(fault, OldSnapshot) and now >= fault.at_s + fault.after_s
