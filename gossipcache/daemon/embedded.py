@@ -30,7 +30,7 @@ from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
 from gossipcache.protocol.policy import decode_unverified_admission
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.concurrency import only_error, supervise
+from gossipcache.system.concurrency import supervise, unwrap_single_error
 from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
 
@@ -220,7 +220,7 @@ async def open_node(
                 yield AsyncCache(node_home.path, start=False)
                 nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
-        raise only_error(group) from None
+        raise unwrap_single_error(group) from None
 
 
 def _ignore_stop_request() -> None:

@@ -30,7 +30,7 @@ from gossipcache.errors import GossipcacheError, HomeInUse
 from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
-from gossipcache.system.concurrency import only_error, run_and_log_errors, supervise
+from gossipcache.system.concurrency import run_and_log_errors, supervise, unwrap_single_error
 from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
 
 FORCE_EXIT_TIMEOUT_S = 4.5
@@ -121,7 +121,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
         try:
             trio.run(partial(_serve, home, settings, mode, on_ready, limits))
         except BaseExceptionGroup as group:
-            raise only_error(group) from None
+            raise unwrap_single_error(group) from None
 
 
 def stop_autostarted_node(home: Home) -> None:

@@ -44,7 +44,7 @@ from gossipcache.protocol.messages.direct import (
     REFUSED,
 )
 from gossipcache.protocol.signing import SEED_BYTES, Identity
-from gossipcache.system.concurrency import only_error, run_with_background
+from gossipcache.system.concurrency import run_with_background, unwrap_single_error
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.system.real_env import create_real_env
@@ -388,7 +388,7 @@ def _run_trio(work: Callable[[], Awaitable[R]]) -> R:
     try:
         return trio.run(work)
     except BaseExceptionGroup as group:
-        raise only_error(group) from None
+        raise unwrap_single_error(group) from None
 
 
 def _create_tls(secret: bytes, seed: bytes) -> TlsSecurity:

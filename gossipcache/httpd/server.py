@@ -29,6 +29,7 @@ from gossipcache.httpd.connection import (
 )
 from gossipcache.httpd.exchange import Exchange, parse_request
 from gossipcache.httpd.ndjson import encode_error_line
+from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.system.fd_passing import get_peer_uid
 from gossipcache.system.fork_safety import close_in_children
 
@@ -180,7 +181,7 @@ class HttpServer:
             try:
                 await self._handler(exchange)
             except ExceptionGroup as group:
-                raise _first_of(group) from group
+                raise leaf_exceptions(group)[0] from group
         except GossipcacheError as error:
             await self._on_error(exchange, error)
         except DISCONNECT_ERRORS:
@@ -199,10 +200,3 @@ class HttpServer:
             with trio.move_on_after(SHUTDOWN_TIMEOUT_S, shield=True), suppress(*DISCONNECT_ERRORS):
                 await self._on_error(exchange, stopping)
             raise
-
-
-def _first_of(error: Exception) -> Exception:
-    """Return the first leaf exception of a possibly nested group."""
-    while isinstance(error, ExceptionGroup):
-        error = error.exceptions[0]
-    return error

@@ -80,21 +80,13 @@ def log_errors(
 
 def log_failure(metrics: Metrics, description: str, error: BaseException) -> None:
     """Log and count an exception raised by a background task."""
-    causes = list(_causes(error))
+    causes = leaf_exceptions(error)
     if all(isinstance(cause, OSError | NoSpace | NotPermitted) for cause in causes):
         metrics.count("background_refusals")
         _log.warning("%s failed, will retry: %s", description, causes[0])
     else:
         metrics.count("background_bugs")
         _log.error("unexpected error in %s, will retry", description, exc_info=error)
-
-
-def _causes(error: BaseException) -> Iterator[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from _causes(each)
-    else:
-        yield error
 
 
 async def for_each_concurrent(
@@ -140,11 +132,17 @@ async def run_with_background(
     return result
 
 
-def only_error(error: BaseException) -> BaseException:
-    """The one error inside nested exception groups, or the group itself if it holds several."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
-    return error
+def leaf_exceptions(error: BaseException) -> list[BaseException]:
+    """Flatten nested exception groups, depth first. Any other exception is its own only leaf."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for child in error.exceptions for leaf in leaf_exceptions(child)]
+    return [error]
+
+
+def unwrap_single_error(error: BaseException) -> BaseException:
+    """Return the only leaf of a group, or the group itself so that no exception is lost."""
+    first, *others = leaf_exceptions(error)
+    return error if others else first
 
 
 class Wakeup:

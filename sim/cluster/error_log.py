@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import trio
 
 from gossipcache.errors import NoSpace
+from gossipcache.system.concurrency import leaf_exceptions
 from sim.kernel.process import CURRENT_PROCESS
 
 LOGGER = "gossipcache"
@@ -59,13 +60,11 @@ def report_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
 
 def is_disk_failure(error: BaseException) -> bool:
     """Return whether `error` consists only of exceptions that a failing disk can cause."""
-    if isinstance(error, BaseExceptionGroup):
-        return all(is_disk_failure(child) for child in error.exceptions)
-    return isinstance(error, OSError | NoSpace | trio.Cancelled)
+    return all(
+        isinstance(leaf, OSError | NoSpace | trio.Cancelled) for leaf in leaf_exceptions(error)
+    )
 
 
 def format_error(error: BaseException) -> str:
     """Format an exception on one line, flattening exception groups."""
-    if isinstance(error, BaseExceptionGroup):
-        return "; ".join(format_error(child) for child in error.exceptions)
-    return f"{type(error).__name__}: {error}"
+    return "; ".join(f"{type(leaf).__name__}: {leaf}" for leaf in leaf_exceptions(error))

@@ -40,7 +40,7 @@ from gossipcache.requests import (
     TaskLimitsChange,
     TaskQuery,
 )
-from gossipcache.system.concurrency import only_error
+from gossipcache.system.concurrency import unwrap_single_error
 from tests.e2e.cluster import open_links
 from tests.fakes.node import FakeNode, FakeReader
 from tests.fakes.served import Served, served
@@ -504,7 +504,7 @@ async def test_shared_socket_cannot_be_taken_from_running_node(tmp_path: Path) -
         await nursery.start(one.serve, None, shared)
         with pytest.raises(ExceptionGroup) as caught:
             await nursery.start(two.serve, None, shared)
-        assert "another node" in str(only_error(caught.value))
+        assert "another node" in str(unwrap_single_error(caught.value))
         nursery.cancel_scope.cancel()
     async with trio.open_nursery() as nursery:
         await nursery.start(two.serve, None, shared)

@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.model.config import WritePolicy
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
-from gossipcache.system.concurrency import only_error
+from gossipcache.system.concurrency import unwrap_single_error
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import DATA_DIR
 from sim.cluster.security import SimAuthority
@@ -57,7 +57,7 @@ def in_cluster(
     try:
         engine.run(main, seed=1, limit_s=600.0)
     except BaseExceptionGroup as group:
-        raise only_error(group) from group
+        raise unwrap_single_error(group) from group
 
 
 def query(cid: str, **pins: str) -> TaskQuery:

@@ -25,6 +25,7 @@ from gossipcache.protocol.messages.transfer import (
     PieceRequest,
     TaskRefused,
 )
+from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.transfer.download.events import (
     Event,
     ParentHasPieces,
@@ -172,7 +173,9 @@ class ParentConnection:
             except* trio.EndOfChannel:
                 final_event = ParentLost(self._node, graceful=True)
             except* _TaskRefusedError as refused:
-                final_event = ParentRefused(self._node, _unwrap_refusal(refused).code)
+                error = leaf_exceptions(refused)[0]
+                assert isinstance(error, _TaskRefusedError)
+                final_event = ParentRefused(self._node, error.refusal.code)
             except* (ProtocolError, IntegrityError):
                 final_event = ParentLost(self._node, hostile=True)
             if not self._scope.cancel_called:
@@ -303,10 +306,3 @@ class ParentConnection:
     @property
     def _piece_count(self) -> int:
         return self._signed.manifest.piece_count
-
-
-def _unwrap_refusal(group: BaseExceptionGroup[_TaskRefusedError]) -> TaskRefused:
-    error: BaseException = group
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error.refusal if isinstance(error, _TaskRefusedError) else TaskRefused(code="not_found")

@@ -14,7 +14,7 @@ from gossipcache.model.ids import TaskId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
-from gossipcache.system.concurrency import only_error, run_and_log_errors
+from gossipcache.system.concurrency import run_and_log_errors, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.progress import DownloadProgress, DownloadResult, OnProgress
 from gossipcache.transfer.download.runner import Downloader, LivePieces, PieceDemand
@@ -376,7 +376,7 @@ class DownloadManager:
             with shared.scope:
                 outcome = await self._download(shared)
         except Exception as error:
-            outcome = only_error(error)
+            outcome = unwrap_single_error(error)
             if shared.written is not None:
                 self._downloader.metrics.count("downloads_unsettled")
                 fields = {"task": shared.signed.task_id, "cause": str(outcome)}
