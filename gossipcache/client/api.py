@@ -37,6 +37,7 @@ from gossipcache.errors import (
 )
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import encode_task_name
+from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
@@ -51,7 +52,6 @@ OCTET_STREAM_TYPE = "application/octet-stream"
 FRAMED_TYPE = "application/vnd.gossipcache.framed"
 RESPONSE_GRACE_S = 5.0
 """Added to the node's own timeout, so that the node gets to report the timeout first."""
-LONG_POLL_TIMEOUT_S = 30.0
 RECONNECT_DELAY_S = 0.5
 COPY_BUFFER_BYTES = 1024 * 1024
 MAX_SEND_ATTEMPTS = 10

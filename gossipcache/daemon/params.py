@@ -20,8 +20,9 @@ import msgspec
 
 from gossipcache.errors import UsageError
 from gossipcache.model.config import Role, WritePolicy
+from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import parse_rate, validate_rate
-from gossipcache.node.node import STAT_TIMEOUT_S, WATCH_TIMEOUT_S
+from gossipcache.node.node import STAT_TIMEOUT_S
 from gossipcache.requests import TaskLimitsChange, TaskQuery
 
 MAX_TIMEOUT_S = 366 * 86400.0
@@ -126,7 +127,7 @@ class NextVersionParams(NamedTuple):
 
     task: TaskQuery
     after: int = 0
-    timeout_s: float = WATCH_TIMEOUT_S
+    timeout_s: float = LONG_POLL_TIMEOUT_S
 
 
 class ListFilesParams(NamedTuple):

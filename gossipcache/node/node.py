@@ -55,6 +55,7 @@ from gossipcache.model.results import (
     VerifyResult,
     WatchResult,
 )
+from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import format_count
 from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
@@ -92,7 +93,6 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.recovery import open_store
 
 STAT_TIMEOUT_S = 10.0
-WATCH_TIMEOUT_S = 30.0
 REACHABILITY_TIMEOUT_S = 5.0
 IMPORT_REACHABILITY_TIMEOUT_S = 1.0
 """How long an import waits for the check that other members can reach this node."""
@@ -262,7 +262,7 @@ class Node:
             return await inspecting.history(self.services, task, timeout_s)
 
     async def wait_for_version(
-        self, task: TaskQuery, after: int = 0, *, timeout_s: float = WATCH_TIMEOUT_S
+        self, task: TaskQuery, after: int = 0, *, timeout_s: float = LONG_POLL_TIMEOUT_S
     ) -> WatchResult:
         """Wait for content newer than version `after`, or for any content if `after` is 0."""
         return await inspecting.wait_for_version(self.services, task, after, timeout_s)

@@ -10,6 +10,7 @@ import trio
 
 from gossipcache.errors import GossipcacheError, IntegrityError
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.diagnostics import ListTransfersRequest, ListTransfersResponse
 from gossipcache.protocol.messages.schedule import (
@@ -33,8 +34,6 @@ from gossipcache.schedule.swarm_state import ClusterState, RecordView, RingView
 from gossipcache.system.concurrency import Wakeup, run_and_log_errors, supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
-
-PUSH_TIMEOUT_S = 2.0
 
 
 class SchedulerServer:
@@ -129,7 +128,7 @@ class SchedulerServer:
         return tuple(complete[:MAX_SUGGESTED_HOLDERS])
 
     async def _send_assignment(self, push: PushAssignment) -> None:
-        with trio.move_on_after(PUSH_TIMEOUT_S):
+        with trio.move_on_after(RPC_TIMEOUT_S):
             try:
                 await self._transport.notify(push.child_id, push.message)
             except GossipcacheError:

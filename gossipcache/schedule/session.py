@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.protocol.bitmap import (
     bitmap_to_runs,
     full_bitmap,
@@ -38,7 +39,6 @@ from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
 
 MIN_REPORT_INTERVAL_S = 0.25
 """Minimum interval between the progress reports of a download."""
-REQUEST_TIMEOUT_S = 2.0
 FIRST_ATTEMPT_TIMEOUT_S = 0.5
 """A short timeout for the first attempt, so that a hung replica does not delay failover."""
 INITIAL_BACKOFF_S = 0.25
@@ -265,7 +265,7 @@ class SessionState:
             have=have,
             parents=parents[:MAX_PARENTS],
         )
-        timeout_s = REQUEST_TIMEOUT_S if replica in self._backoffs else FIRST_ATTEMPT_TIMEOUT_S
+        timeout_s = RPC_TIMEOUT_S if replica in self._backoffs else FIRST_ATTEMPT_TIMEOUT_S
         return SendSessionRequest(replica, message, timeout_s)
 
     def _build_report(self, replica: NodeId) -> SendSessionRequest:
@@ -280,7 +280,7 @@ class SessionState:
         )
         self._reports.clear()
         self._has_updates = self._is_urgent = False
-        return SendSessionRequest(replica, message, REQUEST_TIMEOUT_S)
+        return SendSessionRequest(replica, message, RPC_TIMEOUT_S)
 
     def _handle_status(self, replica: NodeId, response: SessionResponse, now: float) -> None:
         match response.status:

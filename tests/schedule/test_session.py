@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.model.ids import NodeId
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.protocol.messages.schedule import (
     AssignParents,
     DeletionProof,
@@ -25,7 +26,6 @@ from gossipcache.schedule.session import (
     INVALID_PROOF_BACKOFF_S,
     MAX_BACKOFF_S,
     MIN_REPORT_INTERVAL_S,
-    REQUEST_TIMEOUT_S,
     SendSessionRequest,
     SessionState,
 )
@@ -185,7 +185,7 @@ def test_backoff_grows_to_maximum_and_resets_on_success() -> None:
     delays = [measure_backoff_s(100.0 * number) for number in range(9)]
     assert delays[4] > 4 * INITIAL_BACKOFF_S
     assert max(delays) < 1.25 * MAX_BACKOFF_S
-    assert harness.expect_request(900.0).timeout_s == REQUEST_TIMEOUT_S
+    assert harness.expect_request(900.0).timeout_s == RPC_TIMEOUT_S
     harness.state.on_response(SessionResponse(status="assigned", version=1), 900.0)
     assert measure_backoff_s(1000.0) < 2 * INITIAL_BACKOFF_S
 

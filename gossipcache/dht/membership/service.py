@@ -45,6 +45,7 @@ from gossipcache.errors import (
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, NodeId, derive_node_id
 from gossipcache.model.results import JoinFailure
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport, TransportSecurity
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.membership import (
@@ -67,7 +68,6 @@ LEAVE_TIMEOUT_S = 1.5
 LEAVE_LINGER_S = 0.25
 """How long to keep responding after announcing a leave. To members that have not received the
 announcement yet, a closed port would look like a crash."""
-LEASE_REQUEST_TIMEOUT_S = 2.0
 KEEPALIVE_INTERVAL_S = 20.0
 """Short enough that firewalls and NATs do not drop the connection as idle."""
 KEEPALIVE_TIMEOUT_S = 5.0
@@ -537,7 +537,7 @@ class MembershipService:
             self._apply_effects(self._core.handle_tcp_ack(sequence, trio.current_time()))
 
     async def _renew_lease(self, node: NodeId) -> None:
-        core, timeout_s = self._core, LEASE_REQUEST_TIMEOUT_S
+        core, timeout_s = self._core, RPC_TIMEOUT_S
         assert core is not None
         try:
             response = await self._links.request(

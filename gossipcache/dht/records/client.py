@@ -23,7 +23,6 @@ from gossipcache.dht.records.clock import SchedulerClock
 from gossipcache.dht.records.mutations import TaskRecord, decode_record
 from gossipcache.dht.records.proposer import quorum_timeout_error
 from gossipcache.dht.records.server import (
-    WATCH_TIMEOUT_S,
     RecordDependencies,
     RecordServer,
     estimate_remote_time,
@@ -43,6 +42,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
+from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
@@ -280,7 +280,7 @@ class RecordClient:
             del self._cache[next(iter(self._cache))]
 
     async def wait_for_update(self, task_id: TaskId, version: int) -> None:
-        """Wait until the record may be newer than `version`, or for about `WATCH_TIMEOUT_S`.
+        """Wait until the record may be newer than `version`, or for about `LONG_POLL_TIMEOUT_S`.
 
         This long-polls the record's owner, which receives writes first. Spurious wakeups are
         possible, so callers must read the record again.
@@ -295,7 +295,7 @@ class RecordClient:
             self._watch_count -= 1
 
     async def _watch_at_owner(self, message: WatchRecordRequest) -> None:
-        timeout_s = WATCH_TIMEOUT_S + self._config.request_timeout_s
+        timeout_s = LONG_POLL_TIMEOUT_S + self._config.request_timeout_s
 
         async def long_poll() -> None:
             for owner in self._dependencies.ring().replicas(TaskId(message.task_id), 1):

@@ -47,6 +47,7 @@ from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, encode, take_page
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
@@ -87,8 +88,6 @@ from gossipcache.system.metrics import Metrics
 
 PAXOS_TIMEOUT_S = 1.0
 """How long one Paxos phase waits for the replicas."""
-WATCH_TIMEOUT_S = 30.0
-"""How long a long poll is held open if the record does not change."""
 MIN_RECONFIGURE_INTERVAL_S, MAX_RECONFIGURE_INTERVAL_S = 0.1, 1.0
 """The backoff range between reconfiguration steps while the ring is unstable."""
 IDLE_RECONFIGURE_INTERVAL_S = 60.0
@@ -370,7 +369,7 @@ class RecordServer:
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
         key = TaskId(message.task_id)
-        with trio.move_on_after(WATCH_TIMEOUT_S):
+        with trio.move_on_after(LONG_POLL_TIMEOUT_S):
             while self.acceptor.get_register(key).version <= message.version:
                 await self._watches.setdefault(key, trio.Event()).wait()
         return WatchRecordResponse()

@@ -31,7 +31,7 @@ from gossipcache.gateway.objects.gc import Room
 from gossipcache.httpd.exchange import decode_json
 from gossipcache.model.ids import NodeId, derive_task_id, encode_task_name
 from gossipcache.model.results import ClusterTask
-from gossipcache.node.commands.read import LOOKUP_TIMEOUT_S
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.fetch import find_local, read_record
 from gossipcache.node.node import Node
 from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery

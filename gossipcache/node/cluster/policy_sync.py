@@ -31,6 +31,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId, derive_node_id
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
@@ -58,7 +59,6 @@ from gossipcache.system.metrics import Metrics
 GOSSIP_FANOUT = 4
 MAX_POLICY_FETCH_ATTEMPTS = 3
 KEY_REQUEST_FANOUT = 32
-REQUEST_TIMEOUT_S = 2.0
 KEY_RETRY_INTERVAL_S = 1.0
 """The retry interval while this node lacks a current certificate or the signing key."""
 CERTIFICATE_RENEWAL_TIMEOUT_S = 20.0
@@ -234,7 +234,7 @@ class PolicyService:
     async def _fetch_policy(self, node: NodeId) -> None:
         if self.trust.cluster.requires_admission:
             response = await self._links.request(
-                node, PolicyRequest(), PolicyResponse, REQUEST_TIMEOUT_S
+                node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S
             )
             await self.apply_update(response.signing_keys, response.policy)
 
@@ -248,7 +248,7 @@ class PolicyService:
         update = self._build_update()
 
         async def notify(node: NodeId) -> None:
-            with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(GossipcacheError):
+            with trio.move_on_after(RPC_TIMEOUT_S), suppress(GossipcacheError):
                 await self._links.notify(node, update)
 
         async with trio.open_nursery() as nursery:
@@ -313,9 +313,7 @@ class PolicyService:
 
         async def query(node: NodeId) -> None:
             with suppress(GossipcacheError):
-                response = await self._links.request(
-                    node, request, response_type, REQUEST_TIMEOUT_S
-                )
+                response = await self._links.request(node, request, response_type, RPC_TIMEOUT_S)
                 if await accept(response):
                     nursery.cancel_scope.cancel()
 

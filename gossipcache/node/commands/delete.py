@@ -10,6 +10,7 @@ from gossipcache.dht.membership.member import COUNTER_BITS
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import DeletedCopy, DeleteResult
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_time
 from gossipcache.net.interface import Peer
 from gossipcache.node.audit import log_task_event
@@ -39,8 +40,6 @@ from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteC
 from gossipcache.protocol.signing import Signed
 from gossipcache.requests import DeleteRequest
 
-HOLDERS_TIMEOUT_S = 2.0
-RETRY_INTERVAL_S = 0.2
 TOMBSTONE_CHECK_DELAYS_S = (2.0, 3.0, 5.0)
 MAX_TOMBSTONES_CHECKED = 10_000
 """Only this many of the most recent deletions are checked against the records."""
@@ -115,7 +114,7 @@ async def _find_copies(
     services: NodeContext, task: SignedManifest
 ) -> tuple[list[NodeId], list[DeletedCopy]]:
     """Return the live holders of a task, and the copies on offline nodes."""
-    found = await services.announcer.find_holders(task.task_id, HOLDERS_TIMEOUT_S)
+    found = await services.announcer.find_holders(task.task_id, RPC_TIMEOUT_S)
     # Query live holders first, so that one that dies in between appears in at least one response.
     known = await availability.ask_replicas(services, task.manifest.cid, task.manifest.tag)
     holders = [holder.node_id for holder in found.online]
@@ -148,7 +147,7 @@ async def _drop_remote_copies(
             except GossipcacheError as error:
                 if not isinstance(error, TimedOut):
                     failures[holder] = _describe_failure(error)
-                await trio.sleep(RETRY_INTERVAL_S)
+                await trio.sleep(RPC_RETRY_INTERVAL_S)
             else:
                 del failures[holder]
                 return
@@ -272,5 +271,5 @@ async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> D
     await drop_earlier(services, stored.task_id, "deleted")
     log_task_event(services, "delete this copy", stored.signed.manifest)
     with suppress(TimedOut):
-        await services.announcer.flush(stored.signed.task_id, HOLDERS_TIMEOUT_S)
+        await services.announcer.flush(stored.signed.task_id, RPC_TIMEOUT_S)
     return _build_result((_describe_copy(services, services.node_id),), record_copies=0)

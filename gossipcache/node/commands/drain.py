@@ -7,6 +7,7 @@ import trio
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NoSpace, NotPermitted
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.eviction import drop_if_over, find_expired, has_other_copies
 from gossipcache.node.content.fetch import announce
@@ -31,8 +32,6 @@ MAX_CONCURRENT_TASKS = 64
 MAX_ATTEMPTS = 3
 """Each attempt adds one more copy, in case another holder is trying to drop its copy too."""
 FLUSH_TIMEOUT_S = 5.0
-SUCCESSOR_TIMEOUT_S = 2.0
-SUCCESSOR_RETRY_INTERVAL_S = 0.2
 SUCCESSOR_WAIT_S = 10.0
 UNREPLICATED_CHECK_TIMEOUT_S = 2.0
 MAX_CONCURRENT_CHECKS = 32
@@ -85,11 +84,11 @@ async def _require_successor(services: NodeContext) -> None:
     with trio.move_on_after(SUCCESSOR_WAIT_S):
         while others := [node for node in membership.schedulers() if node != services.node_id]:
             responses = await services.request_all(
-                others, SuccessorRequest(), SuccessorResponse, SUCCESSOR_TIMEOUT_S
+                others, SuccessorRequest(), SuccessorResponse, RPC_TIMEOUT_S
             )
             if any(response.is_staying for response in responses.values()):
                 return
-            await trio.sleep(SUCCESSOR_RETRY_INTERVAL_S)
+            await trio.sleep(RPC_RETRY_INTERVAL_S)
     raise NotPermitted(
         "cannot drain this node: no other scheduler would remain for the other members",
         "run 'gossipcache cluster invite --role scheduler' here and the command that it prints on"

@@ -23,6 +23,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.results import FetchResult
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.model.units import format_size
 from gossipcache.node.content.availability import is_replaced
 from gossipcache.node.content.fetch import (
@@ -45,7 +46,6 @@ from gossipcache.transfer.store.blobs import PackedContent
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.scrub import check_pieces, matching_tree, rotten
 
-FIND_TIMEOUT_S = 30.0
 NOT_KEPT = "the content was not kept in this node's cache, since the store is full"
 
 
@@ -142,7 +142,7 @@ async def _provide(
             return stored.signed, DownloadResult({}, stored.size), opened
     if request.local:
         raise not_found_error(request.task, "it is not complete on this node", OMIT_LOCAL_HINT)
-    timeout_s = min(FIND_TIMEOUT_S, request.timeout_s or FIND_TIMEOUT_S)
+    timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
     signed, small = await find_one(services, request.task, timeout_s)
     try:
         if small is not None:

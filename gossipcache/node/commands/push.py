@@ -11,6 +11,7 @@ from gossipcache.dht.membership.member import Member
 from gossipcache.errors import UsageError
 from gossipcache.model.ids import NodeId, matches_node
 from gossipcache.model.results import PushedCopy, PushResult
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.availability import is_replaced
 from gossipcache.node.content.fetch import find_manifest
@@ -18,7 +19,6 @@ from gossipcache.node.content.replication import bring
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.requests import PushRequest
 
-LOOKUP_TIMEOUT_S = 30.0
 MAX_ATTEMPTS = 3
 """A push starts over with the new content if the task is replaced while it runs."""
 LIST_MEMBERS_HINT = "run 'gossipcache members' to list node names, addresses, zones and ids"

@@ -20,6 +20,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import DirectoryFile, DownloadSource
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.availability import is_replaced
 from gossipcache.node.content.fetch import find_current, joined
 from gossipcache.node.content.inline_fetch import find_one, keep
@@ -40,7 +41,6 @@ from gossipcache.transfer.files.tar import ContentRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.scrub import read_piece
 
-LOOKUP_TIMEOUT_S = 30.0
 CHUNK_BYTES = 256 * 1024
 MAX_CACHED_ARCHIVE_ENTRIES = 100_000
 READAHEAD_BYTES = 16 * 2**20

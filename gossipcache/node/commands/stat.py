@@ -30,6 +30,7 @@ from gossipcache.model.results import (
     TransferInfo,
     WatchResult,
 )
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_time
 from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.availability import (
@@ -62,14 +63,12 @@ from gossipcache.system.concurrency import run_with_background
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
 from gossipcache.transfer.store.index import StoredTask
 
-RETRY_INTERVAL_S = 0.2
 MAX_PROBED_HOLDERS = 8
 PROBE_TIMEOUT_S = 1.5
 """Short, so that `stat` stays responsive right after a holder has disappeared."""
 RECORD_WAIT_S = 0.5
 """How long `stat` waits for the record once it knows that no holder is reachable."""
 STRAGGLER_WAIT_S = 0.5
-RESPONSE_TIMEOUT_S = 2.0
 MAX_CHANGES = 200
 R = TypeVar("R", bound=Message)
 
@@ -102,7 +101,7 @@ async def stat(
         if is_conclusive or trio.current_time() >= deadline:
             lost = await lost_copies(services, signed, holders.online)
             raise unavailable(query.cid, query.tag, lost)
-        await trio.sleep(RETRY_INTERVAL_S)
+        await trio.sleep(RPC_RETRY_INTERVAL_S)
     stored = find_local(services, query)
     if stored is not None and stored.manifest_name != signed.hash:
         stored = None
@@ -310,7 +309,7 @@ async def wait_for_version(
                     await services.records.wait_for_update(task_id, known)
                     later = await _try_read_record(services, task_id)
                     if later is None or later.version <= known:
-                        await trio.sleep(RETRY_INTERVAL_S)
+                        await trio.sleep(RPC_RETRY_INTERVAL_S)
                 finally:
                     del services.version_polls[task_id]
                     poll_done.set()
@@ -435,7 +434,7 @@ async def _query_schedulers(
 ) -> tuple[list[R], tuple[NamedNode, ...]]:
     """Send `request` to all schedulers. Return the responses, and who did not respond."""
     schedulers = services.membership.schedulers()
-    responses = await services.request_all(schedulers, request, response_type, RESPONSE_TIMEOUT_S)
+    responses = await services.request_all(schedulers, request, response_type, RPC_TIMEOUT_S)
     if not responses:
         raise TimedOut(
             "cannot list cluster activity: no scheduler responded",
@@ -464,7 +463,7 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
         if not services.membership.is_alive(NodeId(copy.node_id))
     }
     try:
-        found = await services.announcer.find_holders(task_id, RESPONSE_TIMEOUT_S)
+        found = await services.announcer.find_holders(task_id, RPC_TIMEOUT_S)
         live = [holder.node_id for holder in found.online if holder.node_id not in offline]
     except NodeUnreachable:
         live = []

@@ -35,6 +35,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import GcResult
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedTombstone, sign_manifest
@@ -47,8 +48,6 @@ from gossipcache.system.concurrency import log_errors
 from gossipcache.transfer.store.index import EARLIER, StoredTask
 from gossipcache.transfer.store.store import Eviction, RemovalReason, Store
 
-ASK_TIMEOUT_S = 2.0
-ASK_AGAIN_S = 0.2
 NEW_COPY_WAIT_S = 3.0
 """How long to wait for another copy. A new copy counts when it is durable and announced."""
 PARTS = 32
@@ -112,7 +111,7 @@ async def gc(services: NodeContext, *, dry_run: bool) -> GcResult:
     has_ttl = any(one.expires_at is not None for one in store.tasks(unpublished=True))
     if has_ttl or services.config.store.idle_ttl_s is not None:
         with suppress(TimedOut):
-            await services.records.sync_clock(ASK_TIMEOUT_S)
+            await services.records.sync_clock(RPC_TIMEOUT_S)
     if not dry_run:
         await drop_needless(services)
     return await _evict_some(services, dry_run=dry_run)
@@ -407,7 +406,7 @@ async def may_drop(services: NodeContext, task_id: TaskId, *, others: int = 1) -
     shown = await shown_copies(services, task_id, others)
     if len(shown) < others:
         return False
-    return await services.announcer.request_eviction(task_id, shown, ASK_TIMEOUT_S)
+    return await services.announcer.request_eviction(task_id, shown, RPC_TIMEOUT_S)
 
 
 async def has_other_copies(services: NodeContext, task_id: TaskId, others: int = 1) -> bool:
@@ -416,7 +415,7 @@ async def has_other_copies(services: NodeContext, task_id: TaskId, others: int =
     while not await may_drop(services, task_id, others=others):
         if trio.current_time() >= give_up_at:
             return False
-        await trio.sleep(ASK_AGAIN_S)
+        await trio.sleep(RPC_RETRY_INTERVAL_S)
     return True
 
 
@@ -437,7 +436,7 @@ async def shown_copies(services: NodeContext, task_id: TaskId, count: int) -> li
     is bound to the node that gives it. Raises `NodeUnreachable`, `TaskNotFound`, and
     `IntegrityError` if this node's own copy is damaged.
     """
-    known = await services.announcer.find_holders(task_id, ASK_TIMEOUT_S)
+    known = await services.announcer.find_holders(task_id, RPC_TIMEOUT_S)
     holders = [
         one.node_id for one in known.online if one.complete and one.node_id != services.node_id
     ]
@@ -455,7 +454,7 @@ async def shown_copies(services: NodeContext, task_id: TaskId, count: int) -> li
     async def ask(node: NodeId) -> None:
         try:
             answer = await services.transport.request(
-                node, question, StorageProofResponse, ASK_TIMEOUT_S
+                node, question, StorageProofResponse, RPC_TIMEOUT_S
             )
         except GossipcacheError:
             return

@@ -16,6 +16,7 @@ import trio
 
 from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.eviction import make_room
 from gossipcache.node.content.fetch import announce, find_manifest
@@ -36,7 +37,6 @@ from gossipcache.transfer.store.scrub import proven_tree
 
 CONTENT_WAIT_S = 0.5
 """When the manifest is known, wait this long for the content. Then download it."""
-CONTENT_TIMEOUT_S = 2.0
 LATE_S = 0.1
 """After this long without an answer another node is asked as well."""
 MAX_ASKED = 4
@@ -232,7 +232,7 @@ class Question:
         message = InlineContentRequest(task_ids=tuple(islice(left, MAX_TASKS_PER_MESSAGE)))
         links = self._services.transport
         try:
-            answer = await links.request(node, message, InlineContentResponse, CONTENT_TIMEOUT_S)
+            answer = await links.request(node, message, InlineContentResponse, RPC_TIMEOUT_S)
         except GossipcacheError:
             return False
         for content in answer.contents[: len(message.task_ids)]:

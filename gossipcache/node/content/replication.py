@@ -25,6 +25,7 @@ import trio
 
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.node.content.replication_queue import ANSWER_WITHIN_S
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest
@@ -38,7 +39,6 @@ SETTLE_S = 5.0
 missed."""
 REVIEWS_AT_ONCE = 8
 """Several reviews run at once, so that a hanging replica delays few tasks."""
-ASK_TIMEOUT_S = 2.0
 SILENT_S = 10.0
 """A node that gives no answer for this long gets no copy."""
 STANDSTILL_S = 300.0
@@ -96,7 +96,7 @@ async def bring(
 
 
 async def _ask(services: NodeContext, request: ReplicateRequest, node: NodeId) -> ReplicateResponse:
-    timeout_s = ASK_TIMEOUT_S + (ANSWER_WITHIN_S if request.wait else 0.0)
+    timeout_s = RPC_TIMEOUT_S + (ANSWER_WITHIN_S if request.wait else 0.0)
     return await services.transport.request(node, request, ReplicateResponse, timeout_s)
 
 
@@ -207,7 +207,7 @@ def _rank(task_id: TaskId, node: NodeId) -> bytes:
 
 async def other_holders(services: NodeContext, task_id: TaskId) -> list[NodeId]:
     """The other live nodes with a complete copy, by id. Raises `NodeUnreachable`."""
-    holders = await services.announcer.find_holders(task_id, ASK_TIMEOUT_S)
+    holders = await services.announcer.find_holders(task_id, RPC_TIMEOUT_S)
     return sorted(
         one.node_id for one in holders.online if one.complete and one.node_id != services.node_id
     )

@@ -1,0 +1,16 @@
+"""Timeouts and retry intervals that several modules share, in seconds.
+
+A value that is tuned for a single use belongs in the module that uses it.
+"""
+
+RPC_TIMEOUT_S = 2.0
+"""How long to wait for a request that the remote node can serve without waiting on anything."""
+
+RPC_RETRY_INTERVAL_S = 0.2
+"""The delay before a command repeats a request that did not produce a usable response."""
+
+LOOKUP_TIMEOUT_S = 30.0
+"""How long a command may spend resolving a name, including retries and failover."""
+
+LONG_POLL_TIMEOUT_S = 30.0
+"""How long a watch request is held open if nothing changes."""
