@@ -69,11 +69,18 @@ class WrongType(UsageError, TypeError):
     default_hint = "see the method's documentation"
 
 
-class TaskNotFound(GossipcacheError):
-    """The file is not in the cache: it was never imported, was deleted, or has expired."""
+class NotFound(GossipcacheError):
+    """The requested file, node, path or other resource does not exist."""
 
     code = "not_found"
     exit_code = 3
+    default_hint = "check the name for typos"
+
+
+class TaskNotFound(NotFound):
+    """The file is not in the cache: it was never imported, was deleted, or has expired."""
+
+    code = "not_found"  # Redeclared so that `from_code` returns this class rather than its base.
     default_hint = "run 'gossipcache ls --all' to list the available files"
 
 
@@ -242,10 +249,11 @@ class NotReady(GossipcacheError):
 
 
 def _classes_by_code(cls: type[GossipcacheError]) -> dict[str, type[GossipcacheError]]:
-    classes = {}
+    """Map each error code to the most derived class that declares it."""
+    classes = {cls.code: cls} if "code" in vars(cls) else {}
     for subclass in cls.__subclasses__():
         classes.update(_classes_by_code(subclass))
-    return classes | {cls.code: cls}  # A subclass without a code of its own does not replace it.
+    return classes
 
 
 def from_code(code: str, message: str, hint: str | None = None) -> GossipcacheError:

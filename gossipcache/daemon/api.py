@@ -48,8 +48,8 @@ from gossipcache.daemon.params import (
 )
 from gossipcache.errors import (
     GossipcacheError,
+    NotFound,
     NotPermitted,
-    TaskNotFound,
     UsageError,
 )
 from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
@@ -278,7 +278,7 @@ def _find_route(request: HttpRequest) -> tuple[ApiRoute, dict[str, str]]:
     if allowed_methods:
         hint = f"use {' or '.join(allowed_methods)}"
         raise UsageError(f"method not allowed: {request.method}", hint)
-    raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", "see the control API reference")
+    raise NotFound(f"no such path: /{'/'.join(request.path)}", "see the control API reference")
 
 
 def _check_role(route: ApiRoute, uid: int | None) -> None:

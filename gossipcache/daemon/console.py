@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl
 
 from gossipcache.daemon.api import ControlApi
 from gossipcache.daemon.handlers import JSON_HEADER
-from gossipcache.errors import GossipcacheError, NotPermitted, TaskNotFound, UsageError
+from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.auth import Permission, require_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.httpd.exchange import Exchange, HttpRequest
@@ -94,7 +94,7 @@ class Console(Frontend):
             case () | (_,) if request.method in ("GET", "HEAD"):
                 await self._send_asset(exchange, request.path[-1])
             case _:
-                raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", "open /ui/")
+                raise NotFound(f"no such path: /{'/'.join(request.path)}", "open /ui/")
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Report `error` without WWW-Authenticate, which would open the browser's login dialog."""
@@ -103,7 +103,7 @@ class Console(Frontend):
     async def _send_asset(self, exchange: Exchange, name: str) -> None:
         content_type, data = self._assets.get("index.html" if name == "ui" else name, ("", b""))
         if not content_type:
-            raise TaskNotFound(f"no such path: /ui/{name}", "open /ui/")
+            raise NotFound(f"no such path: /ui/{name}", "open /ui/")
         await exchange.respond(200, data, [("content-type", content_type), *_HEADERS])
 
     async def _download(self, exchange: Exchange) -> None:

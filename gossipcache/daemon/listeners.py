@@ -18,7 +18,7 @@ from types import MappingProxyType
 import trio
 
 from gossipcache.daemon.api import ControlApi
-from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
+from gossipcache.errors import NotFound, NotPermitted, UsageError
 from gossipcache.gateway.auth import (
     Permission,
     check_token_length,
@@ -155,7 +155,7 @@ class ControlServer:
                 check_host(exchange.request, address)
             check_same_origin(exchange.request, allow_links=True)
             if exchange.request.path not in PUBLIC_PATHS:
-                raise TaskNotFound(
+                raise NotFound(
                     "no such path on the metrics port", "use /reference/metrics or /health"
                 )
             await self.api.handle(exchange)

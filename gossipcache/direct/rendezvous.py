@@ -26,9 +26,9 @@ from gossipcache.errors import (
     ClusterMismatch,
     GossipcacheError,
     NodeUnreachable,
+    NotFound,
     NotPermitted,
     ProtocolError,
-    TaskNotFound,
     TimedOut,
     UnsupportedVersion,
     UsageError,
@@ -232,7 +232,7 @@ def connect_and_run(
     is bound to the first client that uses it, identified by machine, user and `home`.
 
     Raises:
-        TaskNotFound: If nothing is listening any more.
+        NotFound: If nothing is listening any more.
         NotPermitted: If the listener has a different code, or is bound to another client.
         PeerUnresponsive: If the listener stops responding.
         NodeUnreachable: If the listener cannot be reached (with `hint`), or disconnects.
@@ -482,7 +482,7 @@ def _explain_dial_failure(
             )
     first = code.addresses[0]  # The address most likely to be reachable.
     if isinstance(failures[first], ConnectionRefusedError):
-        return TaskNotFound(
+        return NotFound(
             f"the transfer code has expired or was already used ({first} refused the connection)",
             "run the command on the other machine again to get a new transfer code",
         )

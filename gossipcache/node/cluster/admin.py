@@ -14,7 +14,7 @@ from gossipcache.auth.invites import (
     sign_invite_claims,
 )
 from gossipcache.auth.trust import hash_root_certificate, rotate_signing_key
-from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
+from gossipcache.errors import NotFound, NotPermitted, UsageError
 from gossipcache.model.config import Role
 from gossipcache.model.ids import Address, NodeId, parse_node_id
 from gossipcache.model.results import ClusterInfo, InviteInfo, KeyRotationProgress
@@ -114,14 +114,14 @@ def _resolve_node(services: NodeContext, name: str) -> NodeId:
     Members are reaped after a day offline, and can then only be referred to by ID.
 
     Raises:
-        TaskNotFound: No member has this name, or several do.
+        NotFound: No member has this name, or several do.
     """
     if (node_id := parse_node_id(name)) is not None:
         return node_id
     nodes = [member.node_id for member in services.membership.members() if member.name == name]
     if len(nodes) != 1:
         reason = "several members have this name" if nodes else "no such member or invite"
-        raise TaskNotFound(
+        raise NotFound(
             f"cannot resolve {name!r}: {reason}",
             "pass a node ID instead; 'gossipcache members' lists nodes seen in the last day",
         )
@@ -145,7 +145,7 @@ async def revoke_invite_or_node(services: NodeContext, name: str, *, with_nodes:
     With `with_nodes`, revoking an invite also revokes every node that joined with it.
 
     Raises:
-        TaskNotFound: `name` matches neither an invite nor a node.
+        NotFound: `name` matches neither an invite nor a node.
         NotPermitted: A scheduler would be revoked.
     """
     policy_service, members = services.policy, services.membership.members()
