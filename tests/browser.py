@@ -17,8 +17,8 @@ from typing import IO, Any
 
 import pytest
 
-LIMIT_S = 30.0
-POLL_S = 0.05
+BROWSER_TIMEOUT_S = 30.0
+POLL_INTERVAL_S = 0.05
 KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowUp": 38, "ArrowDown": 40}
 READ_BYTES = 2**20
 
@@ -26,82 +26,84 @@ READ_BYTES = 2**20
 class Page:
     """The browser's single tab."""
 
-    def __init__(self, folder: Path, orders: IO[bytes], news: IO[bytes]) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, command_pipe: IO[bytes], event_pipe: IO[bytes]) -> None:
+        self.directory = directory
         """The download directory."""
-        self._orders, self._news = orders, news
-        self._came = bytearray()
-        self._numbers = count(1)
+        self._command_pipe, self._event_pipe = command_pipe, event_pipe
+        self._buffer = bytearray()
+        self._request_ids = count(1)
         self._session: dict[str, str] = {}
         self.problems: list[str] = []
         """Uncaught script errors and Content Security Policy violations."""
-        targets = self.ask("Target.getTargets")["targetInfos"]
+        targets = self.call("Target.getTargets")["targetInfos"]
         page = next(one["targetId"] for one in targets if one["type"] == "page")
-        attached = self.ask("Target.attachToTarget", targetId=page, flatten=True)
+        attached = self.call("Target.attachToTarget", targetId=page, flatten=True)
         self._session = {"sessionId": attached["sessionId"]}
         for domain in ("Page", "Runtime", "Log", "DOM"):
-            self.ask(f"{domain}.enable")
+            self.call(f"{domain}.enable")
 
-    def ask(self, method: str, **params: Any) -> Any:
+    def call(self, method: str, **params: Any) -> Any:
         """Call a DevTools method and return its result."""
-        number = next(self._numbers)
+        number = next(self._request_ids)
         message = {"id": number, "method": method, "params": params, **self._session}
-        self._orders.write(json.dumps(message).encode() + b"\0")
-        self._orders.flush()
-        while (answer := self._next()).get("id") != number:
-            match answer.get("method"):
+        self._command_pipe.write(json.dumps(message).encode() + b"\0")
+        self._command_pipe.flush()
+        while (response := self._read_message()).get("id") != number:
+            match response.get("method"):
                 case "Runtime.exceptionThrown":
-                    self.problems.append(json.dumps(answer["params"]))
-                case "Log.entryAdded" if answer["params"]["entry"]["source"] == "security":
-                    self.problems.append(json.dumps(answer["params"]))
-        assert "error" not in answer, f"{method}: {answer['error']}"
-        return answer["result"]
+                    self.problems.append(json.dumps(response["params"]))
+                case "Log.entryAdded" if response["params"]["entry"]["source"] == "security":
+                    self.problems.append(json.dumps(response["params"]))
+        assert "error" not in response, f"{method}: {response['error']}"
+        return response["result"]
 
-    def _next(self) -> dict[str, Any]:
-        while b"\0" not in self._came:
-            assert select.select([self._news], [], [], LIMIT_S)[0], "the browser is silent"
-            part = os.read(self._news.fileno(), READ_BYTES)
+    def _read_message(self) -> dict[str, Any]:
+        while b"\0" not in self._buffer:
+            assert select.select([self._event_pipe], [], [], BROWSER_TIMEOUT_S)[0], (
+                "the browser is silent"
+            )
+            part = os.read(self._event_pipe.fileno(), READ_BYTES)
             assert part, "the browser has ended"
-            self._came += part
-        text, _, self._came = self._came.partition(b"\0")
+            self._buffer += part
+        text, _, self._buffer = self._buffer.partition(b"\0")
         message: dict[str, Any] = json.loads(text)
         return message
 
     def open(self, url: str) -> None:
         """Navigate to `url` without waiting for the page to load."""
-        self.ask("Page.navigate", url=url)
+        self.call("Page.navigate", url=url)
 
-    def run(self, script: str) -> Any:
+    def evaluate(self, script: str) -> Any:
         """Evaluate a JavaScript expression in the page and return its value."""
-        found = self.ask("Runtime.evaluate", expression=script, returnByValue=True)
+        found = self.call("Runtime.evaluate", expression=script, returnByValue=True)
         assert "exceptionDetails" not in found, found["exceptionDetails"]
         return found["result"].get("value")
 
-    def until(self, script: str) -> None:
+    def wait_until(self, script: str) -> None:
         """Wait until a JavaScript expression is truthy, treating exceptions as false."""
         holds = f"(() => {{ try {{ return Boolean({script}) }} catch {{ return false }} }})()"
-        deadline = time.monotonic() + LIMIT_S
-        while not self.run(holds):
+        deadline = time.monotonic() + BROWSER_TIMEOUT_S
+        while not self.evaluate(holds):
             if time.monotonic() > deadline:
-                shown = self.run("document.body.innerText")
+                shown = self.evaluate("document.body.innerText")
                 raise AssertionError(f"not true: {script}\n{self.problems}\n{shown}")
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
 
-    def shows(self, text: str) -> None:
+    def wait_for_text(self, text: str) -> None:
         """Wait until `text` is visible on the page."""
-        self.until(f"document.body.innerText.includes({json.dumps(text)})")
+        self.wait_until(f"document.body.innerText.includes({json.dumps(text)})")
 
     def press(self, *keys: str) -> None:
         """Press and release each key, such as `Tab` or `a`."""
         for key in keys:
             fields = {"key": key, "windowsVirtualKeyCode": KEY_CODES.get(key, 0)}
             text = "\r" if key == "Enter" else key if len(key) == 1 else ""
-            self.ask("Input.dispatchKeyEvent", type="keyDown", text=text, **fields)
-            self.ask("Input.dispatchKeyEvent", type="keyUp", **fields)
+            self.call("Input.dispatchKeyEvent", type="keyDown", text=text, **fields)
+            self.call("Input.dispatchKeyEvent", type="keyUp", **fields)
 
-    def write(self, text: str) -> None:
+    def type_text(self, text: str) -> None:
         """Type `text` into the focused field."""
-        self.ask("Input.insertText", text=text)
+        self.call("Input.insertText", text=text)
 
     def click(self, text: str) -> None:
         """Click the button or link labeled `text`, within the open dialog if there is one."""
@@ -109,39 +111,39 @@ class Page:
             "[...(document.querySelector('dialog') ?? document).querySelectorAll('button, a')]"
             f".find(one => one.checkVisibility() && one.innerText.trim() === {json.dumps(text)})"
         )
-        self.until(found)
-        self.run(f"{found}.click()")
+        self.wait_until(found)
+        self.evaluate(f"{found}.click()")
 
     def fill(self, name: str, value: str) -> None:
         """Set the value of a field in the open dialog."""
-        self.run(f"document.querySelector('dialog [name={name}]').value = {json.dumps(value)}")
+        self.evaluate(f"document.querySelector('dialog [name={name}]').value = {json.dumps(value)}")
 
-    def tick(self, value: str) -> None:
+    def check_box(self, value: str) -> None:
         """Click a checkbox in the open dialog."""
         box = f"document.querySelector('dialog [value={value}]')"
-        self.until(box)
-        self.run(f"{box}.click()")
+        self.wait_until(box)
+        self.evaluate(f"{box}.click()")
 
-    def choose(self, path: Path) -> None:
+    def choose_file(self, path: Path) -> None:
         """Select `path` in the file input of the open dialog."""
-        root = self.ask("DOM.getDocument")["root"]["nodeId"]
-        field = self.ask("DOM.querySelector", nodeId=root, selector="dialog input[type=file]")
-        self.ask("DOM.setFileInputFiles", files=[str(path)], nodeId=field["nodeId"])
+        root = self.call("DOM.getDocument")["root"]["nodeId"]
+        field = self.call("DOM.querySelector", nodeId=root, selector="dialog input[type=file]")
+        self.call("DOM.setFileInputFiles", files=[str(path)], nodeId=field["nodeId"])
 
-    def look(self, width: int, height: int, *, dark: bool = False) -> None:
+    def set_viewport(self, width: int, height: int, *, dark: bool = False) -> None:
         """Set the viewport size in pixels and the preferred color scheme."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
-        self.ask("Emulation.setDeviceMetricsOverride", **size)
+        self.call("Emulation.setDeviceMetricsOverride", **size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
-        self.ask("Emulation.setEmulatedMedia", features=[scheme])
+        self.call("Emulation.setEmulatedMedia", features=[scheme])
 
-    def shoot(self, path: Path) -> None:
+    def save_screenshot(self, path: Path) -> None:
         """Save a PNG screenshot to `path`."""
-        path.write_bytes(b64decode(self.ask("Page.captureScreenshot")["data"]))
+        path.write_bytes(b64decode(self.call("Page.captureScreenshot")["data"]))
 
 
 @contextmanager
-def browser(folder: Path) -> Iterator[Page]:
+def open_browser(directory: Path) -> Iterator[Page]:
     """Run Chromium with its profile and downloads in `folder`.
 
     Skip the test if Chromium is not installed.
@@ -151,25 +153,25 @@ def browser(folder: Path) -> Iterator[Page]:
     command = [
         program, "--headless", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe",
         "--no-first-run", "--disable-background-networking", "--hide-scrollbars",
-        f"--user-data-dir={folder / 'profile'}", "about:blank",
+        f"--user-data-dir={directory / 'profile'}", "about:blank",
     ]  # fmt: skip
-    their_orders, orders = os.pipe()
-    news, their_news = os.pipe()
+    child_read_fd, command_pipe = os.pipe()
+    event_pipe, child_write_fd = os.pipe()
     # Chromium reads from descriptor 3 and writes to 4.
-    shell = ["bash", "-c", f'exec "$@" 3<&{their_orders} 4>&{their_news}', "bash", *command]
+    shell = ["bash", "-c", f'exec "$@" 3<&{child_read_fd} 4>&{child_write_fd}', "bash", *command]
     with (
-        (folder / "browser.log").open("wb") as log,
-        open(orders, "wb") as writing,
-        open(news, "rb") as reading,
+        (directory / "browser.log").open("wb") as log,
+        open(command_pipe, "wb") as writing,
+        open(event_pipe, "rb") as reading,
     ):
         process = subprocess.Popen(
-            shell, stdout=log, stderr=log, pass_fds=(their_orders, their_news)
+            shell, stdout=log, stderr=log, pass_fds=(child_read_fd, child_write_fd)
         )
-        os.close(their_orders)
-        os.close(their_news)
+        os.close(child_read_fd)
+        os.close(child_write_fd)
         try:
-            page = Page(folder, writing, reading)
-            page.ask("Page.setDownloadBehavior", behavior="allow", downloadPath=str(folder))
+            page = Page(directory, writing, reading)
+            page.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(directory))
             yield page
         finally:
             process.kill()

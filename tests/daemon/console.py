@@ -10,7 +10,7 @@ import pytest
 
 from gossipcache.home.directory import parse_ready_line
 from gossipcache.testing import cluster
-from tests.browser import Page, browser
+from tests.browser import Page, open_browser
 from tests.e2e.cluster import Node, cluster_in, wait_until
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, Door, write_token_file
 
@@ -23,11 +23,11 @@ ZONES = {"gpu-01": "oslo", "gpu-02": "oslo", "gpu-03": "oslo", "build-1": "rome"
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]:
     """Start five nodes in two zones with sample files. The first node runs a gateway."""
-    folder = tmp_path_factory.mktemp("nodes")
-    with cluster_in(folder) as cluster:
+    directory = tmp_path_factory.mktemp("nodes")
+    with cluster_in(directory) as cluster:
         found: dict[str, Node] = {}
         for name, zone in ZONES.items():
-            node = found[name] = Node(folder, name, {})
+            node = found[name] = Node(directory, name, {})
             cluster.nodes.append(node)
             first = found["gpu-01"]
             gateway = ["--gateway", "127.0.0.1:0"] if node is first else []
@@ -43,7 +43,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]
             ("build-1", "images/base.tar", "", 9, 1),
             ("build-2", "datasets/webtext.parquet", "2026-12", 18, 2),
         ):
-            path = folder / "content"
+            path = directory / "content"
             path.write_bytes(f"{name} {cid} {tag}".encode() + content * mib)
             found[name].import_file(path, cid, tag=tag, copies=copies, replace=True)
         yield found
@@ -52,7 +52,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]
 @pytest.fixture(scope="module")
 def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     """Share one browser between all tests, because it is slow to start."""
-    with browser(tmp_path_factory.mktemp("browser")) as page:
+    with open_browser(tmp_path_factory.mktemp("browser")) as page:
         yield page
 
 
@@ -62,43 +62,43 @@ def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
     running = nodes["gpu-01"].home.read_running_node()
     assert running is not None
     address = parse_ready_line(running.ready)["gateway"]
-    window.look(*WIDE)
+    window.set_viewport(*WIDE)
     window.open("about:blank")
     window.open(f"http://{address}/ui")
-    window.shows("models/llama-8b")
+    window.wait_for_text("models/llama-8b")
     yield window
     assert not window.problems
 
 
-def shoot(page: Page, name: str) -> None:
+def save_doc_image(page: Page, name: str) -> None:
     """Save a screenshot for the documentation."""
     path = IMAGES / f"{name}.png"
-    page.shoot(path)
+    page.save_screenshot(path)
     assert path.stat().st_size < MAX_IMAGE_BYTES
 
 
 def test_capture_documentation_screenshots(page: Page) -> None:
-    shoot(page, "tasks")
+    save_doc_image(page, "tasks")
     page.click("models/llama-8b")
-    page.shows("Copies (3)")
-    page.look(*WIDE, dark=True)
-    shoot(page, "task")
+    page.wait_for_text("Copies (3)")
+    page.set_viewport(*WIDE, dark=True)
+    save_doc_image(page, "task")
     page.click("Members")
-    page.shows("Ring of schedulers")
-    page.look(*WIDE)
-    shoot(page, "members")
+    page.wait_for_text("Ring of schedulers")
+    page.set_viewport(*WIDE)
+    save_doc_image(page, "members")
     page.click("Changes")
-    page.shows("replaced")
-    shoot(page, "changes")
+    page.wait_for_text("replaced")
+    save_doc_image(page, "changes")
 
 
 def test_names_are_escaped(page: Page, nodes: dict[str, Node], tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"data")
     for cid in ("<img src=x onerror=alert(1)>", "\u202egnp.exe"):
         nodes["build-2"].import_file(tmp_path / "file", cid)
-    page.shows("<img src=x onerror=alert(1)>")
-    page.shows("\\u{202e}gnp.exe")
-    assert page.run("document.querySelectorAll('main img').length") == 0
+    page.wait_for_text("<img src=x onerror=alert(1)>")
+    page.wait_for_text("\\u{202e}gnp.exe")
+    assert page.evaluate("document.querySelectorAll('main img').length") == 0
 
 
 def test_import_replace_push_download_and_delete(
@@ -107,57 +107,59 @@ def test_import_replace_push_download_and_delete(
     path = tmp_path / "mine.bin"
     path.write_bytes(b"first")
     page.click("Import…")
-    page.choose(path)
+    page.choose_file(path)
     page.fill("cid", "dir/mine")
     page.click("Import")
-    page.shows("Imported dir/mine: 5 B, 2 copies")
+    page.wait_for_text("Imported dir/mine: 5 B, 2 copies")
 
     path.write_bytes(b"second")
     page.click("dir/mine")
     page.click("Replace…")
-    page.choose(path)
+    page.choose_file(path)
     page.click("Replace")
-    page.shows("Replaced dir/mine")
+    page.wait_for_text("Replaced dir/mine")
 
     page.click("Push…")
-    page.tick("all")
+    page.check_box("all")
     page.click("Push")
-    page.shows("5 nodes have dir/mine")
+    page.wait_for_text("5 nodes have dir/mine")
     assert nodes["build-2"].stat("dir/mine", local=True)["size"] == 6
 
     page.click("Download")
-    saved = page.folder / "mine"
+    saved = page.directory / "mine"
     wait_until(lambda: saved.exists() and saved.read_bytes() == b"second", "the file is saved")
 
     page.click("Pin")
     page.click("Unpin")
     page.click("Delete…")
     page.click("Delete")
-    page.shows("Deleted dir/mine")
-    page.until("![...document.querySelectorAll('tbody a')].some(a => a.innerText === 'dir/mine')")
+    page.wait_for_text("Deleted dir/mine")
+    page.wait_until(
+        "![...document.querySelectorAll('tbody a')].some(a => a.innerText === 'dir/mine')"
+    )
 
 
 def test_import_error_is_shown_in_dialog(page: Page, tmp_path: Path) -> None:
     path = tmp_path / "other"
     path.write_bytes(b"other")
     page.click("Import…")
-    page.choose(path)
+    page.choose_file(path)
     page.fill("cid", "images/base.tar")
     page.click("Import")
-    page.until("document.querySelector('dialog .error').innerText.includes('images/base.tar')")
+    page.wait_until("document.querySelector('dialog .error').innerText.includes('images/base.tar')")
     page.click("Cancel")
 
 
 def test_keyboard_navigation(page: Page) -> None:
     page.press("/")
-    page.write("LLAMA")
-    page.shows("2 of ")
-    page.run("document.querySelector('tbody a').focus()")
+    page.type_text("LLAMA")
+    page.wait_for_text("2 of ")
+    page.evaluate("document.querySelector('tbody a').focus()")
     page.press("ArrowDown", "Enter")
-    page.until("document.querySelector('aside h2').innerText.includes('v2')")
+    page.wait_until("document.querySelector('aside h2').innerText.includes('v2')")
     page.press("Escape")
-    page.until("document.querySelector('aside').hidden")
-    assert page.run("document.activeElement.hash.endsWith('tag=v2')")
+    page.wait_until("document.querySelector('aside').hidden")
+    assert page.evaluate("document.activeElement.hash.endsWith('tag=v2')")
 
 
 def test_transfers_and_changes_include_other_nodes(page: Page, nodes: dict[str, Node]) -> None:
@@ -168,9 +170,9 @@ def test_transfers_and_changes_include_other_nodes(page: Page, nodes: dict[str, 
     wanted = {"to": [fetching], "no_wait": True}
     nodes["gpu-03"].client.run("/v1/tasks/checkpoints%2Frun-42%2Flast/push", body=wanted)
     page.click("Transfers")
-    page.shows("% of 30.0 MiB")
+    page.wait_for_text("% of 30.0 MiB")
     page.click("Changes")
-    page.shows("replaced")
+    page.wait_for_text("replaced")
 
 
 def test_token_determines_available_actions(window: Page, tmp_path: Path) -> None:
@@ -179,32 +181,34 @@ def test_token_determines_available_actions(window: Page, tmp_path: Path) -> Non
     with cluster(nodes=1, settings=tokens) as (node,):
         window.open(f"http://{Door(node).address}/ui/")
         for token, may_write in ((READ_TOKEN, False), (WRITE_TOKEN, True)):
-            window.shows("Sign in")
+            window.wait_for_text("Sign in")
             window.fill("token", "wrong")
             window.click("Sign in")
-            window.shows("This is no token of the gateway")
+            window.wait_for_text("This is no token of the gateway")
             window.fill("token", token)
             window.click("Sign in")
-            window.shows("No tasks yet")
-            assert window.run("document.querySelector('.write').checkVisibility()") == may_write
+            window.wait_for_text("No tasks yet")
+            assert (
+                window.evaluate("document.querySelector('.write').checkVisibility()") == may_write
+            )
             window.click("Sign out")
-        assert window.run("sessionStorage.length + localStorage.length") == 0
+        assert window.evaluate("sessionStorage.length + localStorage.length") == 0
 
 
 def test_narrow_screen_shows_either_list_or_details(page: Page) -> None:
-    page.look(*NARROW)
+    page.set_viewport(*NARROW)
     page.click("images/base.tar")
-    page.shows("Copies (1)")
-    assert not page.run("document.querySelector('.list').checkVisibility()")
-    assert page.run("document.documentElement.scrollWidth") <= NARROW[0]
+    page.wait_for_text("Copies (1)")
+    assert not page.evaluate("document.querySelector('.list').checkVisibility()")
+    assert page.evaluate("document.documentElement.scrollWidth") <= NARROW[0]
     page.click("×")
-    page.until("document.querySelector('.list').checkVisibility()")
+    page.wait_until("document.querySelector('.list').checkVisibility()")
 
 
 def test_unavailable_task_can_be_deleted(page: Page, nodes: dict[str, Node]) -> None:
     nodes["build-1"].kill()
     page.click("images/base.tar")
-    page.shows("No copy of 'images/base.tar' can be had")
+    page.wait_for_text("No copy of 'images/base.tar' can be had")
     page.click("Delete…")
     page.click("Delete")
-    page.shows("Deleted images/base.tar")
+    page.wait_for_text("Deleted images/base.tar")

@@ -59,7 +59,7 @@ def client(fake: Served) -> ControlClient:
     return ControlClient(fake.home)
 
 
-def put(fake: Served, data: bytes, cid: str = "x", tag: str = "") -> None:
+def add_task(fake: Served, data: bytes, cid: str = "x", tag: str = "") -> None:
     fake.node.tasks[cid, tag] = data
 
 
@@ -95,7 +95,7 @@ def test_socket_path_may_exceed_sun_path_limit(tmp_path: Path) -> None:
 def test_cid_with_special_characters_round_trips(
     fake: Served, client: ControlClient, cid: str
 ) -> None:
-    put(fake, b"data", cid, "t/1")
+    add_task(fake, b"data", cid, "t/1")
     assert client.call("GET", task_path(cid), query={"tag": "t/1"})["cid"] == cid
 
 
@@ -129,7 +129,7 @@ def test_upload_accepts_chunks_of_any_size(
 ) -> None:
     monkeypatch.setattr("gossipcache.httpd.body.BODY_FILL_TIMEOUT_S", 60.0)
     parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, BODY_BUFFER_BYTES + 1, 2, 3)]
-    connection = raw_connection(fake)
+    connection = open_raw_connection(fake)
     head = b"POST /v1/tasks?cid=x HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n"
     head += b"Transfer-Encoding: chunked\r\n" + b"Expect: 100-continue\r\n" * waits + b"\r\n"
     chunks = [b"%X;extension=1\r\n%b\r\n" % (len(part), part) for part in parts]
@@ -138,10 +138,10 @@ def test_upload_accepts_chunks_of_any_size(
     if waits:
         assert connection.sock.recv(100).startswith(b"HTTP/1.1 100")
         connection.sock.sendall(body)
-    answer = b""
-    while not answer.endswith(b"\r\n0\r\n\r\n"):
-        answer += connection.sock.recv(10_000)
-    assert b'"result"' in answer
+    response = b""
+    while not response.endswith(b"\r\n0\r\n\r\n"):
+        response += connection.sock.recv(10_000)
+    assert b'"result"' in response
     assert fake.node.tasks["x", ""] == b"".join(parts)
     if waits:
         assert fake.node.parts_received == 2, "small chunks are put together"
@@ -161,7 +161,7 @@ def test_interrupted_upload_cancels_import(fake: Served, client: ControlClient) 
 
 
 def test_stream_content_returns_all_bytes(fake: Served, client: ControlClient) -> None:
-    put(fake, bytes(range(256)) * 20)
+    add_task(fake, bytes(range(256)) * 20)
     assert (
         b"".join(client.stream_content(task_path("x", "content"), query={}))
         == bytes(range(256)) * 20
@@ -169,7 +169,7 @@ def test_stream_content_returns_all_bytes(fake: Served, client: ControlClient) -
 
 
 def test_stream_content_raises_integrity_error_midway(fake: Served, client: ControlClient) -> None:
-    put(fake, bytes(5000))
+    add_task(fake, bytes(5000))
     fake.node.fail_after = 2000
     parts = iter(client.stream_content(task_path("x", "content"), query={}))
     assert [next(parts), next(parts)] == [bytes(1000), bytes(1000)]
@@ -182,7 +182,7 @@ def test_slow_reader_gets_intact_data_then_timeout(
 ) -> None:
     data = bytes(range(256)) * 2**15
     monkeypatch.setattr("tests.fakes.node.CHUNK_BYTES", len(data))
-    put(fake, data)
+    add_task(fake, data)
     content = client.stream_content(task_path("x", "content"), query={"timeout_s": 0.05})
     fake.wait_for(fake.node.read_ended)
     received = io.BytesIO()
@@ -198,7 +198,7 @@ def test_range_request_matches_slice(
     fake: Served, client: ControlClient, start: int, stop: int
 ) -> None:
     data = bytes(n % 251 for n in range(5000))
-    put(fake, data)
+    add_task(fake, data)
     content = client.stream_content(task_path("x", "content"), query={}, start=start, stop=stop)
     assert b"".join(content) == data[start:stop]
     status, body = get_content(fake, {"Range": f"bytes={start}-{stop - 1}"})
@@ -206,16 +206,16 @@ def test_range_request_matches_slice(
 
 
 def get_content(fake: Served, headers: dict[str, str]) -> tuple[int, bytes]:
-    connection = raw_connection(fake)
+    connection = open_raw_connection(fake)
     connection.request("GET", "/v1/tasks/x/content", headers=headers)
-    answer = connection.getresponse()
-    found = answer.status, answer.read()
+    response = connection.getresponse()
+    found = response.status, response.read()
     connection.close()
     return found
 
 
 def test_conditional_requests_check_etag(fake: Served) -> None:
-    put(fake, b"new content")
+    add_task(fake, b"new content")
     etag = f'"{FakeReader(b"", None).digest}"'
     assert get_content(fake, {"Range": "bytes=4-", "If-Range": etag}) == (206, b"content")
     assert get_content(fake, {"Range": "bytes=4-", "If-Range": '"old"'}) == (200, b"new content")
@@ -237,13 +237,13 @@ def test_conditional_requests_check_etag(fake: Served) -> None:
 def test_invalid_request_returns_error_status(
     fake: Served, method: str, path: str, status: int
 ) -> None:
-    connection = raw_connection(fake)
+    connection = open_raw_connection(fake)
     connection.request(method, path)
     assert connection.getresponse().status == status
     connection.close()
 
 
-def raw_connection(fake: Served) -> http.client.HTTPConnection:
+def open_raw_connection(fake: Served) -> http.client.HTTPConnection:
     import socket
 
     connection = http.client.HTTPConnection("localhost", timeout=10)
@@ -253,7 +253,7 @@ def raw_connection(fake: Served) -> http.client.HTTPConnection:
 
 
 def test_connection_is_reused_across_requests(fake: Served) -> None:
-    connection = raw_connection(fake)
+    connection = open_raw_connection(fake)
     for _ in range(3):
         connection.request("GET", "/health")
         assert json.loads(connection.getresponse().read()) == {"status": "ok"}
@@ -265,11 +265,11 @@ def test_connection_is_reused_across_requests(fake: Served) -> None:
 
 
 def test_server_survives_malformed_requests(fake: Served, client: ControlClient) -> None:
-    connection = raw_connection(fake)
+    connection = open_raw_connection(fake)
     connection.sock.sendall(b"\x00\xff garbage\r\n\r\n")
     assert connection.sock.recv(100).startswith(b"HTTP/1.1 400")
     connection.close()
-    connection = raw_connection(fake)
+    connection = open_raw_connection(fake)
     connection.sock.sendall(b"GET /" + b"a" * 200_000 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
     assert connection.sock.recv(100).startswith(b"HTTP/1.1 4")
     connection.close()
@@ -284,7 +284,7 @@ def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
 
 
 def test_request_fields_round_trip(fake: Served, client: ControlClient) -> None:
-    put(fake, b"data")
+    add_task(fake, b"data")
     fetched = FetchRequest(TaskQuery("x", digest="blake3:00"), link=True, umask=0o022)
     client.fetch(fetched._replace(timeout_s=0.0))
     imported = ImportRequest(None, "y", copies=2, times=b"ab")
@@ -329,7 +329,9 @@ def test_recovery_validates_key_and_accepts_names_with_spaces(
             client.call("POST", "/v1/recovery", body={"root_key": key})
 
 
-def batch(sizes: list[int], line: dict[str, object]) -> Iterator[tuple[dict[str, object], bytes]]:
+def generate_batch(
+    sizes: list[int], line: dict[str, object]
+) -> Iterator[tuple[dict[str, object], bytes]]:
     for number, size in enumerate(sizes):
         yield line | {"cid": f"x{number}", "bytes": size}, b"\n{}"
 
@@ -337,12 +339,12 @@ def batch(sizes: list[int], line: dict[str, object]) -> Iterator[tuple[dict[str,
 def test_batch_import_pairs_content_with_requests_and_enforces_limits(
     fake: Served, client: ControlClient
 ) -> None:
-    ended = list(client.run_batch("/v1/imports", batch([3] * 250, {"pin": True})))
+    ended = list(client.run_batch("/v1/imports", generate_batch([3] * 250, {"pin": True})))
     assert [line["result"]["cid"] for line, _ in ended] == [f"x{number}" for number in range(250)]
     assert set(fake.node.tasks.values()) == {b"\n{}"}
     for sizes in ([3] * 251, [4], [-1], [2**40]):
         with pytest.raises(UsageError):
-            list(client.run_batch("/v1/imports", batch(sizes, {})))
+            list(client.run_batch("/v1/imports", generate_batch(sizes, {})))
 
 
 def test_limits_can_be_read_changed_and_reset(fake: Served, client: ControlClient) -> None:
@@ -367,14 +369,14 @@ def test_invalid_rate_is_rejected(client: ControlClient, rate: object) -> None:
 
 def test_metrics_use_prometheus_text_format(fake: Served) -> None:
     fake.on_loop(lambda: fake.node.metrics.count("pieces_bad", 3))
-    connection = raw_connection(fake)
+    connection = open_raw_connection(fake)
     connection.request("GET", "/metrics")
     assert b"gossipcache_pieces_bad_total 3.0\n" in connection.getresponse().read()
     connection.close()
 
 
 def test_client_disconnect_cancels_command(fake: Served, client: ControlClient) -> None:
-    put(fake, b"data")
+    add_task(fake, b"data")
     fake.node.hang = True
     reply: list[dict[str, object]] = []
 
@@ -388,7 +390,7 @@ def test_client_disconnect_cancels_command(fake: Served, client: ControlClient) 
 
 
 def test_abort_cancels_running_call(fake: Served, client: ControlClient) -> None:
-    put(fake, b"data")
+    add_task(fake, b"data")
     fake.node.hang = True
     with pytest.raises(NodeUnreachable):
         client.fetch(FETCH, lambda _: client.abort())
@@ -471,8 +473,8 @@ def test_stop_request_shuts_down_node(fake: Served, client: ControlClient) -> No
 
 def test_stop_if_idle_is_refused_while_node_is_busy(fake: Served, client: ControlClient) -> None:
     def parts() -> Iterator[bytes]:
-        answer = ControlClient(fake.home).call("POST", "/v1/stop", body={"if_idle": True})
-        assert answer == {"stopping": False}
+        response = ControlClient(fake.home).call("POST", "/v1/stop", body={"if_idle": True})
+        assert response == {"stopping": False}
         yield b"content"
 
     client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
@@ -558,5 +560,5 @@ async def test_wait_idle_allows_extra_time_for_first_request(
 
 
 def test_batch_import_forwards_if_digest(fake: Served, client: ControlClient) -> None:
-    list(client.run_batch("/v1/imports", batch([3, 3], {"if_digest": "none"})))
+    list(client.run_batch("/v1/imports", generate_batch([3, 3], {"if_digest": "none"})))
     assert [getattr(one, "if_digest", None) for one in fake.node.requests] == ["none", "none"]

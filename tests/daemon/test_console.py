@@ -18,7 +18,7 @@ FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
+def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
     """Start a gateway that requires a read or write token."""
     tokens = tmp_path_factory.mktemp("console") / "tokens"
     write_token_file(tokens)
@@ -31,71 +31,75 @@ def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
-def result(answer: Answer) -> dict[str, Any]:
+def parse_last_line(response: Answer) -> dict[str, Any]:
     """Parse the last line of a response as JSON."""
-    found: dict[str, Any] = json.loads(answer.body.splitlines()[-1])
+    found: dict[str, Any] = json.loads(response.body.splitlines()[-1])
     return found
 
 
-def test_static_files_are_public_with_strict_csp(guarded: Door) -> None:
-    assert guarded("GET", "/ui").headers["location"] == "ui/"
-    page = guarded("GET", "/ui/")
+def test_static_files_are_public_with_strict_csp(gateway: Door) -> None:
+    assert gateway("GET", "/ui").headers["location"] == "ui/"
+    page = gateway("GET", "/ui/")
     assert (page.status, page.headers["content-type"]) == (200, "text/html; charset=utf-8")
     policy = page.headers["content-security-policy"]
     assert "default-src 'none'" in policy
     assert "script-src 'self';" in policy
-    assert guarded("GET", "/ui/main.js").headers["content-type"] == "text/javascript; charset=utf-8"
-    assert guarded("GET", "/ui/other.js").status == 404
-    assert guarded("GET", "/ui/..%2Fapi.py").status == 404
+    assert gateway("GET", "/ui/main.js").headers["content-type"] == "text/javascript; charset=utf-8"
+    assert gateway("GET", "/ui/other.js").status == 404
+    assert gateway("GET", "/ui/..%2Fapi.py").status == 404
 
 
-def test_api_requires_token_without_triggering_browser_prompt(guarded: Door) -> None:
-    refused = guarded("GET", "/ui/api/members")
-    assert (refused.status, result(refused)["error"]["code"]) == (401, "token")
+def test_api_requires_token_without_triggering_browser_prompt(gateway: Door) -> None:
+    refused = gateway("GET", "/ui/api/members")
+    assert (refused.status, parse_last_line(refused)["error"]["code"]) == (401, "token")
     assert "www-authenticate" not in refused.headers
-    assert result(guarded("GET", "/ui/api/right", headers=bearer(READ_TOKEN))) == {"right": "read"}
-    members = result(guarded("GET", "/ui/api/members", headers=bearer(READ_TOKEN)))["members"]
+    assert parse_last_line(gateway("GET", "/ui/api/right", headers=bearer(READ_TOKEN))) == {
+        "right": "read"
+    }
+    members = parse_last_line(gateway("GET", "/ui/api/members", headers=bearer(READ_TOKEN)))[
+        "members"
+    ]
     assert [member["name"] for member in members] == ["node-1"]
 
 
-def test_read_token_cannot_write(guarded: Door) -> None:
+def test_read_token_cannot_write(gateway: Door) -> None:
     path = "/ui/api/tasks?cid=mine"
-    refused = guarded("POST", path, b"data", OCTETS | bearer(READ_TOKEN))
+    refused = gateway("POST", path, b"data", OCTETS | bearer(READ_TOKEN))
     assert refused.status == 403
-    stored = guarded("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
-    assert result(stored)["result"]["cid"] == "mine"
-    assert guarded("DELETE", "/ui/api/tasks/mine", headers=bearer(READ_TOKEN)).status == 403
-    assert guarded("DELETE", "/ui/api/tasks/mine", headers=bearer(WRITE_TOKEN)).status == 200
+    stored = gateway("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
+    assert parse_last_line(stored)["result"]["cid"] == "mine"
+    assert gateway("DELETE", "/ui/api/tasks/mine", headers=bearer(READ_TOKEN)).status == 403
+    assert gateway("DELETE", "/ui/api/tasks/mine", headers=bearer(WRITE_TOKEN)).status == 200
 
 
-def test_error_in_streamed_response_is_sent_as_last_line(guarded: Door) -> None:
+def test_error_in_streamed_response_is_sent_as_last_line(gateway: Door) -> None:
     headers = OCTETS | bearer(WRITE_TOKEN)
-    guarded("POST", "/ui/api/tasks?cid=taken", b"first", headers)
-    again = guarded("POST", "/ui/api/tasks?cid=taken", b"other", headers)
-    assert result(again)["error"]["code"] == "conflict"
+    gateway("POST", "/ui/api/tasks?cid=taken", b"first", headers)
+    again = gateway("POST", "/ui/api/tasks?cid=taken", b"other", headers)
+    assert parse_last_line(again)["error"]["code"] == "conflict"
 
 
-def test_download_accepts_token_in_form_body(guarded: Door) -> None:
+def test_download_accepts_token_in_form_body(gateway: Door) -> None:
     path = "/ui/api/tasks?" + urlencode({"cid": "dir/ä.bin", "tag": "v1"})
-    guarded("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
+    gateway("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
     fields = {"cid": "dir/ä.bin", "tag": "v1"}
-    refused = guarded("POST", "/ui/save", urlencode(fields).encode(), FORM)
+    refused = gateway("POST", "/ui/save", urlencode(fields).encode(), FORM)
     assert refused.status == 401
     form = urlencode(fields | {"token": READ_TOKEN}).encode()
-    saved = guarded("POST", "/ui/save", form, FORM)
+    saved = gateway("POST", "/ui/save", form, FORM)
     assert (saved.status, saved.body) == (200, b"data")
     assert saved.headers["content-disposition"] == "attachment; filename*=UTF-8''%C3%A4.bin"
 
 
 @pytest.mark.parametrize("path", ["stop", "drain", "gc", "invites", "tasks/x/content"])
-def test_other_control_routes_are_not_exposed(guarded: Door, path: str) -> None:
-    assert guarded("POST", f"/ui/api/{path}", b"{}", bearer(WRITE_TOKEN)).status == 404
+def test_other_control_routes_are_not_exposed(gateway: Door, path: str) -> None:
+    assert gateway("POST", f"/ui/api/{path}", b"{}", bearer(WRITE_TOKEN)).status == 404
 
 
-def test_cross_origin_requests_are_rejected(guarded: Door) -> None:
+def test_cross_origin_requests_are_rejected(gateway: Door) -> None:
     headers = bearer(WRITE_TOKEN) | {"Origin": "https://elsewhere.example"}
-    assert guarded("POST", "/ui/save", b"cid=x&token=reading", headers).status == 403
-    assert guarded("GET", "/ui/api/members", headers=headers).status == 403
+    assert gateway("POST", "/ui/save", b"cid=x&token=reading", headers).status == 403
+    assert gateway("GET", "/ui/api/members", headers=headers).status == 403
 
 
 def test_api_is_forbidden_on_system_wide_node_without_tokens(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from gossipcache.daemon.log import (
 
 
 @pytest.fixture(autouse=True)
-def restored() -> Iterator[None]:
+def restore_logging() -> Iterator[None]:
     logger = logging.getLogger("gossipcache")
     before = (logger.handlers[:], logger.level, logger.propagate)
     hooks = sys.unraisablehook, threading.excepthook

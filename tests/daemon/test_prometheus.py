@@ -23,9 +23,9 @@ from gossipcache.system.metrics import METRICS, Metrics
 
 
 @asynccontextmanager
-async def metrics_address(folder: Path) -> AsyncIterator[Address]:
+async def serve_metrics(directory: Path) -> AsyncIterator[Address]:
     """Run a real node and yield the address of its metrics listener."""
-    home = Home(folder)
+    home = Home(directory)
     async with (
         running_node(home, read_settings(home, {}), networked=False) as node,
         trio.open_nursery() as nursery,
@@ -42,14 +42,14 @@ async def get(address: Address, path: str) -> tuple[int, str]:
     def read() -> tuple[int, str]:
         with closing(HTTPConnection(address.host, address.port)) as connection:
             connection.request("GET", path)
-            answer = connection.getresponse()
-            return answer.status, answer.read().decode()
+            response = connection.getresponse()
+            return response.status, response.read().decode()
 
     return await trio.to_thread.run_sync(read)
 
 
 async def test_endpoint_exports_all_metrics(tmp_path: Path) -> None:
-    async with metrics_address(tmp_path / "home") as address:
+    async with serve_metrics(tmp_path / "home") as address:
         status, page = await get(address, "/metrics")
         assert status == (await get(address, "/health"))[0] == 200
     for metric in METRICS:
@@ -70,7 +70,7 @@ async def test_endpoint_exports_all_metrics(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("path", ["/", "/v1/status", "/v1/tasks", "/metrics/x"])
 async def test_metrics_listener_serves_no_other_routes(tmp_path: Path, path: str) -> None:
-    async with metrics_address(tmp_path / "home") as address:
+    async with serve_metrics(tmp_path / "home") as address:
         assert (await get(address, path))[0] == 404
 
 

@@ -22,17 +22,17 @@ __all__ = [
     "DATA_DIR",
     "PIECE_BYTES",
     "SimCluster",
-    "exporting",
-    "forget",
-    "importing",
-    "in_cluster",
+    "make_delete_request",
+    "make_export_request",
+    "make_import_request",
     "node_id",
     "query",
     "read",
+    "run_in_cluster",
 ]
 
 
-def in_cluster(
+def run_in_cluster(
     test: Callable[[SimCluster], Awaitable[None]],
     nodes: int = 3,
     write: WritePolicy = "anyone",
@@ -65,17 +65,17 @@ def query(cid: str, **pins: str) -> TaskQuery:
     return TaskQuery(cid, **pins)
 
 
-def importing(path: PurePath, cid: str | None, **options: object) -> ImportRequest:
+def make_import_request(path: PurePath, cid: str | None, **options: object) -> ImportRequest:
     """Build a request to import `path`."""
     return ImportRequest(path=path, cid=cid, **options)  # type: ignore[arg-type]
 
 
-def exporting(cid: str, name: str, **options: object) -> ExportRequest:
+def make_export_request(cid: str, name: str, **options: object) -> ExportRequest:
     """Build a request to export `cid` to `name` in the machine's data directory."""
     return ExportRequest(task=TaskQuery(cid), path=DATA_DIR / name, **options)  # type: ignore[arg-type]
 
 
-def forget(cid: str, **options: object) -> DeleteRequest:
+def make_delete_request(cid: str, **options: object) -> DeleteRequest:
     """Build a request to delete `cid`."""
     return DeleteRequest(task=TaskQuery(cid), **options)  # type: ignore[arg-type]
 

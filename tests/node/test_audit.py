@@ -9,7 +9,13 @@ import pytest
 
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
-from tests.node.harness import SimCluster, forget, importing, in_cluster, query
+from tests.node.harness import (
+    SimCluster,
+    make_delete_request,
+    make_import_request,
+    query,
+    run_in_cluster,
+)
 
 
 def test_audit_log_records_each_mutating_command(
@@ -18,15 +24,15 @@ def test_audit_log_records_each_mutating_command(
     async def test(world: SimCluster) -> None:
         for content in (b"one", b"one", b"three"):
             path = world.machines["n0"].put_file("in", content)
-            request = importing(path, "k", replace=True)
+            request = make_import_request(path, "k", replace=True)
             await world.run_on("n0", partial(SimNode.import_file, request=request))
         await world.node("n1").push(PushRequest(query("k"), ("n2", "zone=")))
-        await world.node("n2").delete(forget("k", local=True))
-        await world.node("n1").delete(forget("k"))
+        await world.node("n2").delete(make_delete_request("k", local=True))
+        await world.node("n1").delete(make_delete_request("k"))
         await world.node("n0").change_cluster_policy(write="publisher")
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
-    in_cluster(test)
+    run_in_cluster(test)
     audited = [
         one for one in caplog.records if one.name == "gossipcache.audit" and one.msg != "remove"
     ]
@@ -52,11 +58,11 @@ def test_audit_log_records_each_file_in_batch(caplog: pytest.LogCaptureFixture) 
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
         paths = [machine.put_file(f"in{number}", bytes(number)) for number in range(1, 4)]
-        requests = [importing(path, path.name) for path in paths]
+        requests = [make_import_request(path, path.name) for path in paths]
         await world.run_on("n0", lambda node: node.import_files(requests, lambda *_: None))
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
-    in_cluster(test)
+    run_in_cluster(test)
     fields = [vars(one)["fields"] for one in caplog.records if one.name == "gossipcache.audit"]
     assert sorted((each["cid"], each["size"]) for each in fields) == [
         ("in1", 1),

@@ -22,11 +22,11 @@ from tests.node.content.test_eviction import held
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    importing,
-    in_cluster,
+    make_export_request,
+    make_import_request,
     query,
     read,
+    run_in_cluster,
 )
 
 SIZE = 3 * PIECE_BYTES
@@ -47,7 +47,7 @@ def run_with_node(role: str, test: Callable[[SimCluster, str], Awaitable[None]])
         await world.wait_converged(4)
         await test(world, peer if role == "peer" else "n2")
 
-    in_cluster(main, store=STORE)
+    run_in_cluster(main, store=STORE)
 
 
 @either_role
@@ -95,7 +95,9 @@ def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
 ) -> None:
     async def test(world: SimCluster, name: str) -> None:
         world.machines[name].wall_clock.ahead_s = skew_s
-        request = importing(world.machines[name].put_file("in", b"data"), "file", ttl_s=20.0)
+        request = make_import_request(
+            world.machines[name].put_file("in", b"data"), "file", ttl_s=20.0
+        )
         if in_batch:
             outcomes: dict[int, BatchItemResult] = {}
             await world.run_on(
@@ -126,7 +128,7 @@ def test_only_copy_is_kept_when_one_of_two_schedulers_is_briefly_wrong(skew_s: f
         for cid in ("before", "during"):
             await world.export("n0", cid)
 
-    in_cluster(test, nodes=2, store=STORE)
+    run_in_cluster(test, nodes=2, store=STORE)
 
 
 def test_drain_replicates_file_with_ttl_when_clock_is_ahead() -> None:
@@ -138,7 +140,7 @@ def test_drain_replicates_file_with_ttl_when_clock_is_ahead() -> None:
         await world.kill(peer)
         await world.export("n0", "file")
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 @either_direction
@@ -155,7 +157,7 @@ def test_idle_time_ignores_local_clock(skew_s: float) -> None:
         await trio.sleep(15)
         assert held(world, "n1") == []
 
-    in_cluster(test, store=StoreConfig(gc_interval_s=2.0, idle_ttl_s=20.0))
+    run_in_cluster(test, store=StoreConfig(gc_interval_s=2.0, idle_ttl_s=20.0))
 
 
 @either_direction
@@ -172,9 +174,11 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
         machine.config = replace(joining, join=(), roles=ALL_ROLES)
         await world.start(machine.name)
         path = machine.put_file("local", b"local" * SIZE)
-        await world.run_on(machine.name, lambda node: node.import_file(importing(path, "free")))
+        await world.run_on(
+            machine.name, lambda node: node.import_file(make_import_request(path, "free"))
+        )
         local = await world.run_on(
-            machine.name, lambda node: node.import_file(importing(path, "taken"))
+            machine.name, lambda node: node.import_file(make_import_request(path, "taken"))
         )
         await world.kill(machine.name)
 
@@ -189,6 +193,6 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
             assert read(world, "n0", cid) == b"local" * SIZE
 
     async def export(cid: str, node: SimNode) -> None:
-        await node.export(exporting(cid, cid, timeout_s=10.0))
+        await node.export(make_export_request(cid, cid, timeout_s=10.0))
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -8,7 +8,7 @@ import trio
 from gossipcache.errors import DuplicateNodeKey
 from gossipcache.model.ids import Address, derive_task_id
 from sim.storage.disk import SimDisk
-from tests.node.harness import SimCluster, in_cluster
+from tests.node.harness import SimCluster, run_in_cluster
 
 
 async def copy_machine(world: SimCluster, name: str) -> str:
@@ -43,4 +43,4 @@ def test_cloned_scheduler_stores_no_records_until_original_stops(copied: str) ->
         assert records.ring == world.node("n1").services.records.ring
         assert all(records.get_local(derive_task_id(f"task-{number}", "")) for number in range(5))
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -19,12 +19,12 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    importing,
-    in_cluster,
+    make_export_request,
+    make_import_request,
     node_id,
     query,
     read,
+    run_in_cluster,
 )
 
 Options = dict[str, object]
@@ -32,7 +32,7 @@ SIZE = 64 * PIECE_BYTES
 RATE = SIZE // 8  # Transferring SIZE bytes takes eight seconds.
 
 
-def outputs(world: SimCluster, machine: str) -> list[str]:
+def list_outputs(world: SimCluster, machine: str) -> list[str]:
     """List the export outputs on a machine, including temporary files."""
     return [name for name in world.machines[machine].disk.list_dir(DATA_DIR) if "out" in name]
 
@@ -46,7 +46,7 @@ async def add_full_node(world: SimCluster) -> str:
     return machine.name
 
 
-def fill(world: SimCluster, machine: str, free_bytes: int = 0) -> None:
+def fill_disk(world: SimCluster, machine: str, free_bytes: int = 0) -> None:
     """Shrink the machine's disk until only `free_bytes` are left."""
     disk = world.machines[machine].disk
     disk.medium.capacity_bytes += free_bytes - disk.free_bytes(DATA_DIR.parent)
@@ -59,32 +59,32 @@ def test_running_download_completes_when_disk_fills_up() -> None:
 
         async def fill_midway() -> None:
             await trio.sleep(4.0)
-            fill(world, "n1")
+            fill_disk(world, "n1")
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fill_midway)
             await world.run_on(
-                "n1", lambda node: node.export(exporting("report", "out", link=True))
+                "n1", lambda node: node.export(make_export_request("report", "out", link=True))
             )
         assert read(world, "n1", "out") == world.contents["report", ""]
         assert world.node("n1").list_tasks()[0].complete
 
-    in_cluster(test, transfer=TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=RATE))
+    run_in_cluster(test, transfer=TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=RATE))
 
 
 def test_export_raises_no_space_until_space_is_freed() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].disk.make_dirs(DATA_DIR)
-        fill(world, "n1", free_bytes=SIZE // 2)
+        fill_disk(world, "n1", free_bytes=SIZE // 2)
         with pytest.raises(NoSpace):
-            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
-        assert outputs(world, "n1") == []
-        fill(world, "n1", free_bytes=3 * SIZE)
-        await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
+        assert list_outputs(world, "n1") == []
+        fill_disk(world, "n1", free_bytes=3 * SIZE)
+        await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
         assert read(world, "n1", "out") == world.contents["report", ""]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
@@ -92,7 +92,7 @@ def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
         await world.import_content("n0", "old", SIZE)
         await world.import_content("n0", "older", SIZE)
         await world.stop("n0")
-        fill(world, "n0")
+        fill_disk(world, "n0")
         await world.start("n0")
         assert [task.cid for task in world.node("n0").list_tasks()] == ["old", "older"]
         assert (await world.stat("n0", "old")).holders
@@ -105,30 +105,30 @@ def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
         await world.start("n0")
         assert [task.cid for task in world.node("n0").list_tasks()] == ["new"]
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_batch_reports_no_space_for_each_item() -> None:
     async def test(world: SimCluster) -> None:
         cids = [f"report {number}" for number in range(5)]
         await world.import_many("n0", cids, 30_000)
-        fill(world, "n1")
+        fill_disk(world, "n1")
         exported = await world.export_many("n1", cids)
         assert {type(exported[cid]) for cid in cids} == {NoSpace}
         paths = [
             world.machines["n1"].put_file(f"new {number}", bytes(30_000)) for number in range(5)
         ]
-        fill(world, "n1")
+        fill_disk(world, "n1")
         outcomes: dict[int, BatchItemResult] = {}
-        requests = [importing(path, f"new {number}") for number, path in enumerate(paths)]
+        requests = [make_import_request(path, f"new {number}") for number, path in enumerate(paths)]
         await world.run_on("n1", lambda node: node.import_files(requests, outcomes.__setitem__))
         assert [type(outcomes[number]) for number in range(5)] == [NoSpace] * 5
 
-        fill(world, "n1", free_bytes=SIZE)
+        fill_disk(world, "n1", free_bytes=SIZE)
         exported = await world.export_many("n1", cids)
         assert not any(isinstance(outcome, GossipcacheError) for outcome in exported.values())
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_small_export_bypasses_full_store() -> None:
@@ -144,7 +144,7 @@ def test_small_export_bypasses_full_store() -> None:
             assert outcome.warnings == (NOT_KEPT,)
         assert world.node(name).list_tasks() == ()
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("options", [{}, {"link": True}, {"sync": True}], ids=str)
@@ -153,16 +153,16 @@ def test_large_export_bypasses_full_store(options: Options) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
         done = await world.run_on(
-            name, lambda node: node.export(exporting("report", "out", **options))
+            name, lambda node: node.export(make_export_request("report", "out", **options))
         )
         assert read(world, name, "out") == world.contents["report", ""]
         assert done.warnings == (NOT_KEPT,)
         assert done.bytes_by_source == {node_id(world, "n0"): SIZE}
-        assert outputs(world, name) == ["out"]
+        assert list_outputs(world, name) == ["out"]
         assert world.node(name).list_tasks() == ()
         assert [holder.name for holder in (await world.stat("n0", "report")).holders] == ["n0"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("exists", [False, True])
@@ -173,14 +173,16 @@ def test_directory_export_bypasses_full_store(exists: bool) -> None:
         name = await add_full_node(world)
         if exists:
             world.machines[name].disk.make_dirs(DATA_DIR / "out")
-        done = await world.run_on(name, lambda node: node.export(exporting("site", "out")))
+        done = await world.run_on(
+            name, lambda node: node.export(make_export_request("site", "out"))
+        )
         assert read(world, name, "out/one") == content
         assert read(world, name, "out/sub/two") == content[7:]
         assert done.warnings == (NOT_KEPT,)
         assert world.machines[name].disk.list_dir(DATA_DIR) == ["out"]
         assert world.machines[name].disk.list_dir(DATA_DIR / "out") == ["one", "sub"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_concurrent_exports_bypass_full_store() -> None:
@@ -191,7 +193,7 @@ def test_concurrent_exports_bypass_full_store() -> None:
             for _ in range(3):
                 nursery.start_soon(world.export, name, "report")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_with_pinned_digest_bypasses_full_store() -> None:
@@ -204,19 +206,19 @@ def test_export_with_pinned_digest_bypasses_full_store() -> None:
         await world.run_on(name, lambda node: node.export(request))
         assert read(world, name, "out") == world.contents["report", ""]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_error_blames_destination_when_its_disk_is_full() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
-        fill(world, name, free_bytes=SIZE // 2)
+        fill_disk(world, name, free_bytes=SIZE // 2)
         with pytest.raises(NoSpace, match="do not fit on the disk of the output"):
-            await world.run_on(name, lambda node: node.export(exporting("report", "out")))
-        assert outputs(world, name) == []
+            await world.run_on(name, lambda node: node.export(make_export_request("report", "out")))
+        assert list_outputs(world, name) == []
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("kind", ["write", "sync"])
@@ -231,7 +233,7 @@ def test_node_survives_temporary_disk_failure(kind: str) -> None:
         await world.import_content("n1", "new", SIZE)
         await world.export("n0", "new")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_node_serves_and_restarts_on_read_only_disk() -> None:
@@ -249,7 +251,7 @@ def test_node_serves_and_restarts_on_read_only_disk() -> None:
         defects.clear()
         await world.import_content("n1", "new", SIZE)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_node_keeps_content_when_index_is_unreadable_at_startup() -> None:
@@ -262,7 +264,7 @@ def test_node_keeps_content_when_index_is_unreadable_at_startup() -> None:
         assert [task.cid for task in world.node("n1").list_tasks()] == ["report"]
         await world.export("n2", "report")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_running_scheduler_recovers_from_journal_corruption() -> None:
@@ -278,10 +280,12 @@ def test_running_scheduler_recovers_from_journal_corruption() -> None:
         records = world.node("n1").services.records
         assert all(records.get_local(derive_task_id(cid, "")) for cid in ("old", "new"))
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
-async def drop_once_durable(world: SimCluster, defects: list[Defect], within_s: float) -> None:
+async def assert_delete_waits_for_durable_copy(
+    world: SimCluster, defects: list[Defect], within_s: float
+) -> None:
     """Check that `n0` can delete its copy only after the disk of `n1` has recovered."""
     with pytest.raises(NotPermitted, match="the last complete copy"):
         await world.delete("n0", "report", local=True)
@@ -300,9 +304,9 @@ def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
         defects.append(Defect(read_only=True))
         await world.start("n1")
         await world.wait_converged(3)
-        await drop_once_durable(world, defects, within_s=10.0)
+        await assert_delete_waits_for_durable_copy(world, defects, within_s=10.0)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_unsynced_copy_does_not_count_for_last_copy_check() -> None:
@@ -312,6 +316,6 @@ def test_unsynced_copy_does_not_count_for_last_copy_check() -> None:
         defects.append(Defect(sync_delay_s=10.0))
         await world.export("n1", "report")
         assert world.node("n1").list_tasks()[0].complete
-        await drop_once_durable(world, defects, within_s=60.0)
+        await assert_delete_waits_for_durable_copy(world, defects, within_s=60.0)
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -12,7 +12,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.fetch import announce
 from gossipcache.transfer.download.writer import PieceWriter
 from tests.node.commands.test_push import push
-from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 
 SIZE = 3 * PIECE_BYTES
 
@@ -55,7 +55,7 @@ def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
         may_sync.set()
         assert await count_copies() == 2
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("is_written", [False, True])
@@ -66,7 +66,7 @@ def test_push_waits_for_sync(may_sync: trio.Event, is_written: bool) -> None:
             await world.export("n1", "report")
         await assert_waits_for(may_sync, partial(push, world, "n0", "n1"))
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_waits_for_sync_when_asked(may_sync: trio.Event) -> None:
@@ -74,4 +74,4 @@ def test_export_waits_for_sync_when_asked(may_sync: trio.Event) -> None:
         await world.import_content("n0", "report", SIZE)
         await assert_waits_for(may_sync, partial(world.export, "n1", "report", sync=True))
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -17,30 +17,30 @@ from sim.cluster.client import SimNode
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    forget,
-    importing,
-    in_cluster,
+    make_delete_request,
+    make_export_request,
+    make_import_request,
     node_id,
     query,
     read,
+    run_in_cluster,
 )
 
 OLD, NEW = b"old" * PIECE_BYTES, b"new" * PIECE_BYTES
 TTL_S = 5.0
-Give = Callable[..., Awaitable[bytes | None]]
+ReadMethod = Callable[..., Awaitable[bytes | None]]
 
 
 async def put(world: SimCluster, name: str, content: bytes, **options: object) -> ImportResult:
     """Import `content` under the name `k` on the given node."""
     path = world.machines[name].put_file("in", content)
-    request = importing(path, "k", **options)
+    request = make_import_request(path, "k", **options)
     return await world.run_on(name, partial(SimNode.import_file, request=request))
 
 
 async def export(world: SimCluster, name: str, **options: object) -> bytes | None:
     world.machines[name].put_file("out", b"")
-    request = exporting("k", "out", overwrite=True, **options)
+    request = make_export_request("k", "out", overwrite=True, **options)
     await world.run_on(name, lambda node: node.export(request))
     return read(world, name, "out")
 
@@ -48,7 +48,7 @@ async def export(world: SimCluster, name: str, **options: object) -> bytes | Non
 async def export_batch(world: SimCluster, name: str, **options: object) -> bytes | None:
     world.machines[name].put_file("out", b"")
     ended: list[BatchItemResult] = []
-    request = exporting("k", "out", overwrite=True, **options)
+    request = make_export_request("k", "out", overwrite=True, **options)
 
     async def run(node: SimNode) -> None:
         await node.export_files([request], lambda _number, outcome: ended.append(outcome))
@@ -67,24 +67,26 @@ async def read_range(world: SimCluster, name: str, **options: Any) -> bytes:
     return await world.run_on(name, run)
 
 
-WAYS: dict[str, Give] = {
+READ_METHODS: dict[str, ReadMethod] = {
     "export": export,
     "export_files": export_batch,
     "read": read_range,
 }
-LOCAL: dict[str, Give] = {name: partial(give, local=True) for name, give in WAYS.items()}
+LOCAL_READ_METHODS: dict[str, ReadMethod] = {
+    name: partial(read_method, local=True) for name, read_method in READ_METHODS.items()
+}
 
 
-async def nothing_old_is_given(world: SimCluster, name: str) -> None:
+async def assert_not_served_locally(world: SimCluster, name: str) -> None:
     """Check that every local read of `k` on the node raises `TaskNotFound`."""
-    for give in LOCAL.values():
+    for read_method in LOCAL_READ_METHODS.values():
         with pytest.raises(TaskNotFound):
-            await give(world, name)
+            await read_method(world, name)
     with pytest.raises(TaskNotFound):
         await world.run_on(name, lambda node: node.stat(query("k"), local=True))
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", READ_METHODS)
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0, 60.0])
 def test_old_holder_returns_new_content_after_expiry(way: str, ahead_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -92,12 +94,12 @@ def test_old_holder_returns_new_content_after_expiry(way: str, ahead_s: float) -
         world.machines["n0"].wall_clock.ahead_s = ahead_s
         await trio.sleep(TTL_S + 1)
         imported = await put(world, "n1", NEW)
-        await nothing_old_is_given(world, "n0")
-        assert await WAYS[way](world, "n0") == NEW
+        await assert_not_served_locally(world, "n0")
+        assert await READ_METHODS[way](world, "n0") == NEW
         found = await world.run_on("n0", lambda node: node.stat(query("k")))
         assert found.digest == imported.digest
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0])
@@ -108,12 +110,12 @@ def test_expired_task_is_not_found_on_any_node(ahead_s: float) -> None:
         world.machines["n0"].wall_clock.ahead_s = ahead_s
         await trio.sleep(TTL_S + 1)
         for name in ("n0", "n1", "n2"):
-            await nothing_old_is_given(world, name)
-            for give in WAYS.values():
+            await assert_not_served_locally(world, name)
+            for read_method in READ_METHODS.values():
                 with pytest.raises(TaskNotFound):
-                    await give(world, name)
+                    await read_method(world, name)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_restarted_holder_does_not_serve_expired_content() -> None:
@@ -123,10 +125,10 @@ def test_restarted_holder_does_not_serve_expired_content() -> None:
         await trio.sleep(TTL_S + 1)
         await put(world, "n0", NEW)
         await world.start("n1")
-        await nothing_old_is_given(world, "n1")
+        await assert_not_served_locally(world, "n1")
         assert await export(world, "n1") == NEW
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_restarted_holder_does_not_serve_deleted_content() -> None:
@@ -134,13 +136,13 @@ def test_restarted_holder_does_not_serve_deleted_content() -> None:
         await put(world, "n1", OLD)
         await export(world, "n0")
         await world.kill("n1")
-        await world.run_on("n0", lambda node: node.delete(forget("k")))
+        await world.run_on("n0", lambda node: node.delete(make_delete_request("k")))
         await put(world, "n0", NEW)
         await world.start("n1")
-        await nothing_old_is_given(world, "n1")
+        await assert_not_served_locally(world, "n1")
         assert await export(world, "n1") == NEW
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("content", [OLD, NEW])
@@ -154,7 +156,7 @@ def test_expired_task_can_be_imported_again_on_its_holder(content: bytes, in_bat
             ended: list[BatchItemResult] = []
 
             async def run(node: SimNode) -> None:
-                requests = [importing(path, "k")]
+                requests = [make_import_request(path, "k")]
                 await node.import_files(requests, lambda _number, outcome: ended.append(outcome))
 
             await world.run_on("n0", run)
@@ -167,7 +169,7 @@ def test_expired_task_can_be_imported_again_on_its_holder(content: bytes, in_bat
         assert await export(world, "n0", local=True) == content
         assert await export(world, "n1") == content
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_inline_response_omits_expired_content() -> None:
@@ -186,7 +188,7 @@ def test_inline_response_omits_expired_content() -> None:
         await trio.sleep(TTL_S + 1)
         assert await world.run_on("n1", ask) is None
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 SIZE = 3 * PIECE_BYTES
@@ -207,7 +209,7 @@ def test_list_cluster_shows_publishers_and_holders() -> None:
         await world.delete("n3", "report")
         assert [task.cid for task in (await world.node("n0").list_cluster()).tasks] == ["model"]
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_last_copy_is_kept_when_record_is_lost_before_expiry() -> None:
@@ -225,4 +227,4 @@ def test_last_copy_is_kept_when_record_is_lost_before_expiry() -> None:
         await trio.sleep(20)
         await world.export(owner, "report")
 
-    in_cluster(test, nodes=5, store=StoreConfig(quota_bytes=4 * PIECE_BYTES))
+    run_in_cluster(test, nodes=5, store=StoreConfig(quota_bytes=4 * PIECE_BYTES))

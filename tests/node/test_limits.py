@@ -8,17 +8,17 @@ import trio
 from gossipcache.model.config import TransferConfig
 from gossipcache.requests import LimitsChange, TaskLimitsChange
 from gossipcache.system.rate_limit import MAX_BURST_S
-from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
 KIB, MIB = 1024, 2**20
 SIZE = 128 * PIECE_BYTES  # 8 MiB
 
 
-def limited(**rates: int) -> TransferConfig:
+def make_transfer_config(**rates: int) -> TransferConfig:
     return TransferConfig(piece_size_bytes=PIECE_BYTES, **rates)
 
 
-async def export_s(world: SimCluster, machine: str, cid: str) -> float:
+async def time_export(world: SimCluster, machine: str, cid: str) -> float:
     """Export a task and return the elapsed virtual time in seconds."""
     before = trio.current_time()
     await world.export(machine, cid)
@@ -29,9 +29,9 @@ async def export_s(world: SimCluster, machine: str, cid: str) -> float:
 def test_node_rate_limit_is_accurate(limit: str) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        assert await export_s(world, "n1", "report") == pytest.approx(8 - MAX_BURST_S, rel=0.04)
+        assert await time_export(world, "n1", "report") == pytest.approx(8 - MAX_BURST_S, rel=0.04)
 
-    in_cluster(test, transfer=limited(**{limit: MIB}))
+    run_in_cluster(test, transfer=make_transfer_config(**{limit: MIB}))
 
 
 def test_children_share_parent_upload_rate() -> None:
@@ -44,17 +44,17 @@ def test_children_share_parent_upload_rate() -> None:
             nursery.start_soon(world.export, "n2", "other")
         assert trio.current_time() - before == pytest.approx(16 - MAX_BURST_S, rel=0.04)
 
-    in_cluster(test, transfer=limited(upload_rate=MIB))
+    run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB))
 
 
 def test_low_rate_limit_is_not_treated_as_stall() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 2 * MIB)
-        assert await export_s(world, "n1", "report") == pytest.approx(64, rel=0.04)
+        assert await time_export(world, "n1", "report") == pytest.approx(64, rel=0.04)
         metrics = world.node("n1").metrics
         assert metrics.value("parents_dropped") == 0
 
-    in_cluster(test, transfer=TransferConfig(piece_size_bytes=MIB, upload_rate=32 * KIB))
+    run_in_cluster(test, transfer=TransferConfig(piece_size_bytes=MIB, upload_rate=32 * KIB))
 
 
 def test_control_messages_bypass_rate_limit() -> None:
@@ -73,7 +73,7 @@ def test_control_messages_bypass_rate_limit() -> None:
             busy_s = [await stat_s() for _ in range(20)]
         assert max(busy_s) <= idle_s + 2 * PIECE_BYTES / world.fabric.profile.host_bytes_per_s
 
-    in_cluster(test, transfer=limited(upload_rate=MIB, download_rate=MIB))
+    run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB, download_rate=MIB))
 
 
 def test_limit_change_applies_to_running_transfer() -> None:
@@ -89,7 +89,7 @@ def test_limit_change_applies_to_running_transfer() -> None:
             assert view.upload_rate is None
         assert trio.current_time() - before == pytest.approx(8, rel=0.1)
 
-    in_cluster(test, transfer=limited(upload_rate=MIB))
+    run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB))
 
 
 def test_task_limit_does_not_affect_other_tasks() -> None:
@@ -101,13 +101,13 @@ def test_task_limit_does_not_affect_other_tasks() -> None:
         assert [(task.upload_rate, task.download_rate) for task in view.tasks] == [(None, MIB)]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.export, "n1", "big")
-            assert await export_s(world, "n1", "urgent") < 2.0
+            assert await time_export(world, "n1", "urgent") < 2.0
             assert not node.list_tasks()[0].complete
             assert not node.change_task_limits(query("big"), TaskLimitsChange(reset=True)).tasks
             before = trio.current_time()
         assert trio.current_time() - before < 2.0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_uploads_queue_when_max_uploads_is_reached() -> None:
@@ -124,4 +124,4 @@ def test_uploads_queue_when_max_uploads_is_reached() -> None:
             assert view.uploads_waiting >= 1
             node.change_limits(LimitsChange(max_uploads=8, upload_rate=0))
 
-    in_cluster(test)
+    run_in_cluster(test)

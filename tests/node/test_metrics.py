@@ -8,7 +8,14 @@ import pytest
 
 from gossipcache.errors import TaskNotFound
 from sim.cluster.client import SimNode
-from tests.node.harness import PIECE_BYTES, SimCluster, importing, in_cluster, node_id, query
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    make_import_request,
+    node_id,
+    query,
+    run_in_cluster,
+)
 
 CONTENT = b"x" * 3 * PIECE_BYTES
 
@@ -16,7 +23,7 @@ CONTENT = b"x" * 3 * PIECE_BYTES
 def test_histograms_record_command_and_first_byte_latency() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
-        request = importing(path, "k")
+        request = make_import_request(path, "k")
         await world.run_on("n0", partial(SimNode.import_file, request=request))
         with pytest.raises(TaskNotFound):
             await world.run_on("n1", lambda node: node.stat(query("none")))
@@ -34,13 +41,13 @@ def test_histograms_record_command_and_first_byte_latency() -> None:
         assert sum(timed["first_byte_seconds",].counts) == 1
         assert 0 < timed["first_byte_seconds",].sum_s < 1
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_gauges_report_store_and_members() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
-        request = importing(path, "k")
+        request = make_import_request(path, "k")
         await world.run_on("n0", partial(SimNode.import_file, request=request))
         gauges = (await world.node("n0").collect_metrics()).gauges
         assert gauges["members", "alive"] == 3
@@ -50,13 +57,13 @@ def test_gauges_report_store_and_members() -> None:
         assert gauges["disk_free_bytes",] > 0
         assert gauges["node_info", node_id(world, "n0"), "n0", "", "peer,scheduler"] == 1
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_gauge_counts_under_replicated_tasks() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
-        request = importing(path, "k", copies=3)
+        request = make_import_request(path, "k", copies=3)
         await world.run_on("n0", partial(SimNode.import_file, request=request))
         nodes = [world.node(name) for name in ("n0", "n1")]
 
@@ -68,4 +75,4 @@ def test_gauge_counts_under_replicated_tasks() -> None:
         await world.kill("n2")
         await world.wait_for("one task is short of copies", lambda: short() == 1, 200.0)
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -13,7 +13,14 @@ from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.materialize import ContentFile, place
 from sim.storage.disk import SimDisk
-from tests.node.harness import DATA_DIR, PIECE_BYTES, SimCluster, exporting, in_cluster, read
+from tests.node.harness import (
+    DATA_DIR,
+    PIECE_BYTES,
+    SimCluster,
+    make_export_request,
+    read,
+    run_in_cluster,
+)
 
 
 async def cut_power(world: SimCluster, directory: str = "") -> None:
@@ -27,12 +34,12 @@ def test_overwrite_keeps_new_file_when_power_is_cut(link: bool) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "weights", 100 * PIECE_BYTES)
         world.machines["n1"].put_file("out", b"old")
-        request = exporting("weights", "out", overwrite=True, link=link)
+        request = make_export_request("weights", "out", overwrite=True, link=link)
         await world.run_on("n1", lambda node: node.export(request))
         await cut_power(world)
         assert read(world, "n1", "out") == world.contents["weights", ""]
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 @pytest.mark.parametrize("file_count", [2, 40])
@@ -44,25 +51,25 @@ def test_directory_overwrite_keeps_new_files_when_power_is_cut(file_count: int) 
             world.machines["n1"].put_file(f"out/{name}", b"old")
         world.machines["n1"].disk.sync_dir(DATA_DIR)
         await world.run_on(
-            "n1", lambda node: node.export(exporting("model", "out", overwrite=True))
+            "n1", lambda node: node.export(make_export_request("model", "out", overwrite=True))
         )
         await cut_power(world, "out")
         assert {name: read(world, "n1", f"out/{name}") for name in files} == files
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_batch_syncs_only_files_that_replace_others() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_many("n0", ["existing", "new"], 100)
         world.machines["n1"].put_file("existing", b"old")
-        requests = [exporting(cid, cid, overwrite=True) for cid in ("existing", "new")]
+        requests = [make_export_request(cid, cid, overwrite=True) for cid in ("existing", "new")]
         await world.run_on("n1", lambda node: node.export_files(requests, lambda *_: None))
         await cut_power(world)
         assert read(world, "n1", "existing") == world.contents["existing", ""]
         assert read(world, "n1", "new") != world.contents["new", ""]
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 @pytest.mark.parametrize("sync", [False, True], ids=["overwrite", "sync"])

@@ -25,11 +25,11 @@ from sim.cluster.client import SimNode
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    importing,
-    in_cluster,
+    make_export_request,
+    make_import_request,
     query,
     read,
+    run_in_cluster,
 )
 
 OLD, NEW = b"o" * 2 * PIECE_BYTES, b"n" * 2 * PIECE_BYTES
@@ -82,7 +82,7 @@ def replace_before_call(node: SimNode, cid: str, step: int) -> Iterator[list[str
 
 
 async def export_file(world: SimCluster, cid: str, **options: object) -> tuple[bytes | None, str]:
-    result = await world.node("n0").export(exporting(cid, cid, **options))
+    result = await world.node("n0").export(make_export_request(cid, cid, **options))
     return read(world, "n0", cid), result.digest
 
 
@@ -116,10 +116,13 @@ def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_pa
         for step in count():
             cid = f"weights-{step}"
             if is_packed:
-                requests = [importing(source, cid), importing(source, f"{cid}-neighbour")]
+                requests = [
+                    make_import_request(source, cid),
+                    make_import_request(source, f"{cid}-neighbour"),
+                ]
                 await node.import_files(requests, lambda _number, _outcome: None)
             else:
-                await node.import_file(importing(source, cid))
+                await node.import_file(make_import_request(source, cid))
             assert node.services.store.require(derive_task_id(cid, "")).packed == is_packed
             with replace_before_call(node, cid, step) as calls:
                 found = await READS[how](world, cid)
@@ -130,7 +133,7 @@ def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_pa
                 assert found == versions[0]
                 break
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 async def test_export_fails_when_linked_file_is_modified_after_verification(

@@ -16,7 +16,7 @@ from gossipcache.node.content.inline_fetch import find_one
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from tests.node.commands.test_replace import content, move, seen_by
-from tests.node.harness import in_cluster, query
+from tests.node.harness import query, run_in_cluster
 
 LARGE = 40 * PIECE_BYTES
 
@@ -34,7 +34,7 @@ def test_reader_returns_new_version_when_old_one_is_partly_downloaded() -> None:
         await move(world, "n1", content(1, LARGE))
         assert await world.run_on("n2", read_version) == 1
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
@@ -57,7 +57,7 @@ def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
         await move(world, "n0", content(0, LARGE))
         assert await world.run_on("n2", read_during_replace) == 1
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
@@ -72,7 +72,7 @@ def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
         with pytest.raises(Conflict):
             await world.run_on("n2", read_late)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_returns_new_version_when_record_arrives_within_request_timeout() -> None:
@@ -90,7 +90,7 @@ def test_export_returns_new_version_when_record_arrives_within_request_timeout()
         with patch.object(records, "read", read_slowly):
             assert await seen_by(world, "n2") == content(1)
 
-    in_cluster(test, records=RecordConfig(request_timeout_s=10))
+    run_in_cluster(test, records=RecordConfig(request_timeout_s=10))
 
 
 @pytest.mark.parametrize("size", [100, 3 * PIECE_BYTES])
@@ -110,4 +110,4 @@ def test_new_version_survives_when_download_of_old_one_starts_late(size: int) ->
             await seen_by(world, "n2")
         assert await seen_by(world, "n1") == content(1, size)
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -14,7 +14,7 @@ from gossipcache.protocol.messages.enrollment import PolicyUpdate
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import SimMachine
-from tests.node.harness import in_cluster
+from tests.node.harness import run_in_cluster
 
 SIZE = 3000
 CID = "index.db"
@@ -116,4 +116,4 @@ def governed(test: Callable[[Governed], Awaitable[None]]) -> None:
     async def main(world: SimCluster) -> None:
         await test(Governed(world))
 
-    in_cluster(main, nodes=0)
+    run_in_cluster(main, nodes=0)

@@ -33,7 +33,7 @@ from gossipcache.protocol.messages.records import (
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.signing import Identity, Signed
 from sim.cluster.machine import SimMachine
-from tests.node.harness import forget
+from tests.node.harness import make_delete_request
 from tests.security.governed import CID, SIZE, Governed, governed
 
 SCHEDULER: tuple[Role, ...] = ("peer", "scheduler")
@@ -274,7 +274,7 @@ async def still_there(cluster: Governed, liar: SimMachine) -> None:
     """Assert that the task is intact and that the malicious member cannot delete it."""
     assert (await genuine_record(cluster)).publisher == cluster.node_id("n0")
     with pytest.raises(NotPermitted):
-        await cluster.world.run_on(liar.name, lambda node: node.delete(forget(CID)))
+        await cluster.world.run_on(liar.name, lambda node: node.delete(make_delete_request(CID)))
     await cluster.world.export("n2", CID)
 
 
@@ -292,6 +292,6 @@ def test_publisher_policy_prevents_deletion_by_other_members(roles: tuple[Role, 
         # Number 1 pretends not to know the new policy, and 7 claims a policy that does not exist.
         await try_to_delete(cluster, liar, (0, 1, 2, 7))
         await still_there(cluster, liar)
-        await cluster.world.run_on("n0", lambda node: node.delete(forget(CID)))
+        await cluster.world.run_on("n0", lambda node: node.delete(make_delete_request(CID)))
 
     governed(test)

@@ -26,7 +26,7 @@ from gossipcache.protocol.messages.records import (
 )
 from gossipcache.protocol.policy import amend_policy, initial_policy, sign_policy
 from sim.cluster.machine import SimMachine
-from tests.node.harness import forget
+from tests.node.harness import make_delete_request
 from tests.security.governed import CID, SIZE, Governed, governed
 
 
@@ -251,7 +251,7 @@ def test_deletion_under_earlier_policy_remains_valid() -> None:
         await cluster.world.import_content("n0", CID, SIZE)
         await cluster.world.export("n3", CID)
         await cluster.world.kill("n3")
-        await cluster.world.run_on("n1", lambda node: node.delete(forget(CID)))
+        await cluster.world.run_on("n1", lambda node: node.delete(make_delete_request(CID)))
         cluster.honest.remove("n3")
         await cluster.decide("n0", write="publisher")
         await cluster.world.start("n3")

@@ -12,7 +12,7 @@ from gossipcache.schedule import holder_index
 from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named
-from tests.node.harness import SimCluster, in_cluster
+from tests.node.harness import SimCluster, run_in_cluster
 from tests.schedule.fixtures import SchedulerHarness, make_entry
 from tests.security.governed import Governed, governed
 from tests.security.test_bad_members import accusation_of, seen
@@ -83,4 +83,4 @@ def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
         await world.export("n2", "model")
         assert await world.run_on("n0", lambda node: may_drop(node.services, stored.task_id))
 
-    in_cluster(test)
+    run_in_cluster(test)

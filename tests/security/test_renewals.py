@@ -14,7 +14,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from tests.node.harness import SimCluster, in_cluster
+from tests.node.harness import SimCluster, run_in_cluster
 from tests.security.governed import CID, SIZE, Governed, governed
 
 TASK_ID = derive_task_id(CID, "")
@@ -65,7 +65,7 @@ def test_concurrent_imports_keep_longest_ttl_and_most_copies() -> None:
         manifest = await read_manifest(world)
         assert (manifest.expires_at, manifest.copies) == (None, 2)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_renewal_survives_when_holder_restores_lost_record() -> None:
@@ -81,4 +81,4 @@ def test_renewal_survives_when_holder_restores_lost_record() -> None:
         await trio.sleep(90.0)
         await world.export(owner, CID)
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)

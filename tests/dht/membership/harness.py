@@ -35,7 +35,7 @@ CLUSTER_ID = b"a-test!!"
 LATENCY_S = 0.001
 
 
-def profile(
+def make_profile(
     number: int, port: int | None = None, roles: frozenset[Role] = ALL_ROLES
 ) -> MemberProfile:
     address = Address(f"10.0.{number // 256}.{number % 256}", port or 7000)
@@ -53,15 +53,15 @@ class VirtualCluster:
         self.rng = random.Random(seed)
         self.loss = loss
         self.now = 0.0
-        self.cut: Callable[[int, int], bool] = lambda _one, _other: False
+        self.is_blocked: Callable[[int, int], bool] = lambda _one, _other: False
         self.firewalled: set[int] = set()
         """Nodes whose firewall rejects UDP but allows TCP."""
         self.cores: dict[int, SwimCore] = {}
         self.metrics = Metrics()
-        self.largest_datagram = 0
+        self.max_datagram_bytes = 0
         self.datagrams = 0
         self.renewals = 0
-        self.largest_answer = 0
+        self.max_lease_response_bytes = 0
         self.log: list[tuple[float, int, SwimEffect]] = []
         self._verifier = GossipVerifier(CLUSTER_ID, 100_000)
         self._paused: set[int] = set()
@@ -88,9 +88,9 @@ class VirtualCluster:
         `wall` is the offset of its wall clock in seconds. With `at`, the node reuses the address of
         that stopped node.
         """
-        own = profile(number, port, roles)
+        own = make_profile(number, port, roles)
         if at is not None:
-            own = replace(own, address=profile(at).address)
+            own = replace(own, address=make_profile(at).address)
         core = self.cores[number] = SwimCore(
             self.config,
             identity(number),
@@ -100,27 +100,27 @@ class VirtualCluster:
             rng=random.Random(self.rng.random()),
             now=self.now,
             incarnation=boot_incarnation(START_S + self.now + wall),
-            seeds=tuple(profile(seed).address for seed in join),
+            seeds=tuple(make_profile(seed).address for seed in join),
             saved_members=last_members,
         )
         self._numbers = {a: n for a, n in self._numbers.items() if n != number}
         self._numbers[own.address] = number
-        self._act(number, core.set_phase("active", self.now))
+        self._apply_effects(number, core.set_phase("active", self.now))
         return core
 
-    def grow(self, count: int) -> None:
+    def start_converged(self, count: int) -> None:
         """Start nodes 0 to `count - 1` with node 0 as the seed, and let them converge."""
         for number in range(count):
             self.start(number, join=[0] if number else [])
         self.run(10)
-        assert self.agree(range(count))
+        assert self.is_converged(range(count))
 
-    def move(self, number: int, port: int) -> None:
+    def change_address(self, number: int, port: int) -> None:
         """Change the address of a running node."""
-        address = profile(number, port).address
+        address = make_profile(number, port).address
         self._numbers = {a: n for a, n in self._numbers.items() if n != number}
         self._numbers[address] = number
-        self._act(number, self.cores[number].update_address(address, self.now))
+        self._apply_effects(number, self.cores[number].update_address(address, self.now))
 
     def crash(self, number: int) -> None:
         del self.cores[number]
@@ -132,9 +132,9 @@ class VirtualCluster:
         self._paused.remove(number)
         self._wake(number)
 
-    def act(self, number: int, effects: list[SwimEffect]) -> None:
+    def apply_effects(self, number: int, effects: list[SwimEffect]) -> None:
         """Apply the effects returned by a direct call to a node's core."""
-        self._act(number, effects)
+        self._apply_effects(number, effects)
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
@@ -153,49 +153,53 @@ class VirtualCluster:
 
     # Queries
 
-    def state(self, observer: int, subject: int) -> str | None:
+    def get_state(self, observer: int, subject: int) -> str | None:
         member = self.cores[observer].table.get(node_id(subject))
         return None if member is None else member.state
 
-    def live(self, observer: int) -> set[NodeId]:
+    def get_live_ids(self, observer: int) -> set[NodeId]:
         return {member.node_id for member in self.cores[observer].table if member.is_live}
 
-    def agree(self, numbers: Iterable[int]) -> bool:
+    def is_converged(self, numbers: Iterable[int]) -> bool:
         """Return whether each of these nodes sees exactly this group as alive."""
         group = {node_id(number) for number in numbers}
-        return all(self.live(number) == group for number in self.cores if node_id(number) in group)
+        return all(
+            self.get_live_ids(number) == group for number in self.cores if node_id(number) in group
+        )
 
     # Simulated network and timers
 
-    def _at(self, when: float, event: Callable[[], None]) -> None:
+    def _call_at(self, when: float, event: Callable[[], None]) -> None:
         self._order += 1
         heapq.heappush(self._events, (when, self._order, event))
 
-    def _act(self, number: int, effects: list[SwimEffect]) -> None:
+    def _apply_effects(self, number: int, effects: list[SwimEffect]) -> None:
         for effect in effects:
             self.log.append((self.now, number, effect))
             match effect:
                 case SendDatagram(address, message):
                     self._send(number, address, message)
                 case SendTcpPing(node, sequence):
-                    self._ping_link(number, node, sequence)
+                    self._send_tcp_ping(number, node, sequence)
                 case RenewLease(node):
                     self._renew(number, node)
                 case StartPushPull(node):
-                    self._sync(number, self._reach(number, self._address_of(number, node), node))
+                    self._run_push_pull(
+                        number, self._connect(number, self._address_of(number, node), node)
+                    )
                 case StartJoin(address):
-                    peer = self._reach(number, address)
+                    peer = self._connect(number, address)
                     if peer is not None:
                         self.cores[number].record_seed_node(address, node_id(peer))
-                        self._sync(number, peer)
+                        self._run_push_pull(number, peer)
         self._schedule(number)
 
     def _send(self, number: int, address: Address, message: Datagram) -> None:
         data = encode(message)
-        self.largest_datagram = max(self.largest_datagram, len(data))
+        self.max_datagram_bytes = max(self.max_datagram_bytes, len(data))
         self.datagrams += 1
         peer = self._numbers.get(address)
-        if peer is None or self.cut(number, peer) or self.rng.random() < self.loss:
+        if peer is None or self.is_blocked(number, peer) or self.rng.random() < self.loss:
             return
         if number in self.firewalled:
             return
@@ -205,92 +209,106 @@ class VirtualCluster:
         def deliver() -> None:
             core = self.cores.get(peer)
             if core is None or core.me.address != address or peer in self.firewalled:
-                self._at(self.now + LATENCY_S, lambda: self._bounced(number, sender, address))
+                self._call_at(
+                    self.now + LATENCY_S,
+                    lambda: self._deliver_port_unreachable(number, sender, address),
+                )
                 return
             if peer in self._paused:
-                self._at(self.now + 0.1, deliver)
+                self._call_at(self.now + 0.1, deliver)
                 return
             decoded: Datagram = decode(data, Datagram)  # type: ignore[arg-type]
-            self._act(peer, core.handle_datagram(decoded, source, self.now))
+            self._apply_effects(peer, core.handle_datagram(decoded, source, self.now))
 
-        self._at(self.now + LATENCY_S * (1 + self.rng.random()), deliver)
+        self._call_at(self.now + LATENCY_S * (1 + self.rng.random()), deliver)
 
     def _address_of(self, number: int, node: NodeId) -> Address:
         member = self.cores[number].table.get(node)
         assert member is not None
         return member.address
 
-    def _reach(self, number: int, address: Address, node: NodeId | None = None) -> int | None:
+    def _connect(self, number: int, address: Address, node: NodeId | None = None) -> int | None:
         """Return the node that accepts a connection to `address`, or None if it is not `node`."""
         peer = self._numbers.get(address)
-        if peer is None or peer not in self.cores or peer in self._paused or self.cut(number, peer):
+        if (
+            peer is None
+            or peer not in self.cores
+            or peer in self._paused
+            or self.is_blocked(number, peer)
+        ):
             return None
         return peer if node in (None, node_id(peer)) else None
 
-    def _ping_link(self, number: int, node: NodeId, sequence: int) -> None:
+    def _send_tcp_ping(self, number: int, node: NodeId, sequence: int) -> None:
         address = self._address_of(number, node)
         peer, core = self._numbers.get(address), self.cores[number]
-        if self._reach(number, address, node) is not None:
-            self._at(
+        if self._connect(number, address, node) is not None:
+            self._call_at(
                 self.now + 4 * LATENCY_S,
-                lambda: self._answered(number, core, sequence),
+                lambda: self._deliver_tcp_ack(number, core, sequence),
             )
-        elif peer is not None and peer not in self.cores and not self.cut(number, peer):
-            self._at(self.now + LATENCY_S, lambda: self._refused(number, core, node))
+        elif peer is not None and peer not in self.cores and not self.is_blocked(number, peer):
+            self._call_at(
+                self.now + LATENCY_S, lambda: self._deliver_connection_refused(number, core, node)
+            )
 
-    def _answered(self, number: int, core: SwimCore, sequence: int) -> None:
+    def _deliver_tcp_ack(self, number: int, core: SwimCore, sequence: int) -> None:
         if number in self._paused:
-            self._at(self.now + 0.1, lambda: self._answered(number, core, sequence))
+            self._call_at(self.now + 0.1, lambda: self._deliver_tcp_ack(number, core, sequence))
         elif self.cores.get(number) is core:
-            self._act(number, core.handle_tcp_ack(sequence, self.now))
+            self._apply_effects(number, core.handle_tcp_ack(sequence, self.now))
 
-    def _bounced(self, number: int, core: SwimCore, address: Address) -> None:
+    def _deliver_port_unreachable(self, number: int, core: SwimCore, address: Address) -> None:
         if self.cores.get(number) is core:
-            self._act(number, core.on_port_unreachable(address, self.now))
+            self._apply_effects(number, core.on_port_unreachable(address, self.now))
 
-    def _refused(self, number: int, core: SwimCore, node: NodeId) -> None:
+    def _deliver_connection_refused(self, number: int, core: SwimCore, node: NodeId) -> None:
         if self.cores.get(number) is core:
-            self._act(number, core.on_connection_refused(node, self.now))
+            self._apply_effects(number, core.on_connection_refused(node, self.now))
 
     def _renew(self, number: int, node: NodeId) -> None:
         core = self.cores[number]
-        peer = self._reach(number, self._address_of(number, node), node)
+        peer = self._connect(number, self._address_of(number, node), node)
         if peer is None:
-            self._act(number, core.on_lease_failure(node, self.now))
+            self._apply_effects(number, core.on_lease_failure(node, self.now))
             return
         self.renewals += 1
         renewal = core.build_lease_request()
-        answer, effects = self.cores[peer].handle_lease_request(node_id(number), renewal, self.now)
-        self._act(peer, effects)
-        self.largest_answer = max(self.largest_answer, len(encode(answer)))
-        self._act(number, core.handle_lease_response(node, answer, self.now))
+        response, effects = self.cores[peer].handle_lease_request(
+            node_id(number), renewal, self.now
+        )
+        self._apply_effects(peer, effects)
+        self.max_lease_response_bytes = max(self.max_lease_response_bytes, len(encode(response)))
+        self._apply_effects(number, core.handle_lease_response(node, response, self.now))
 
-    def _sync(self, asker: int, answerer: int | None) -> None:
-        if answerer is None or answerer == asker:
+    def _run_push_pull(self, initiator: int, responder: int | None) -> None:
+        if responder is None or responder == initiator:
             return
-        one, other = self.cores[asker], self.cores[answerer]
+        one, other = self.cores[initiator], self.cores[responder]
         spread = one.table.live_count > 1
         opened = push_pull_codec.build_open_request(one.state, CLUSTER_ID)
-        self._act(answerer, other.merge_remote_state([opened.record], [], self.now))
-        answer = push_pull_codec.build_open_response(other.state, opened)
-        peer = node_id(answerer)
-        self._act(asker, one.merge_remote_state([answer.record], [], self.now, sender=peer))
-        start = None if answer.equal else b""
+        self._apply_effects(responder, other.merge_remote_state([opened.record], [], self.now))
+        response = push_pull_codec.build_open_response(other.state, opened)
+        peer = node_id(responder)
+        self._apply_effects(
+            initiator, one.merge_remote_state([response.record], [], self.now, sender=peer)
+        )
+        start = None if response.equal else b""
         while start is not None:
             found = push_pull_codec.diff_range(
                 other.state, push_pull_codec.build_range_request(one.state, start)
             )
             assert len(encode(found)) <= 64 * 1024
-            self._act(
-                asker,
+            self._apply_effects(
+                initiator,
                 one.merge_remote_state(
                     found.records, found.accusations, self.now, rebroadcast=spread
                 ),
             )
             for push in push_pull_codec.iter_pushes(one.state, found.wanted):
                 assert len(encode(push)) <= 64 * 1024
-                self._act(
-                    answerer, other.merge_remote_state(push.records, push.accusations, self.now)
+                self._apply_effects(
+                    responder, other.merge_remote_state(push.records, push.accusations, self.now)
                 )
             start = found.until or None
 
@@ -300,15 +318,15 @@ class VirtualCluster:
         if due is None or self._wakes.get(number, float("inf")) <= due:
             return
         self._wakes[number] = due
-        self._at(due, lambda: self._wake(number, due))
+        self._call_at(due, lambda: self._wake(number, due))
 
     def _wake(self, number: int, due: float | None = None) -> None:
         if due is not None and self._wakes.get(number) == due:
             del self._wakes[number]
         core = self.cores.get(number)
         if core is not None and number not in self._paused:
-            self._act(number, core.handle_timeout(self.now))
+            self._apply_effects(number, core.handle_timeout(self.now))
 
 
-def config(**changes: float) -> SwimConfig:
+def make_swim_config(**changes: float) -> SwimConfig:
     return replace(SwimConfig(), **changes)

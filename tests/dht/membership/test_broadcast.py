@@ -9,21 +9,21 @@ from gossipcache.dht.membership.broadcast import BroadcastQueue, max_encoded_siz
 from gossipcache.dht.membership.member import sign_accusation
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.signing import Signed
-from tests.dht.membership.harness import CLUSTER_ID, profile
+from tests.dht.membership.harness import CLUSTER_ID, make_profile
 from tests.fakes.identities import identity, node_id
 
 
-def record(number: int, incarnation: int = 1) -> Signed:
-    return profile(number).sign_record(identity(number), incarnation, "active").record
+def make_record(number: int, incarnation: int = 1) -> Signed:
+    return make_profile(number).sign_record(identity(number), incarnation, "active").record
 
 
 def test_queue_prefers_least_transmitted_then_newest() -> None:
     queue = BroadcastQueue()
     for number in range(3):
-        queue.add_record(node_id(number), record(number))
-    room = max_encoded_size(record(0)) + 10
+        queue.add_record(node_id(number), make_record(number))
+    room = max_encoded_size(make_record(0)) + 10
     taken = [queue.get_broadcasts(room, max_transmits=2)[0] for _ in range(7)]
-    order = [[record(2)], [record(1)], [record(0)]]
+    order = [[make_record(2)], [make_record(1)], [make_record(0)]]
     assert taken == [*order, *order, []]
     assert len(queue) == 0
 
@@ -32,20 +32,20 @@ def test_update_is_deferred_when_datagram_is_full() -> None:
     queue = BroadcastQueue()
     lie = sign_accusation(identity(2), CLUSTER_ID, node_id(1), 1, "suspect")
     queue.add_accusation(lie)
-    queue.add_record(node_id(0), record(0))
+    queue.add_record(node_id(0), make_record(0))
     assert queue.get_broadcasts(max_encoded_size(lie), max_transmits=1) == ([], [lie])
-    assert queue.get_broadcasts(1000, max_transmits=1) == ([record(0)], [])
+    assert queue.get_broadcasts(1000, max_transmits=1) == ([make_record(0)], [])
 
 
 def test_new_record_invalidates_only_updates_about_same_member() -> None:
     queue = BroadcastQueue()
     lie = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 1, "suspect")
     other = sign_accusation(identity(2), CLUSTER_ID, node_id(1), 1, "suspect")
-    queue.add_record(node_id(0), record(0))
+    queue.add_record(node_id(0), make_record(0))
     queue.add_accusation(lie)
     queue.add_accusation(other)
-    queue.add_record(node_id(0), record(0, incarnation=2))
-    assert queue.get_broadcasts(1000, max_transmits=3) == ([record(0, incarnation=2)], [other])
+    queue.add_record(node_id(0), make_record(0, incarnation=2))
+    assert queue.get_broadcasts(1000, max_transmits=3) == ([make_record(0, incarnation=2)], [other])
 
 
 def test_dead_verdict_replaces_suspect_verdict_from_same_accuser() -> None:
@@ -60,15 +60,15 @@ def test_dead_verdict_replaces_suspect_verdict_from_same_accuser() -> None:
 
 def test_echoes_reduce_retransmissions_down_to_minimum() -> None:
     queue = BroadcastQueue()
-    queue.add_record(node_id(0), record(0))
-    assert not queue.count_echo(record(1))
+    queue.add_record(node_id(0), make_record(0))
+    assert not queue.count_echo(make_record(1))
     sent = 0
     while len(queue):
         sent += len(queue.get_broadcasts(1000, max_transmits=12)[0])
         for _ in range(50):
-            queue.count_echo(record(0))
+            queue.count_echo(make_record(0))
     assert sent == 9
-    assert not queue.count_echo(record(0))
+    assert not queue.count_echo(make_record(0))
 
 
 def test_discard_suspicions_keeps_dead_verdicts() -> None:
@@ -84,7 +84,7 @@ def test_discard_suspicions_keeps_dead_verdicts() -> None:
 
 def test_max_encoded_size_is_upper_bound() -> None:
     accusation = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 2**63 - 1, "suspect")
-    assert len(encode(record(1, 2**62))) <= max_encoded_size(record(1, 2**62))
+    assert len(encode(make_record(1, 2**62))) <= max_encoded_size(make_record(1, 2**62))
     assert len(encode(accusation)) == max_encoded_size(accusation)
 
 
@@ -99,25 +99,25 @@ def test_retransmit_limit_grows_logarithmically() -> None:
     st.integers(1, 4),
 )
 def test_each_update_is_sent_exactly_max_transmits_times(
-    news: list[tuple[int, bool]], room_bytes: int, limit: int
+    updates: list[tuple[int, bool]], budget_bytes: int, limit: int
 ) -> None:
     queue = BroadcastQueue()
-    standing: dict[tuple[int, bool], object] = {}
-    for number, is_record in news:
+    current: dict[tuple[int, bool], object] = {}
+    for number, is_record in updates:
         if is_record:
-            standing.pop((number, False), None)
-            queue.add_record(node_id(number), record(number))
-            standing[number, True] = record(number)
+            current.pop((number, False), None)
+            queue.add_record(node_id(number), make_record(number))
+            current[number, True] = make_record(number)
         else:
             accusation = sign_accusation(identity(9), CLUSTER_ID, node_id(number), 1, "suspect")
             queue.add_accusation(accusation)
-            standing[number, False] = accusation
-    assert len(queue) == len(standing)
+            current[number, False] = accusation
+    assert len(queue) == len(current)
     taken: list[object] = []
     for _ in range(200):
-        records, accusations = queue.get_broadcasts(room_bytes, limit)
+        records, accusations = queue.get_broadcasts(budget_bytes, limit)
         sizes = [*map(max_encoded_size, records), *map(max_encoded_size, accusations)]
-        assert sum(sizes) <= room_bytes
+        assert sum(sizes) <= budget_bytes
         taken += [*records, *accusations]
-    fitting = [item for item in standing.values() if max_encoded_size(item) <= room_bytes]  # type: ignore[arg-type]
+    fitting = [item for item in current.values() if max_encoded_size(item) <= budget_bytes]  # type: ignore[arg-type]
     assert all(taken.count(item) == limit for item in fitting)

@@ -19,14 +19,14 @@ from gossipcache.model.ids import Address
 from gossipcache.model.setting_types import MAX_ZONE_BYTES
 from gossipcache.protocol.policy import MAX_ADMISSION_BYTES
 from gossipcache.protocol.signing import Signed
-from tests.dht.membership.harness import CLUSTER_ID, profile
+from tests.dht.membership.harness import CLUSTER_ID, make_profile
 from tests.fakes.identities import identity, node_id
 
 VERIFIER = GossipVerifier(CLUSTER_ID)
 
 
 def test_record_round_trip() -> None:
-    member = profile(1).sign_record(identity(1), 77, "active")
+    member = make_profile(1).sign_record(identity(1), 77, "active")
     assert VERIFIER.verify_record(member.record) == member
     assert member.node_id == node_id(1)
     assert (member.state, member.is_live, member.is_on_ring) == ("alive", True, True)
@@ -43,7 +43,7 @@ def test_record_round_trip() -> None:
     ],
 )
 def test_is_on_ring_depends_on_phase_and_state(phase: str, state: str, owns: bool) -> None:
-    member = profile(1).sign_record(identity(1), 1, phase)  # type: ignore[arg-type]
+    member = make_profile(1).sign_record(identity(1), 1, phase)  # type: ignore[arg-type]
     assert member.with_state(state).is_on_ring is owns  # type: ignore[arg-type]
 
 
@@ -53,7 +53,7 @@ def test_member_without_scheduler_role_is_not_on_ring() -> None:
 
 
 def test_verify_record_rejects_tampering() -> None:
-    record = profile(1).sign_record(identity(1), 77, "active").record
+    record = make_profile(1).sign_record(identity(1), 77, "active").record
     altered = record.payload.replace(b"node-1", b"node-2")
     with pytest.raises(IntegrityError):
         VERIFIER.verify_record(msgspec.structs.replace(record, payload=altered))
@@ -62,7 +62,7 @@ def test_verify_record_rejects_tampering() -> None:
 
 
 def test_verify_record_rejects_wrong_domain_cluster_or_address() -> None:
-    payload = profile(1).sign_record(identity(1), 77, "active").record.payload
+    payload = make_profile(1).sign_record(identity(1), 77, "active").record.payload
     with pytest.raises(IntegrityError):
         VERIFIER.verify_record(identity(1).sign(b"something else", payload))
     elsewhere = MemberProfile(b"another!", "n", Address("10.0.0.1", 1), frozenset())
@@ -156,7 +156,7 @@ def test_long_name_is_truncated_at_character_boundary() -> None:
 def test_verifier_cache_is_bounded() -> None:
     verifier = GossipVerifier(CLUSTER_ID, cache_size=2)
     records: list[Signed] = [
-        profile(n).sign_record(identity(n), 1, "active").record for n in range(4)
+        make_profile(n).sign_record(identity(n), 1, "active").record for n in range(4)
     ]
     for record in records * 2:
         verifier.verify_record(record)

@@ -71,14 +71,14 @@ class FakeNetwork:
     def __init__(self) -> None:
         self.board = Switchboard()
         self.nodes: dict[Address, Node] = {}
-        self.named: list[Address] = []
+        self.dns_addresses: list[Address] = []
         """The addresses that every DNS name resolves to."""
 
     async def resolve(self, name: Address) -> list[Address]:
         await trio.lowlevel.checkpoint()
-        if not self.named:
+        if not self.dns_addresses:
             raise OSError(errno.ENOENT, "no such name")
-        return [*self.named]
+        return [*self.dns_addresses]
 
 
 class FakeDatagrams:
@@ -143,7 +143,7 @@ class Node:
         self.trust = restore_trust(
             credentials, TrustStore(LOOPBACK_CLUSTER if cluster is None else cluster.cluster)
         )
-        self.boxes = boxes = cast(Any, DatagramCipher(self.identity, env.entropy))
+        self.cipher = boxes = cast(Any, DatagramCipher(self.identity, env.entropy))
         self.service = MembershipService(
             env, config, self.identity, self.trust, boxes, self.links, self.metrics,
             b"" if credentials is None else credentials.admission,
@@ -162,32 +162,32 @@ class Node:
         del self.network.nodes[address(self.number)]
         self.network.board.disconnect(self.links)
 
-    def live(self) -> int:
+    def count_live(self) -> int:
         return sum(member.is_live for member in self.service.members())
 
 
 @asynccontextmanager
-async def cluster_of(count: int) -> AsyncIterator[tuple[FakeNetwork, list[Node], trio.Nursery]]:
+async def open_cluster(count: int) -> AsyncIterator[tuple[FakeNetwork, list[Node], trio.Nursery]]:
     network = FakeNetwork()
     nodes = [Node(network, n, join=(0,) if n else ()) for n in range(count)]
     async with trio.open_nursery() as nursery:
         for node in nodes:
             await nursery.start(node.run)
             node.service.set_active()
-        await until(lambda: all(node.live() == count for node in nodes))
+        await wait_until(lambda: all(node.count_live() == count for node in nodes))
         yield network, nodes, nursery
         nursery.cancel_scope.cancel()
 
 
-async def until(condition: Callable[[], bool], limit_s: float = 30) -> None:
+async def wait_until(condition: Callable[[], bool], limit_s: float = 30) -> None:
     with trio.fail_after(limit_s):
         while not condition():  # noqa: ASYNC110 - any condition, on virtual time
             await trio.sleep(0.05)
 
 
 async def test_joined_nodes_agree_on_ring(autojump_clock: trio.testing.MockClock) -> None:
-    async with cluster_of(5) as (_, nodes, _nursery):
-        await until(lambda: all(len(node.service.ring().members) == 5 for node in nodes))
+    async with open_cluster(5) as (_, nodes, _nursery):
+        await wait_until(lambda: all(len(node.service.ring().members) == 5 for node in nodes))
         assert len({node.service.ring().epoch for node in nodes}) == 1
         assert all(node.service.joined.is_set() for node in nodes)
         assert nodes[1].service.resolve(node_id(4)) == address(4)
@@ -197,12 +197,12 @@ async def test_joined_nodes_agree_on_ring(autojump_clock: trio.testing.MockClock
 async def test_join_learns_members_over_tcp_when_udp_is_down(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(4) as (network, nodes, nursery):
+    async with open_cluster(4) as (network, nodes, nursery):
         late = Node(network, 4, join=(0,))
         for node in (*nodes, late):
             node.datagrams.is_down = True
         await nursery.start(late.run)
-        await until(lambda: late.live() == 5, limit_s=1.0)
+        await wait_until(lambda: late.count_live() == 5, limit_s=1.0)
 
 
 async def test_zone_of_returns_advertised_zone(
@@ -212,7 +212,7 @@ async def test_zone_of_returns_advertised_zone(
     one, two = Node(network, 1, zone="a"), Node(network, 2, join=(1,), zone="b")
     for node in (one, two):
         await nursery.start(node.run)
-    await until(lambda: one.live() == 2)
+    await wait_until(lambda: one.count_live() == 2)
     zones = [one.service.zone_of(node.identity.node_id) for node in (one, two)]
     assert (zones, one.service.zone_of(node_id(3))) == (["a", "b"], "")
     nursery.cancel_scope.cancel()
@@ -236,14 +236,14 @@ async def test_standalone_node_forms_single_member_ring(
 async def test_joining_node_is_not_on_ring_until_active(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (network, nodes, nursery):
-        newcomer = Node(network, 2, join=(1,))
-        await nursery.start(newcomer.run)
-        await until(lambda: nodes[0].live() == 3)
+    async with open_cluster(2) as (network, nodes, nursery):
+        new_node = Node(network, 2, join=(1,))
+        await nursery.start(new_node.run)
+        await wait_until(lambda: nodes[0].count_live() == 3)
         ring = nodes[0].service.ring()
         assert len(ring.members) == 2
-        newcomer.service.set_active()
-        await until(lambda: len(nodes[0].service.ring().members) == 3)
+        new_node.service.set_active()
+        await wait_until(lambda: len(nodes[0].service.ring().members) == 3)
 
 
 async def test_nodes_discover_each_other_through_dns_seed(
@@ -256,43 +256,43 @@ async def test_nodes_discover_each_other_through_dns_seed(
     await trio.sleep(10)
     (problem,) = nodes[0].service.list_problems()
     assert "cannot resolve dns:gossipcache:7101" in problem.message
-    network.named = [address(0)]
-    await until(nodes[0].service.joined.is_set)
+    network.dns_addresses = [address(0)]
+    await wait_until(nodes[0].service.joined.is_set)
     await nursery.start(nodes[1].run)
-    await until(lambda: nodes[0].live() == 2)
-    network.named = [address(2)]
+    await wait_until(lambda: nodes[0].count_live() == 2)
+    network.dns_addresses = [address(2)]
     await nursery.start(nodes[2].run)
-    await until(nodes[2].service.joined.is_set)
-    assert nodes[2].live() == 1, "for the name server it is the only one"
-    network.named = [address(number) for number in range(3)]
-    await until(lambda: [node.live() for node in nodes] == [3, 3, 3])
+    await wait_until(nodes[2].service.joined.is_set)
+    assert nodes[2].count_live() == 1, "for the name server it is the only one"
+    network.dns_addresses = [address(number) for number in range(3)]
+    await wait_until(lambda: [node.count_live() for node in nodes] == [3, 3, 3])
 
 
 async def test_dns_seed_discovers_new_node_at_dead_members_address(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
-    network.named = [address(0), address(1)]
+    network.dns_addresses = [address(0), address(1)]
     node = Node(network, 0, join=(Address("dns:gossipcache", 7101),))
     first, other = Node(network, 1), Node(network, 1, key=2)
     await nursery.start(first.run)
     await nursery.start(node.run)
-    await until(lambda: node.live() == 2)
+    await wait_until(lambda: node.count_live() == 2)
     first.scope.cancel()
-    await until(lambda: node.live() == 1)
+    await wait_until(lambda: node.count_live() == 1)
     await nursery.start(other.run)  # This node has no seeds.
-    await until(lambda: [node.live(), other.live()] == [2, 2])
+    await wait_until(lambda: [node.count_live(), other.count_live()] == [2, 2])
 
 
 async def test_killed_node_is_marked_dead_and_removed_from_ring(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(3) as (network, nodes, nursery):
+    async with open_cluster(3) as (network, nodes, nursery):
         killed_at = trio.current_time()
         nodes[2].scope.cancel()
-        await until(lambda: [nodes[0].live(), nodes[1].live()] == [2, 2])
+        await wait_until(lambda: [nodes[0].count_live(), nodes[1].count_live()] == [2, 2])
         assert trio.current_time() - killed_at < 4
-        await until(lambda: len(nodes[0].service.ring().members) == 2)
+        await wait_until(lambda: len(nodes[0].service.ring().members) == 2)
         member = nodes[0].service.get_member(node_id(2))
         assert member is not None
         assert member.state == "dead"
@@ -302,20 +302,20 @@ async def test_killed_node_is_marked_dead_and_removed_from_ring(
         assert 0 < down_since - START_S - killed_at < 4
         assert nodes[0].service.down_since(node_id(1)) is None
         await nursery.start(Node(network, 2, join=(0,)).run)
-        await until(lambda: nodes[0].live() == 3)
+        await wait_until(lambda: nodes[0].count_live() == 3)
         assert nodes[0].service.down_since(node_id(2)) is None, "it is back"
 
 
 async def test_leave_notifies_members_before_returning(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(4) as (_, nodes, _nursery):
+    async with open_cluster(4) as (_, nodes, _nursery):
         await trio.sleep(5)
         left_at = trio.current_time()
         await nodes[3].service.leave()
         nodes[3].scope.cancel()
         assert trio.current_time() - left_at <= 1.5
-        await until(lambda: all(node.live() == 3 for node in nodes[:3]), limit_s=3)
+        await wait_until(lambda: all(node.count_live() == 3 for node in nodes[:3]), limit_s=3)
         await trio.sleep(30)
         states = [node.service.get_member(node_id(3)) for node in nodes[:3]]
         assert [member and member.state for member in states] == ["left"] * 3
@@ -324,11 +324,11 @@ async def test_leave_notifies_members_before_returning(
 async def test_peer_leave_waits_for_scheduler_response(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(1) as (network, (scheduler,), nursery):
+    async with open_cluster(1) as (network, (scheduler,), nursery):
         peer = Node(network, 1, join=(0,), roles=PEER)
         await nursery.start(peer.run)
         peer.service.set_active()
-        await until(lambda: scheduler.live() == 2)
+        await wait_until(lambda: scheduler.count_live() == 2)
         peer.datagrams.is_down = True
         answer = scheduler.links.handlers[SyncOpenRequest]
 
@@ -346,7 +346,7 @@ async def test_peer_leave_waits_for_scheduler_response(
 
 
 async def test_revoked_node_is_removed_from_members(autojump_clock: trio.testing.MockClock) -> None:
-    async with cluster_of(3) as (_, (node, *_others), _nursery):
+    async with open_cluster(3) as (_, (node, *_others), _nursery):
         assert node.trust.policy is not None
         policy = amend_policy(node.trust.policy, revoked_nodes=[node_id(2)])
         signing_key = Identity(CLUSTER.issue_credentials(node.identity).signing_seed)
@@ -359,7 +359,7 @@ async def test_revoked_node_is_removed_from_members(autojump_clock: trio.testing
 async def test_node_stays_member_during_brief_network_outage(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(3) as (_, nodes, _nursery):
+    async with open_cluster(3) as (_, nodes, _nursery):
         datagrams, metrics = nodes[0].datagrams, nodes[0].metrics
         for _ in range(3):
             datagrams.deliver.send_nowait(OSError(errno.ENETDOWN, "no network"))
@@ -370,16 +370,16 @@ async def test_node_stays_member_during_brief_network_outage(
         assert metrics.value("datagram_errors") > 3
         datagrams.is_down = False
         await trio.sleep(10)
-        assert [node.live() for node in nodes] == [3, 3, 3]
+        assert [node.count_live() for node in nodes] == [3, 3, 3]
 
 
 async def test_peer_reports_isolation_when_no_scheduler_responds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(1) as (network, (scheduler,), nursery):
+    async with open_cluster(1) as (network, (scheduler,), nursery):
         peer = Node(network, 1, join=(0,), roles=PEER)
         await nursery.start(peer.run)
-        await until(lambda: peer.live() == 2)
+        await wait_until(lambda: peer.count_live() == 2)
         assert peer.service.list_problems() == ()
         network.board.silence(scheduler.identity.node_id)
         await trio.sleep(15)
@@ -395,10 +395,10 @@ async def test_revoked_node_reports_rejection(
     async def refuse(_caller: Peer, _message: object) -> Any:
         raise NotPermitted("it was revoked")
 
-    async with cluster_of(1) as (network, (scheduler,), nursery):
+    async with open_cluster(1) as (network, (scheduler,), nursery):
         node = Node(network, 1, join=(0,), roles=roles)
         await nursery.start(node.run)
-        await until(lambda: node.live() == 2)
+        await wait_until(lambda: node.count_live() == 2)
         for kind in (SyncOpenRequest, LeaseRenewalRequest, TcpPingRequest):
             scheduler.links.handlers[kind] = refuse
         scheduler.datagrams.is_down = True
@@ -410,29 +410,29 @@ async def test_revoked_node_reports_rejection(
 async def test_address_and_admission_updates_propagate_without_restart(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (_, (node, other), _nursery):
+    async with open_cluster(2) as (_, (node, other), _nursery):
         other.service.update_admission(CLUSTER.issue_credentials(other.identity, PEER).admission)
-        await until(lambda: node.service.ring().members == (node_id(0),))
+        await wait_until(lambda: node.service.ring().members == (node_id(0),))
         other.service.update_address(address(5))
-        await until(lambda: node.service.resolve(node_id(1)) == address(5))
+        await wait_until(lambda: node.service.resolve(node_id(1)) == address(5))
 
 
 async def test_node_without_admission_cannot_join(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (network, nodes, nursery):
-        stranger = Node(network, 2, join=(0,))
-        stranger.service.update_admission(b"")
-        await nursery.start(stranger.run)
+    async with open_cluster(2) as (network, nodes, nursery):
+        outsider = Node(network, 2, join=(0,))
+        outsider.service.update_admission(b"")
+        await nursery.start(outsider.run)
         await trio.sleep(5)
-        assert [node.live() for node in nodes] == [2, 2]
+        assert [node.count_live() for node in nodes] == [2, 2]
         assert nodes[0].metrics.value("members_unadmitted") > 0
 
 
 async def test_node_warns_when_configured_role_is_not_granted(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with cluster_of(1) as (network, _, nursery):
+    async with open_cluster(1) as (network, _, nursery):
         node = Node(network, 1, join=(0,))
         node.service.update_admission(CLUSTER.issue_credentials(node.identity, PEER).admission)
         await nursery.start(node.run)
@@ -442,7 +442,7 @@ async def test_node_warns_when_configured_role_is_not_granted(
 async def test_keepalive_pings_lease_schedulers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(3) as (network, (node, *others), nursery):
+    async with open_cluster(3) as (network, (node, *others), nursery):
         await trio.sleep(5)
         me, sent = node.identity.node_id, network.board.sent
 
@@ -458,17 +458,17 @@ async def test_keepalive_pings_lease_schedulers(
         assert sorted(pinged()) == sorted(contacts)
         await trio.sleep(20)
         assert sorted(pinged()) == sorted(2 * contacts)
-        newcomer = Node(network, 3, join=(0,))
-        await nursery.start(newcomer.run)
-        newcomer.service.set_active()
+        new_node = Node(network, 3, join=(0,))
+        await nursery.start(new_node.run)
+        new_node.service.set_active()
         await trio.sleep(5)
-        assert newcomer.identity.node_id in pinged(), "not only after the next 20 s"
+        assert new_node.identity.node_id in pinged(), "not only after the next 20 s"
 
 
 async def test_wait_for_change_returns_when_members_change(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (network, nodes, nursery):
+    async with open_cluster(2) as (network, nodes, nursery):
         await trio.sleep(5)
         seen = nodes[0].service.version
         await nursery.start(Node(network, 2, join=(1,)).run)
@@ -480,29 +480,29 @@ async def test_wait_for_change_returns_when_members_change(
 async def test_invalid_datagrams_are_dropped_and_counted(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (_, nodes, _nursery):
+    async with open_cluster(2) as (_, nodes, _nursery):
         inbox, source = nodes[0].datagrams.deliver, Address("10.9.9.9", 1)
-        sealed = nodes[1].boxes.encrypt_datagram(b"\xa1", nodes[0].identity.public_key)
+        sealed = nodes[1].cipher.encrypt_datagram(b"\xa1", nodes[0].identity.public_key)
         for data in (b"", b"x", bytes(500), sealed, bytes(3000)):
             await inbox.send((data, source))
         await trio.sleep(1)
         assert nodes[0].metrics.value("datagrams_unsealed") == 3
         assert nodes[0].metrics.value("datagrams_malformed") == 2
-        assert nodes[0].live() == 2
+        assert nodes[0].count_live() == 2
 
 
 async def test_node_from_another_cluster_cannot_join(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with cluster_of(2) as (network, nodes, nursery):
-        stranger = Node(network, 2, join=(0,), cluster=OTHER)
-        await nursery.start(stranger.run)
+    async with open_cluster(2) as (network, nodes, nursery):
+        outsider = Node(network, 2, join=(0,), cluster=OTHER)
+        await nursery.start(outsider.run)
         await trio.sleep(10)
-        assert stranger.live() == 1
-        assert nodes[0].live() == 2
-        assert not stranger.service.joined.is_set()
+        assert outsider.count_live() == 1
+        assert nodes[0].count_live() == 2
+        assert not outsider.service.joined.is_set()
         assert "different clusters" in caplog.text
-        (problem,) = stranger.service.list_problems()
+        (problem,) = outsider.service.list_problems()
         assert "different clusters" in problem.message
 
 
@@ -538,7 +538,7 @@ async def test_join_warns_once_and_retries_until_seed_starts(
     await nursery.start(late.run)
     with trio.fail_after(5):
         await early.service.joined.wait()
-    assert early.live() == 2
+    assert early.count_live() == 2
     assert early.service.list_problems() == ()
     nursery.cancel_scope.cancel()
 
@@ -633,10 +633,10 @@ async def test_seed_is_dropped_when_it_is_alias_of_own_address(
 async def test_lease_schedulers_are_next_three_by_node_id(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(6) as (network, nodes, nursery):
+    async with open_cluster(6) as (network, nodes, nursery):
         peer = Node(network, 10, join=(0,), roles=PEER)
         await nursery.start(peer.run)
-        await until(lambda: peer.live() == nodes[5].live() == 7)
+        await wait_until(lambda: peer.count_live() == nodes[5].count_live() == 7)
         me, schedulers = peer.identity.node_id, [node.identity.node_id for node in nodes]
         following = sorted(schedulers, key=lambda one: (one < me, one))[:3]
         assert (
@@ -646,11 +646,11 @@ async def test_lease_schedulers_are_next_three_by_node_id(
 
 def test_sender_key_cache_evicts_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "_MAX_CACHED_SENDER_KEYS", 2)
-    node, stranger = Node(FakeNetwork(), 1), Node(FakeNetwork(), 2)
-    said = encode(Gossip(cluster_id=bytes(8), sender=stranger.identity.node_id))
+    node, outsider = Node(FakeNetwork(), 1), Node(FakeNetwork(), 2)
+    said = encode(Gossip(cluster_id=bytes(8), sender=outsider.identity.node_id))
     transport = node.service._transport
     for number in (3, 4, 3, 5):
-        sealed = stranger.boxes.encrypt_datagram(said, node.identity.public_key)
+        sealed = outsider.cipher.encrypt_datagram(said, node.identity.public_key)
         assert transport._decode_datagram(sealed, address(number)) is not None
     assert list(transport._sender_keys) == [address(3), address(5)]
 
@@ -658,11 +658,11 @@ def test_sender_key_cache_evicts_least_recently_used(monkeypatch: pytest.MonkeyP
 async def test_duplicate_key_is_reported_by_both_nodes_without_flapping(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(4) as (network, nodes, nursery):
+    async with open_cluster(4) as (network, nodes, nursery):
         copy = Node(network, 7, join=(0,), key=2)
         await nursery.start(copy.run)
         both = (nodes[2], copy)
-        await until(lambda: all(node.service.list_problems() for node in both), limit_s=5)
+        await wait_until(lambda: all(node.service.list_problems() for node in both), limit_s=5)
         said = {each.service.list_problems()[0].message for each in both}
         assert said == {f"{address(2)} and {address(7)} use the same key"}
         refuted = [node.metrics.value("gossip_refutations") for node in nodes]
@@ -677,21 +677,21 @@ async def test_duplicate_key_is_reported_by_both_nodes_without_flapping(
 async def test_reported_key_conflicts_are_bounded(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (_, (node, liar), _nursery):
-        syncing, me = liar.service._push_pull, liar.service.me
+    async with open_cluster(2) as (_, (node, attacker), _nursery):
+        syncing, me = attacker.service._push_pull, attacker.service.me
         profile = syncing._running_core.state._profile
         for number in range(MAX_KEY_CONFLICTS + 1):
             elsewhere = dataclasses.replace(profile, address=address(100 + number))
-            record = elsewhere.sign_record(liar.identity, me.incarnation + 1, "active").record
+            record = elsewhere.sign_record(attacker.identity, me.incarnation + 1, "active").record
             opening = syncing._build_open_request(syncing._running_core, record)
-            await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
+            await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         assert len(node.service.list_problems()) == MAX_KEY_CONFLICTS
 
 
 async def test_push_pull_concurrency_is_limited(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(MAX_CONCURRENT_SYNCS + 2) as (_, (node, *others), nursery):
+    async with open_cluster(MAX_CONCURRENT_SYNCS + 2) as (_, (node, *others), nursery):
         asked: list[Peer] = []
 
         async def hang(peer: Peer, _message: SyncOpenRequest) -> None:
@@ -708,7 +708,7 @@ async def test_push_pull_concurrency_is_limited(
 async def test_push_pull_runs_once_per_member_at_a_time(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (_, (node, slow), nursery):
+    async with open_cluster(2) as (_, (node, slow), nursery):
         asked: list[Peer] = []
 
         async def hang(peer: Peer, _message: SyncOpenRequest) -> None:
@@ -725,7 +725,7 @@ async def test_push_pull_runs_once_per_member_at_a_time(
 async def test_restart_at_new_address_is_not_reported_as_duplicate_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(3) as (network, nodes, nursery):
+    async with open_cluster(3) as (network, nodes, nursery):
         nodes[2].scope.cancel()
         await trio.sleep(0.1)
         known = nodes[0].service.get_member(node_id(2))
@@ -734,24 +734,24 @@ async def test_restart_at_new_address_is_not_reported_as_duplicate_key(
         forged = Signed(old.payload, old.key, bytes(64))
         moved = Node(network, 7, join=(0,), key=2)
         await nursery.start(moved.run)
-        await until(lambda: nodes[1].service.resolve(node_id(2)) == address(7), limit_s=5)
+        await wait_until(lambda: nodes[1].service.resolve(node_id(2)) == address(7), limit_s=5)
         everybody = (nodes[0], nodes[1], moved)
         assert not any(node.service.list_problems() for node in everybody)
         # Replaying or forging the old record must not cause a report either.
-        liar = nodes[1]
+        attacker = nodes[1]
         for record in (old, forged):
-            opening = liar.service._push_pull._build_open_request(
-                liar.service._push_pull._running_core, record
+            opening = attacker.service._push_pull._build_open_request(
+                attacker.service._push_pull._running_core, record
             )
             for node in (nodes[0], moved):
-                await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
+                await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         assert not any(node.service.list_problems() for node in everybody)
 
 
 async def test_push_pull_times_out_when_pages_never_end(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (_, (node, liar), _nursery):
+    async with open_cluster(2) as (_, (node, attacker), _nursery):
 
         async def differ(peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
             opened = await answer(peer, message)
@@ -765,18 +765,18 @@ async def test_push_pull_times_out_when_pages_never_end(
                 until=after.to_bytes(16, "big"), records=(), accusations=(), wanted=()
             )
 
-        answer = liar.links.handlers[SyncOpenRequest]
-        liar.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: go_on_for_ever}
+        answer = attacker.links.handlers[SyncOpenRequest]
+        attacker.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: go_on_for_ever}
         for number in (1, 2):
             with trio.fail_after(SYNC_TOTAL_TIMEOUT_S + 5):
-                await node.service._push_pull.sync(liar.identity.node_id)
+                await node.service._push_pull.sync(attacker.identity.node_id)
             assert node.metrics.value("syncs_failed") == number
 
 
 async def test_push_pull_aborts_when_cursor_does_not_advance(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(2) as (_, (node, liar), _nursery):
+    async with open_cluster(2) as (_, (node, attacker), _nursery):
 
         async def differ(peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
             opened = await answer(peer, message)
@@ -786,38 +786,38 @@ async def test_push_pull_aborts_when_cursor_does_not_advance(
         async def stand_still(_peer: Peer, _message: SyncRangeRequest) -> SyncRangeResponse:
             return SyncRangeResponse(until=b"\x01", records=(), accusations=(), wanted=())
 
-        answer = liar.links.handlers[SyncOpenRequest]
-        liar.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: stand_still}
+        answer = attacker.links.handlers[SyncOpenRequest]
+        attacker.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: stand_still}
         with trio.fail_after(1.0):
-            await node.service._push_pull.sync(liar.identity.node_id)
+            await node.service._push_pull.sync(attacker.identity.node_id)
         assert node.metrics.value("syncs_failed") == 1
 
 
 async def test_push_pull_rejects_wrong_sender_or_cluster(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(3) as (_, (node, liar, other), _nursery):
-        opening = liar.service._push_pull._build_open_request(
+    async with open_cluster(3) as (_, (node, attacker, other), _nursery):
+        opening = attacker.service._push_pull._build_open_request(
             other.service._push_pull._running_core
         )
         with pytest.raises(ProtocolError, match="not signed by its sender"):
-            await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
-        opening = replace(opening, record=liar.service.me.record, cluster_id=b"another!")
+            await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
+        opening = replace(opening, record=attacker.service.me.record, cluster_id=b"another!")
         with pytest.raises(NotPermitted, match="different clusters"):
-            await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
+            await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
 
 
 async def test_datagrams_reach_new_node_that_reuses_live_members_address(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Simulate a machine that restarts with an empty disk before its failure is detected."""
-    async with cluster_of(3) as (network, nodes, nursery):
+    async with open_cluster(3) as (network, nodes, nursery):
         nodes[2].scope.cancel()
         await trio.sleep(0.01)
         new = Node(network, 2, join=(0,), key=9)
         await nursery.start(new.run)
         new.service.set_active()
-        await until(lambda: not nodes[0].service.is_alive(node_id(2)))
+        await wait_until(lambda: not nodes[0].service.is_alive(node_id(2)))
         names = ("datagrams_received", "datagrams_unsealed")
         before = [new.metrics.value(name) for name in names]
         await trio.sleep(20.0)

@@ -16,8 +16,8 @@ from gossipcache.dht.membership.snapshot import WRITE_RETRY_INTERVAL_S, MemberSn
 from gossipcache.model.ids import NodeId
 from gossipcache.system.filesystem import write_file_atomically
 from sim.storage.disk import SimDisk
-from tests.dht.membership.harness import profile
-from tests.dht.membership.test_service import FakeNetwork, Node, address, until
+from tests.dht.membership.harness import make_profile
+from tests.dht.membership.test_service import FakeNetwork, Node, address, wait_until
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity, node_id
 
@@ -25,16 +25,16 @@ PATH = PurePath("/home/members.json")
 CLUSTER_ID = b"cluster1"
 
 
-def member(number: int, *, roles: tuple[str, ...] = ("scheduler",)) -> Member:
-    signed = profile(number).sign_record(identity(number), 1, "active")
+def make_member(number: int, *, roles: tuple[str, ...] = ("scheduler",)) -> Member:
+    signed = make_profile(number).sign_record(identity(number), 1, "active")
     return replace(signed, roles=frozenset(roles))
 
 
-def last(number: int, *, was_alive: bool = True) -> SavedMember:
+def make_saved_member(number: int, *, was_alive: bool = True) -> SavedMember:
     return SavedMember(node_id(number), address(number), was_alive)
 
 
-class Watched:
+class StubMembership:
     """A stub membership service whose member list is set by the test."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Watched:
     def take_snapshot(self) -> tuple[SavedMember, ...]:
         return self._members
 
-    def become(self, *members: SavedMember) -> None:
+    def set_members(self, *members: SavedMember) -> None:
         self._members, self.version = members, self.version + 1
         self._changed.set()
         self._changed = trio.Event()
@@ -56,35 +56,35 @@ class Watched:
         return self.version
 
 
-def file_on(disk: SimDisk, cluster_id: bytes = CLUSTER_ID) -> MemberSnapshot:
+def make_snapshot(disk: SimDisk, cluster_id: bytes = CLUSTER_ID) -> MemberSnapshot:
     return MemberSnapshot(fake_env(disk), PATH, cluster_id)
 
 
 @asynccontextmanager
-async def kept(disk: SimDisk) -> AsyncIterator[Watched]:
-    watched, file = Watched(), file_on(disk)
+async def run_save_loop(disk: SimDisk) -> AsyncIterator[StubMembership]:
+    membership, file = StubMembership(), make_snapshot(disk)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(file.save_loop, watched)
-        yield watched
+        nursery.start_soon(file.save_loop, membership)
+        yield membership
         nursery.cancel_scope.cancel()
 
 
 def test_selection_prefers_live_schedulers_and_is_bounded() -> None:
     me = NodeId(bytes(16))
-    peers = [member(number, roles=("peer",)) for number in range(20)]
-    schedulers = [member(number) for number in range(20, 40)]
-    gone = [member(40).with_state("left"), member(41).with_state("dead")]
-    chosen = select_members_to_save(me, [*gone, *peers, *schedulers], [last(50)])
+    peers = [make_member(number, roles=("peer",)) for number in range(20)]
+    schedulers = [make_member(number) for number in range(20, 40)]
+    gone = [make_member(40).with_state("left"), make_member(41).with_state("dead")]
+    chosen = select_members_to_save(me, [*gone, *peers, *schedulers], [make_saved_member(50)])
     assert {each.node_id for each in chosen[:20]} == {each.node_id for each in schedulers}
     assert len(chosen) == 32
-    few = select_members_to_save(me, [*gone, peers[0]], [last(50)])
+    few = select_members_to_save(me, [*gone, peers[0]], [make_saved_member(50)])
     assert [each.was_alive for each in few] == [True, False, False, True]
     assert few[0].node_id == node_id(0)
-    assert few[3] == last(50), "who has not answered yet is not forgotten"
+    assert few[3] == make_saved_member(50), "who has not answered yet is not forgotten"
 
 
 def test_every_member_is_saved_by_some_node_in_large_cluster() -> None:
-    everybody = [member(number) for number in range(100)]
+    everybody = [make_member(number) for number in range(100)]
     remembered = {
         last.node_id
         for each in everybody
@@ -98,11 +98,14 @@ async def test_snapshot_loads_only_for_same_cluster(
 ) -> None:
     disk = SimDisk()
     disk.make_dirs(PATH.parent)
-    async with kept(disk) as watched:
-        watched.become(last(1), last(2, was_alive=False))
+    async with run_save_loop(disk) as membership:
+        membership.set_members(make_saved_member(1), make_saved_member(2, was_alive=False))
         await trio.sleep(1)
-    assert await file_on(disk).load() == (last(1), last(2, was_alive=False))
-    assert await file_on(disk, b"another1").load() == ()
+    assert await make_snapshot(disk).load() == (
+        make_saved_member(1),
+        make_saved_member(2, was_alive=False),
+    )
+    assert await make_snapshot(disk, b"another1").load() == ()
 
 
 async def test_snapshot_of_another_cluster_is_overwritten(
@@ -110,15 +113,15 @@ async def test_snapshot_of_another_cluster_is_overwritten(
 ) -> None:
     disk = SimDisk()
     disk.make_dirs(PATH.parent)
-    async with kept(disk) as watched:
-        watched.become(last(1))
+    async with run_save_loop(disk) as membership:
+        membership.set_members(make_saved_member(1))
         await trio.sleep(1)
-    moved = file_on(disk, b"another1")
+    moved = make_snapshot(disk, b"another1")
     assert await moved.load() == ()
-    nursery.start_soon(moved.save_loop, Watched())
+    nursery.start_soon(moved.save_loop, StubMembership())
     await trio.sleep(1)
-    assert await file_on(disk).load() == ()
-    assert await file_on(disk, b"another1").load() == ()
+    assert await make_snapshot(disk).load() == ()
+    assert await make_snapshot(disk, b"another1").load() == ()
     nursery.cancel_scope.cancel()
 
 
@@ -135,7 +138,7 @@ async def test_corrupt_snapshot_loads_as_empty(
     disk = SimDisk()
     disk.make_dirs(PATH.parent)
     write_file_atomically(disk, PATH, damage)
-    assert await file_on(disk).load() == ()
+    assert await make_snapshot(disk).load() == ()
     assert f"cannot read member snapshot {PATH}" in caplog.text
 
 
@@ -144,19 +147,19 @@ async def test_save_keeps_old_snapshot_and_retries_when_disk_is_full(
 ) -> None:
     disk = SimDisk()
     disk.make_dirs(PATH.parent)
-    async with kept(disk) as watched:
-        watched.become(last(1))
+    async with run_save_loop(disk) as membership:
+        membership.set_members(make_saved_member(1))
         await trio.sleep(5)
         disk.medium.capacity_bytes = 0
-        watched.become(last(2))
+        membership.set_members(make_saved_member(2))
         await trio.sleep(3 * WRITE_RETRY_INTERVAL_S)
-        assert await file_on(disk).load() == (last(1),)
+        assert await make_snapshot(disk).load() == (make_saved_member(1),)
         disk.medium.capacity_bytes = 2**30
         await trio.sleep(WRITE_RETRY_INTERVAL_S)
-        assert await file_on(disk).load() == (last(2),)
+        assert await make_snapshot(disk).load() == (make_saved_member(2),)
         assert caplog.text.count("cannot write") == 1
         disk.medium.capacity_bytes = 0
-        watched.become(last(3))
+        membership.set_members(make_saved_member(3))
         await trio.sleep(WRITE_RETRY_INTERVAL_S)
         assert caplog.text.count("cannot write") == 2, "this is another failure"
 
@@ -166,12 +169,12 @@ async def test_node_rejoins_from_snapshot_without_seeds(
 ) -> None:
     network = FakeNetwork()
     early, late = Node(network, 1), Node(network, 2)
-    await nursery.start(early.run, (last(2),))
+    await nursery.start(early.run, (make_saved_member(2),))
     await trio.sleep(60)
     assert not early.service.joined.is_set(), "it waits for who was alive"
-    await nursery.start(late.run, (last(7, was_alive=False),))
+    await nursery.start(late.run, (make_saved_member(7, was_alive=False),))
     assert late.service.joined.is_set(), "it does not wait for who was gone"
-    await until(lambda: early.live() == late.live() == 2, limit_s=5)
+    await wait_until(lambda: early.count_live() == late.count_live() == 2, limit_s=5)
     assert {each.node_id for each in late.service.take_snapshot()} == {node_id(1), node_id(7)}
     nursery.cancel_scope.cancel()
 
@@ -182,11 +185,13 @@ async def test_saved_member_is_retried_after_join_succeeds(
     network = FakeNetwork()
     first, second, late = (Node(network, number) for number in (1, 2, 3))
     await nursery.start(second.run)
-    await nursery.start(first.run, (last(2), last(3)))
-    await until(lambda: first.live() == 2)
+    await nursery.start(first.run, (make_saved_member(2), make_saved_member(3)))
+    await wait_until(lambda: first.count_live() == 2)
     await trio.sleep(60)
     await nursery.start(late.run)
-    await until(lambda: first.live() == second.live() == late.live() == 3, limit_s=15)
+    await wait_until(
+        lambda: first.count_live() == second.count_live() == late.count_live() == 3, limit_s=15
+    )
     nursery.cancel_scope.cancel()
 
 
@@ -194,12 +199,12 @@ async def test_loopback_node_ignores_other_node_at_saved_address(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     network = FakeNetwork()
-    stranger, node = Node(network, 2, cluster=None), Node(network, 1, cluster=None)
-    await nursery.start(stranger.run)
+    outsider, node = Node(network, 2, cluster=None), Node(network, 1, cluster=None)
+    await nursery.start(outsider.run)
     reused = SavedMember(node_id(5), address(2), was_alive=True)
     await nursery.start(node.run, (reused,))
     await trio.sleep(60)
-    assert (stranger.live(), node.live()) == (1, 1), "two clusters became one"
+    assert (outsider.count_live(), node.count_live()) == (1, 1), "two clusters became one"
     nursery.cancel_scope.cancel()
 
 
@@ -213,15 +218,15 @@ async def test_loopback_clusters_do_not_merge_when_port_is_reused(
     )
     await nursery.start(first.run)
     await nursery.start(second.run)
-    await until(lambda: first.live() == 2)
+    await wait_until(lambda: first.count_live() == 2)
     second.scope.cancel()
     await trio.sleep(0.1)
-    stranger = Node(network, 2, cluster=None, key=9)
-    await nursery.start(stranger.run)
+    outsider = Node(network, 2, cluster=None, key=9)
+    await nursery.start(outsider.run)
     for number in (3, 4, 5):
         await nursery.start(Node(network, number, join=(1,), cluster=None).run)
         await trio.sleep(20)
-    assert (first.live(), stranger.live()) == (4, 1), "two clusters became one"
+    assert (first.count_live(), outsider.count_live()) == (4, 1), "two clusters became one"
     nursery.cancel_scope.cancel()
 
 
@@ -233,8 +238,8 @@ async def test_loopback_node_discards_snapshot_when_seed_responds(
     moving = Node(network, 3, join=(2,), cluster=None)
     await nursery.start(old.run)
     await nursery.start(new.run)
-    await nursery.start(moving.run, (last(1),))
+    await nursery.start(moving.run, (make_saved_member(1),))
     await trio.sleep(60)
-    assert (old.live(), new.live(), moving.live()) == (1, 2, 2)
+    assert (old.count_live(), new.count_live(), moving.count_live()) == (1, 2, 2)
     assert [each.node_id for each in moving.service.take_snapshot()] == [node_id(2)]
     nursery.cancel_scope.cancel()

@@ -7,26 +7,26 @@ from dataclasses import replace
 
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.table import MemberTable
-from tests.dht.membership.harness import profile
+from tests.dht.membership.harness import make_profile
 from tests.fakes.identities import identity
 
-MEMBERS = [profile(number).sign_record(identity(number), 1, "active") for number in range(12)]
+MEMBERS = [make_profile(number).sign_record(identity(number), 1, "active") for number in range(12)]
 
 
-def table() -> MemberTable:
+def make_table() -> MemberTable:
     return MemberTable(MEMBERS[0], random.Random(1))
 
 
-def one_by_one(members: list[Member]) -> MemberTable:
-    made = table()
+def make_table_with_puts(members: list[Member]) -> MemberTable:
+    members_table = make_table()
     for member in members:
-        made.put(member)
-        made.add_probe_target(member.node_id)
-    return made
+        members_table.put(member)
+        members_table.add_probe_target(member.node_id)
+    return members_table
 
 
 def test_bulk_add_matches_individual_puts() -> None:
-    filled, put = table(), one_by_one(MEMBERS[1:])
+    filled, put = make_table(), make_table_with_puts(MEMBERS[1:])
     filled.bulk_add(MEMBERS)
     assert list(filled) == list(put) == sorted(MEMBERS, key=lambda member: member.node_id)
     assert filled.digest() == put.digest()
@@ -37,7 +37,7 @@ def test_bulk_add_matches_individual_puts() -> None:
 
 
 def test_each_live_member_is_probed_once_per_rotation() -> None:
-    filled = table()
+    filled = make_table()
     filled.bulk_add(MEMBERS)
     probed = [filled.next_probe_target() for _ in range(11)]
     assert {member.name for member in probed if member} == {one.name for one in MEMBERS[1:]}
@@ -46,30 +46,32 @@ def test_each_live_member_is_probed_once_per_rotation() -> None:
 
 
 def test_get_successor_skips_dead_members() -> None:
-    made = table()
-    made.bulk_add(MEMBERS)
-    others = sorted(MEMBERS[1:], key=lambda one: (one.node_id < made.me.node_id, one.node_id))
-    assert made.get_successor() == others[0]
-    made.put(others[0].with_state("dead"))
-    assert made.get_successor() == others[1]
-    assert made.choose_dead_scheduler() == others[0].with_state("dead")
+    members_table = make_table()
+    members_table.bulk_add(MEMBERS)
+    others = sorted(
+        MEMBERS[1:], key=lambda one: (one.node_id < members_table.me.node_id, one.node_id)
+    )
+    assert members_table.get_successor() == others[0]
+    members_table.put(others[0].with_state("dead"))
+    assert members_table.get_successor() == others[1]
+    assert members_table.choose_dead_scheduler() == others[0].with_state("dead")
     for other in others[1:]:
-        made.put(other.with_state("dead"))
-    assert made.get_successor() is None
-    assert made.dead_count == 11
+        members_table.put(other.with_state("dead"))
+    assert members_table.get_successor() is None
+    assert members_table.dead_count == 11
 
 
 def test_get_by_address_returns_latest_claimant() -> None:
     first, second = MEMBERS[1:3]
-    made = one_by_one([first, second])
+    members_table = make_table_with_puts([first, second])
     follower = replace(second, address=first.address)
-    made.put(follower)
-    assert made.get_by_address(second.address) is None
-    made.put(first.with_state("suspect"))
-    assert made.get_by_address(first.address) == follower
-    made.put(replace(first, address=profile(99).address))
-    assert made.get_by_address(first.address) == follower
-    made.put(follower.with_state("dead"))
-    made.remove(follower.node_id)
-    assert made.get_by_address(first.address) is None
-    assert len(made._by_address) == 2
+    members_table.put(follower)
+    assert members_table.get_by_address(second.address) is None
+    members_table.put(first.with_state("suspect"))
+    assert members_table.get_by_address(first.address) == follower
+    members_table.put(replace(first, address=make_profile(99).address))
+    assert members_table.get_by_address(first.address) == follower
+    members_table.put(follower.with_state("dead"))
+    members_table.remove(follower.node_id)
+    assert members_table.get_by_address(first.address) is None
+    assert len(members_table._by_address) == 2

@@ -5,7 +5,7 @@ from __future__ import annotations
 from gossipcache.dht.membership.timers import TimerHeap
 
 
-def due(timers: TimerHeap, now: float) -> list[object]:
+def pop_all_due(timers: TimerHeap, now: float) -> list[object]:
     found: list[object] = []
     while (key := timers.pop_due(now)) is not None:
         found.append(key)
@@ -18,8 +18,8 @@ def test_equal_deadlines_fire_in_insertion_order() -> None:
         timers.set(key, 1.0)
     timers.set("moved", 1.0)
     timers.cancel("cancelled")
-    assert due(timers, 0.9) == []
-    assert due(timers, 1.0) == ["first", "second", "moved"]
+    assert pop_all_due(timers, 0.9) == []
+    assert pop_all_due(timers, 1.0) == ["first", "second", "moved"]
     assert timers.next_deadline() is None
 
 
@@ -30,4 +30,4 @@ def test_postpone_all_shifts_every_deadline() -> None:
         timers.set(("probe", number), float(number))
     timers.postpone_all(1000.0)
     assert timers.next_deadline() == 1000.0
-    assert due(timers, 1001.0) == [("probe", 0), ("probe", 1), "often moved"]
+    assert pop_all_due(timers, 1001.0) == [("probe", 0), ("probe", 1), "often moved"]

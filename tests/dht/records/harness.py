@@ -34,7 +34,7 @@ class Node:
         self.disk = SimDisk()
         self.clock_ahead_s = 0.0
         self.metrics = Metrics()
-        self.over: list[TaskId] = []
+        self.superseded: list[TaskId] = []
         """The tasks that this scheduler reported as deleted or replaced."""
         self.start()
 
@@ -55,21 +55,23 @@ class Node:
         )
         roles = frozenset(("peer", "scheduler") if self.is_scheduler else ("peer",))
         self.links = links = cluster.board.join(self.identity, roles)
-        around = RecordDependencies(
+        dependencies = RecordDependencies(
             ring=lambda: Ring(cluster.live),
             is_alive=cluster.is_alive,
             schedulers=lambda: cluster.live,
             is_sole_scheduler=lambda: cluster.live == [self.node_id],
             get_quota_invite=cluster.invites.get,
-            may_write=lambda signer, publisher: cluster.anyone or publisher == signer,
-            ensure_policy=cluster.reach_policy,
-            on_invalid_signatures=lambda node, count: cluster.voids.update({node: count}),
+            may_write=lambda signer, publisher: cluster.anyone_may_write or publisher == signer,
+            ensure_policy=cluster.ensure_policy,
+            on_invalid_signatures=lambda node, count: cluster.invalid_signatures.update(
+                {node: count}
+            ),
             get_holders=lambda _task_id, _manifest_name: (),
-            on_superseded=lambda task_id: self.over.append(task_id),
+            on_superseded=lambda task_id: self.superseded.append(task_id),
         )
         self.service = RecordClient(
             env, RecordConfig(), self.node_id, LOOPBACK_CLUSTER.cluster_id,
-            LoopbackTransport(links, links.me), self.metrics, around, PurePath("/records"),
+            LoopbackTransport(links, links.me), self.metrics, dependencies, PurePath("/records"),
             is_scheduler=self.is_scheduler,
         )  # fmt: skip
         self.scope = trio.CancelScope()
@@ -102,10 +104,10 @@ class Node:
         record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
         assert record is not None
         assert record.manifest is not None
-        stone = sign_tombstone(
+        tombstone = sign_tombstone(
             record.manifest, self.identity, policy_number=policy_number, deleted_at=0
         )
-        return await self.service.delete(stone, timeout_s=10.0)
+        return await self.service.delete(tombstone, timeout_s=10.0)
 
     async def read(self, cid: str) -> str | None:
         """Return the digest of a task's content, or None if the task does not exist."""
@@ -119,11 +121,11 @@ class Cluster:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.board = Switchboard()
         self.nursery = nursery
-        self.anyone = True
+        self.anyone_may_write = True
         """Whether any node may replace or delete tasks that another node published."""
         self.permissive_policy = 0
         """The first policy number that lets anyone write, once the schedulers have fetched it."""
-        self.voids: Counter[NodeId] = Counter()
+        self.invalid_signatures: Counter[NodeId] = Counter()
         """The number of invalid signatures received from each node."""
         self.invites: dict[NodeId, bytes] = {}
         """The invite that each peer joined with."""
@@ -144,9 +146,9 @@ class Cluster:
             node == one.node_id and not one.is_scheduler for one in self.nodes
         )
 
-    async def reach_policy(self, number: int) -> None:
+    async def ensure_policy(self, number: int) -> None:
         """Simulate fetching the policy with this number."""
-        self.anyone |= 0 < self.permissive_policy <= number
+        self.anyone_may_write |= 0 < self.permissive_policy <= number
 
     def set_live(self, live: list[NodeId]) -> None:
         """Set the live schedulers and notify every node."""
@@ -154,7 +156,7 @@ class Cluster:
         for node in self.nodes:
             node.service.on_members_changed()
 
-    async def settle(self) -> None:
+    async def wait_stable(self) -> None:
         """Wait until all live schedulers agree on the ring and have copied their records."""
         for node in self.nodes:
             if node.node_id in self.live:
@@ -164,12 +166,12 @@ class Cluster:
 
 
 @asynccontextmanager
-async def cluster_of(count: int) -> AsyncIterator[Cluster]:
+async def open_cluster(count: int) -> AsyncIterator[Cluster]:
     """Run a cluster of `count` schedulers that agree on the ring."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         for _ in range(count):
             cluster.add()
-        await cluster.settle()
+        await cluster.wait_stable()
         yield cluster
         nursery.cancel_scope.cancel()

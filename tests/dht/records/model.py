@@ -39,12 +39,12 @@ from gossipcache.protocol.signing import Signed
 from sim.harness.linearizability import HistoryEntry, check_linearizable
 from tests.fakes.env import START_S
 
-LOSS = 0.05
-ASK_S = 0.8
-END_S = 45.0
+LOSS_RATE = 0.05
+MULTICAST_TIMEOUT_S = 0.8
+RUN_DURATION_S = 45.0
 ALONE_FAULTS_S = 25.0
 QUIET_S = 10.0
-TOMBSTONE_S = 17.0
+TOMBSTONE_RETENTION_S = 17.0
 """Tombstone retention, shortened from 30 days. It must exceed the duration of any request."""
 
 Step = Callable[[Any], None]
@@ -77,13 +77,13 @@ class World:
         self.cut: set[NodeId] = set()
         self.log: list[str] = []
         self.history: list[HistoryEntry] = []
-        self.asked = self.answered = self.forgotten = 0
+        self.request_count = self.response_count = self.purged_count = 0
         self.deletions: set[bytes] = set()
         """The write IDs of all deletions, including unacknowledged ones."""
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._count = 0
 
-    def later(self, seconds: float, work: Callable[..., None], *args: Any) -> None:
+    def call_later(self, seconds: float, work: Callable[..., None], *args: Any) -> None:
         self._count += 1
         heapq.heappush(self._queue, (self.now + seconds, self._count, work, args))
 
@@ -92,7 +92,7 @@ class World:
             self.now, _, work, args = heapq.heappop(self._queue)
             work(*args)
 
-    def note(self, *words: object) -> None:
+    def log_event(self, *words: object) -> None:
         self.log.append(f"{self.now:6.2f} " + " ".join(map(str, words)))
 
     def spawn(
@@ -113,11 +113,11 @@ class World:
         step(None)
 
     def sleep(self, seconds: float) -> Call:
-        return Call(lambda step: self.later(seconds, step, None))
+        return Call(lambda step: self.call_later(seconds, step, None))
 
-    def travel(self, work: Callable[..., None], *args: Any) -> None:
-        if self.random.random() > LOSS:
-            self.later(
+    def send(self, work: Callable[..., None], *args: Any) -> None:
+        if self.random.random() > LOSS_RATE:
+            self.call_later(
                 self.random.choice((0.01, 0.05, 0.1, 0.3)) * self.random.random(), work, *args
             )
 
@@ -128,42 +128,42 @@ class World:
         is_sufficient: Callable[[Responses], bool],
     ) -> Call:
         def begin(step: Step) -> None:
-            answers: Responses = {}
-            is_over = False
+            responses: Responses = {}
+            is_done = False
 
             def finish() -> None:
-                nonlocal is_over
-                if not is_over:
-                    is_over = True
-                    step(dict(answers))
+                nonlocal is_done
+                if not is_done:
+                    is_done = True
+                    step(dict(responses))
 
             def arrive(node: NodeId, message: Message) -> None:
                 target = self.nodes[node]
                 if target.is_up and (node in self.cut) == (sender in self.cut):
-                    answer = target.replica.handle_request(message, sender)
+                    response = target.replica.handle_request(message, sender)
                     target.sync()
                     if node == sender:
-                        back(node, answer)
+                        back(node, response)
                     else:
-                        self.travel(back, node, answer)
+                        self.send(back, node, response)
 
-            def back(node: NodeId, answer: Message) -> None:
-                answers[node] = answer
-                if not is_over and (len(answers) == len(messages) or is_sufficient(answers)):
+            def back(node: NodeId, response: Message) -> None:
+                responses[node] = response
+                if not is_done and (len(responses) == len(messages) or is_sufficient(responses)):
                     finish()
 
             for node, message in messages.items():
                 if node == sender:
-                    self.later(0.0, arrive, node, message)
+                    self.call_later(0.0, arrive, node, message)
                 elif node in self.nodes:
-                    self.travel(arrive, node, message)
-            self.later(ASK_S if messages else 0.0, finish)
+                    self.send(arrive, node, message)
+            self.call_later(MULTICAST_TIMEOUT_S if messages else 0.0, finish)
 
         return Call(begin)
 
 
 @dataclass
-class Line:
+class SimTransport:
     """The simulated transport of one scheduler."""
 
     world: World
@@ -186,26 +186,26 @@ class Scheduler:
         self.id = node_id(name)
         self.members = {*members, self.id}
         self.disk: dict[bytes, bytes] = {}
-        self.lives = 0
+        self.boot_count = 0
         self.is_up = False
         self.boot()
 
     def boot(self) -> None:
         """Start the scheduler from the state on its disk."""
         world = self.world
-        self.is_up, self.lives = True, self.lives + 1
+        self.is_up, self.boot_count = True, self.boot_count + 1
         self.replica = Acceptor(self.id)
         for key, value in self.disk.items():
             self.replica.load(key, value)
         if world.now and not world.alone:  # A partitioned new node must not bootstrap a ring.
             self.replica.bootstrap_ring = lambda _lineage: None  # type: ignore
-        line = Line(world, self.id)
+        line = SimTransport(world, self.id)
         self.proposer = Proposer(self.replica, line, world.random)
-        self.agreement = Reconfigurer(
+        self.reconfigurer = Reconfigurer(
             self.proposer, lambda: self.members, allow_minority=world.alone
         )
-        life = self.lives
-        self.is_alive = lambda: self.is_up and self.lives == life
+        life = self.boot_count
+        self.is_alive = lambda: self.is_up and self.boot_count == life
         world.spawn(self._work(), self.is_alive)
 
     def sync(self) -> None:
@@ -218,26 +218,28 @@ class Scheduler:
     async def _work(self) -> None:
         while True:
             before = self.replica.ring
-            await self.agreement.step(self.world.now)
+            await self.reconfigurer.step(self.world.now)
             self.sync()
             if self.replica.ring != before:
                 ring = self.replica.ring
-                self.world.note(self.name, "is on ring", ring.number, _names(ring.members))
-            await self._forget()
+                self.world.log_event(self.name, "is on ring", ring.number, _names(ring.members))
+            await self._purge_tombstones()
             await self.world.sleep(0.2 + 0.3 * self.world.random.random())
 
-    async def _forget(self) -> None:
+    async def _purge_tombstones(self) -> None:
         now_s = START_S + self.world.now
-        if self.agreement.is_stable and (keys := find_purgeable(self.replica, now_s - TOMBSTONE_S)):
+        if self.reconfigurer.is_stable and (
+            keys := find_purgeable(self.replica, now_s - TOMBSTONE_RETENTION_S)
+        ):
             await self.proposer.purge(keys, lambda _register: True)
-            self.world.forgotten += sum(key not in self.replica.registers for key in keys)
+            self.world.purged_count += sum(key not in self.replica.registers for key in keys)
 
     @property
     def name(self) -> str:
         return _names([self.id])
 
 
-class Content(RecordMutation):
+class UnsignedWrite(RecordMutation):
     """A mutation that writes a new version without checking signatures."""
 
     def _compute_value(self, value: RecordValue | None) -> RecordValue | None:
@@ -245,7 +247,7 @@ class Content(RecordMutation):
 
 
 @dataclass
-class Deletion:
+class UnsignedDelete:
     """A mutation that deletes a record without checking signatures."""
 
     write_id: bytes
@@ -287,16 +289,16 @@ class Client:
             await world.sleep(world.random.random() * 1.5)
             key = world.random.choice(self.keys)
             begin = world.now
-            world.asked += 1
+            world.request_count += 1
             register = await (self._write(key) if self.writes else self._read(key))
             value = None if register is None else decode_value(register)
             if register is None:
                 continue
-            world.answered += 1
+            world.response_count += 1
             lines = ((RecordRevision(0, 0, b"", "", b""),) if value is None else value.history)[-2:]
             if self.writes:
                 assert value is not None
-                lines = _lines_of(value, self._id)
+                lines = _find_revisions(value, self._id)
             before = lines[-2].write_id if len(lines) > 1 else b""
             last = lines[-1]
             seen = HistoryEntry(
@@ -307,8 +309,8 @@ class Client:
 
     async def _read(self, key: TaskId) -> Register | None:
         for _ in range(4):
-            answer = await self._hand_over(lambda node: node.proposer.read([key]))
-            if answer is not None and isinstance(found := answer.get(key), Register):
+            response = await self._run_on_scheduler(lambda node: node.proposer.read([key]))
+            if response is not None and isinstance(found := response.get(key), Register):
                 return found
         return None
 
@@ -326,21 +328,21 @@ class Client:
 
             def write(node: Scheduler, now_s: float = now_s) -> Awaitable[Any]:
                 if is_deletion:
-                    return node.proposer.write({key: Deletion(self._id, now_s, seen.version)})
+                    return node.proposer.write({key: UnsignedDelete(self._id, now_s, seen.version)})
                 forgotten = node.replica.state.max_purged_version
-                work = Content(
+                work = UnsignedWrite(
                     change, None, NodeId(bytes(16)), b"", lambda: now_s, forgotten, lambda *_: True
                 )
                 return node.proposer.write({key: work})
 
-            answer = await self._hand_over(write)
-            if answer is not None and isinstance(found := answer[key], Register):
+            response = await self._run_on_scheduler(write)
+            if response is not None and isinstance(found := response[key], Register):
                 value = decode_value(found)
-                if value is not None and _lines_of(value, self._id):
+                if value is not None and _find_revisions(value, self._id):
                     return found
         return None
 
-    async def _hand_over(self, work: Callable[[Scheduler], Awaitable[Any]]) -> Any:
+    async def _run_on_scheduler(self, work: Callable[[Scheduler], Awaitable[Any]]) -> Any:
         """Run `work` on a random scheduler. Return None if it is down or times out."""
         world = self.world
         node = world.random.choice(list(world.nodes.values()))
@@ -349,25 +351,25 @@ class Client:
             return None
 
         def begin(step: Step) -> None:
-            is_over = False
+            is_done = False
 
             def finish(result: Any) -> None:
-                nonlocal is_over
-                if not is_over:
-                    is_over = True
+                nonlocal is_done
+                if not is_done:
+                    is_done = True
                     step(result)
 
             async def run() -> None:
                 result = await work(node)
-                world.travel(finish, result)
+                world.send(finish, result)
 
             world.spawn(run(), node.is_alive)
-            world.later(4.0, finish, None)
+            world.call_later(4.0, finish, None)
 
         return await Call(begin)
 
 
-def _lines_of(value: RecordValue, write_id: bytes) -> tuple[RecordRevision, ...]:
+def _find_revisions(value: RecordValue, write_id: bytes) -> tuple[RecordRevision, ...]:
     """Return the revision created by `write_id` and its predecessor, if any."""
     for at, one in enumerate(value.history):
         if one.write_id == write_id:
@@ -375,19 +377,19 @@ def _lines_of(value: RecordValue, write_id: bytes) -> tuple[RecordRevision, ...]
     return ()
 
 
-class Trouble:
+class Nemesis:
     """An injector of random crashes, disk losses, partitions, joins and leaves."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.count = len(world.nodes)
 
-    def spread(self, name: NodeId, alive: bool) -> None:
+    def notify_members(self, name: NodeId, alive: bool) -> None:
         """Notify each scheduler of a membership change after a random delay."""
         for node in list(self.world.nodes.values()):
             if node.id != name:
                 change = node.members.add if alive else node.members.discard
-                self.world.later(self.world.random.random() * 2.5, change, name)
+                self.world.call_later(self.world.random.random() * 2.5, change, name)
 
     def join(self) -> None:
         world = self.world
@@ -396,48 +398,48 @@ class Trouble:
         node = Scheduler(world, f"S{self.count}", source.members)
         self.count += 1
         world.nodes[node.id] = node
-        self.spread(node.id, True)
+        self.notify_members(node.id, True)
 
     async def work(self) -> None:
         world = self.world
         r = world.random
-        while world.now < (ALONE_FAULTS_S if world.alone else END_S):
+        while world.now < (ALONE_FAULTS_S if world.alone else RUN_DURATION_S):
             await world.sleep(9 + 3 * r.random() if world.faults == "one" else 6 * r.random())
             up = [node for node in world.nodes.values() if node.is_up]
             node, away = r.choice(up), r.choice((0.3, 4.0))
             what = r.choice(
                 ("crash", "crash", "wipe", "join", "leave", *(["cut"] * (world.faults == "any")))
             )
-            world.note(what, node.name)
+            world.log_event(what, node.name)
             if what == "cut":
-                self.part(set(r.sample([one.id for one in up], len(up) // 2)))
+                self.partition(set(r.sample([one.id for one in up], len(up) // 2)))
             elif what == "join":
                 if len(up) < 7:
                     self.join()
             elif len(up) > 2 + (what == "leave"):
                 node.is_up = False
                 if what != "crash" or away > 1:
-                    world.later(1 + r.random(), self.spread, node.id, False)
+                    world.call_later(1 + r.random(), self.notify_members, node.id, False)
                 if what == "wipe" and r.random() < 0.5:
-                    world.later(4, self.join)
+                    world.call_later(4, self.join)
                 elif what == "wipe":  # Restart with the same key and an empty disk.
                     node.disk.clear()
-                    world.later(4, self.back, node)
+                    world.call_later(4, self.restart, node)
                 if what == "crash":
-                    world.later(away, self.back, node)
+                    world.call_later(away, self.restart, node)
 
-    def back(self, node: Scheduler) -> None:
+    def restart(self, node: Scheduler) -> None:
         node.boot()
-        self.spread(node.id, True)
+        self.notify_members(node.id, True)
 
-    def part(self, far: set[NodeId]) -> None:
+    def partition(self, far: set[NodeId]) -> None:
         """Partition the schedulers in `far` from the rest for five seconds."""
         world = self.world
         world.cut = far
         for node in sorted(far):
-            world.later(1.5, self.spread, node, False)
-            world.later(6, self.spread, node, True)
-        world.later(5, far.clear)
+            world.call_later(1.5, self.notify_members, node, False)
+            world.call_later(6, self.notify_members, node, True)
+        world.call_later(5, far.clear)
 
 
 @dataclass
@@ -446,7 +448,7 @@ class Result:
 
     world: World
     failure: str | None
-    answered: float = field(default=0.0)
+    response_rate: float = field(default=0.0)
 
 
 def simulate(
@@ -469,8 +471,8 @@ def simulate(
     world.run_until(5.0)  # Let the schedulers agree on a ring.
     for client in clients:
         world.spawn(client.work())
-    world.spawn(Trouble(world).work())
-    world.run_until(END_S)
+    world.spawn(Nemesis(world).work())
+    world.run_until(RUN_DURATION_S)
     since = ALONE_FAULTS_S + QUIET_S if alone else 0.0
     counted = [one for one in world.history if one.begin >= since]
     known = {one.write for one in world.history}
@@ -482,7 +484,7 @@ def simulate(
         for key in keys
     )
     failure = next((one for one in failures if one), None)
-    return Result(world, failure, world.answered / max(1, world.asked))
+    return Result(world, failure, world.response_count / max(1, world.request_count))
 
 
 def main() -> None:
@@ -503,8 +505,8 @@ def main() -> None:
     bad, answered, forgotten = [], 0.0, 0
     for seed in range(options.first, options.first + options.seeds):
         result = simulate(seed, options.faults, alone=options.alone, deletes=options.deletes)
-        answered += result.answered
-        forgotten += result.world.forgotten
+        answered += result.response_rate
+        forgotten += result.world.purged_count
         if result.failure:
             bad.append((seed, result.failure))
     if options.deletes:

@@ -27,18 +27,18 @@ ME, OTHER = NodeId(b"a" * 16), NodeId(b"b" * 16)
 KEY = TaskId(b"k" * 32)
 
 
-def alone() -> Acceptor:
+def make_sole_acceptor() -> Acceptor:
     """Create an acceptor that is the only member of its ring."""
     replica = Acceptor(ME)
     replica.bootstrap_ring(b"lineage")
     return replica
 
 
-def ask(replica: Acceptor, message: Message) -> RegisterResult:
+def send_request(replica: Acceptor, message: Message) -> RegisterResult:
     """Handle a request and return the result for its first key."""
-    answer = replica.handle_request(message, ME)
-    assert isinstance(answer, PaxosResponse)
-    return answer.answers[0]
+    response = replica.handle_request(message, ME)
+    assert isinstance(response, PaxosResponse)
+    return response.answers[0]
 
 
 def ballot(counter: int) -> Ballot:
@@ -46,17 +46,19 @@ def ballot(counter: int) -> Ballot:
 
 
 def prepare(replica: Acceptor, counter: int) -> RegisterResult:
-    return ask(replica, PaxosPrepareRequest(ring=replica.ring, keys=(KEY,), ballot=ballot(counter)))
+    return send_request(
+        replica, PaxosPrepareRequest(ring=replica.ring, keys=(KEY,), ballot=ballot(counter))
+    )
 
 
 def accept(replica: Acceptor, counter: int, value: bytes) -> RegisterResult:
     proposal = Proposal(KEY, counter, value)
     message = PaxosAcceptRequest(ring=replica.ring, ballot=ballot(counter), proposals=(proposal,))
-    return ask(replica, message)
+    return send_request(replica, message)
 
 
 def test_promise_rejects_lower_ballots() -> None:
-    replica = alone()
+    replica = make_sole_acceptor()
     assert prepare(replica, 5).is_ok
     assert not prepare(replica, 5).is_ok
     assert not accept(replica, 4, b"old").is_ok
@@ -65,7 +67,7 @@ def test_promise_rejects_lower_ballots() -> None:
 
 
 def test_promises_and_values_survive_restart() -> None:
-    replica = alone()
+    replica = make_sole_acceptor()
     prepare(replica, 5)
     accept(replica, 5, b"value")
     changes = replica.pop_pending_writes()
@@ -75,11 +77,14 @@ def test_promises_and_values_survive_restart() -> None:
         again.load(key, value)
     assert again.ring == replica.ring
     assert not accept(again, 4, b"old").is_ok
-    assert ask(again, PaxosReadRequest(ring=again.ring, keys=(KEY,))).register.value == b"value"
+    assert (
+        send_request(again, PaxosReadRequest(ring=again.ring, keys=(KEY,))).register.value
+        == b"value"
+    )
 
 
 def test_late_accept_does_not_resurrect_purged_record() -> None:
-    replica = alone()
+    replica = make_sole_acceptor()
     accept(replica, 5, b"value")
     assert accept(replica, 6, b"").is_ok
     assert KEY not in replica.registers
@@ -88,13 +93,13 @@ def test_late_accept_does_not_resurrect_purged_record() -> None:
 
 
 def test_request_on_old_ring_is_rejected_with_current_ring() -> None:
-    replica = alone()
+    replica = make_sole_acceptor()
     old = replica.ring
     later = VersionedRing(2, b"lineage", (ME, OTHER), (old.as_previous,))
     replica.handle_request(RingExchangeRequest(ring=later), OTHER)
     assert replica.ring == later
-    answer = replica.handle_request(PaxosReadRequest(ring=old, keys=(KEY,)), OTHER)
-    assert answer == PaxosResponse(ring=later)
+    response = replica.handle_request(PaxosReadRequest(ring=old, keys=(KEY,)), OTHER)
+    assert response == PaxosResponse(ring=later)
 
 
 def test_empty_acceptor_rejects_ring_that_already_includes_it() -> None:
@@ -116,7 +121,7 @@ def test_state_transfer_copies_all_records_in_pages(
     records: int, scanned: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_module, "MAX_SCANNED_PER_PAGE", scanned)
-    old = alone()
+    old = make_sole_acceptor()
     for number in range(records):
         key = TaskId(number.to_bytes(32, "little"))
         proposal = Proposal(key, 1, bytes(1000))
@@ -126,10 +131,10 @@ def test_state_transfer_copies_all_records_in_pages(
     ring = VersionedRing(2, b"lineage", (ME, OTHER), (first.as_previous,))
     pages, after = [], b""
     while True:
-        answer = old.handle_request(StateTransferRequest(ring=ring, after=after), OTHER)
-        assert isinstance(answer, StateTransferResponse)
-        pages.append(answer)
-        if not (after := answer.until):
+        response = old.handle_request(StateTransferRequest(ring=ring, after=after), OTHER)
+        assert isinstance(response, StateTransferResponse)
+        pages.append(response)
+        if not (after := response.until):
             break
     new = Acceptor(OTHER)
     new.adopt_ring(first)

@@ -33,7 +33,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
 )
 from sim.storage.disk import SimDisk
-from tests.dht.records.harness import Node, cluster_of
+from tests.dht.records.harness import Node, open_cluster
 from tests.dht.records.test_wal import Scheduler
 from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, manifest_named
@@ -42,7 +42,7 @@ from tests.fakes.manifests import manifest_for, manifest_named
 async def test_published_record_is_readable_from_every_node(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(4) as cluster:
+    async with open_cluster(4) as cluster:
         peer = cluster.add(is_scheduler=False)
         written = await peer.publish("model")
         assert written.record_replicas == 2
@@ -55,7 +55,7 @@ async def test_published_record_is_readable_from_every_node(
 async def test_request_is_hedged_when_first_scheduler_is_unresponsive(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
         first, *_ = get_replicas(cluster.nodes[0].service.ring.members, derive_task_id("model", ""))
 
@@ -78,7 +78,7 @@ async def test_request_is_hedged_when_first_scheduler_is_unresponsive(
 
 async def test_retried_write_is_marked_as_retry(autojump_clock: MockClock) -> None:
     """Otherwise a write that succeeded could be applied again and overwrite a later one."""
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         for node in cluster.nodes[1:]:
             cluster.board.refuse(node.node_id)
         peer = cluster.add(is_scheduler=False)
@@ -96,7 +96,7 @@ async def test_retried_write_is_marked_as_retry(autojump_clock: MockClock) -> No
 async def test_publish_adopts_same_content_and_rejects_different_content(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         first = await one.publish("model")
         again = await two.publish("model")
@@ -111,7 +111,7 @@ async def test_publish_adopts_same_content_and_rejects_different_content(
 async def test_deleted_task_stays_deleted_until_republished(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, three = cluster.nodes
         old = await one.publish("model")
         assert await two.delete("model") == 2
@@ -128,8 +128,8 @@ async def test_deleted_task_stays_deleted_until_republished(
 async def test_publisher_policy_rejects_writes_from_other_nodes(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
-        cluster.anyone = False
+    async with open_cluster(3) as cluster:
+        cluster.anyone_may_write = False
         one, two, _ = cluster.nodes
         await one.publish("model")
         with pytest.raises(NotPermitted):
@@ -143,11 +143,11 @@ async def test_publisher_policy_rejects_writes_from_other_nodes(
 async def test_invited_peer_cannot_disprove_manifest_of_another_node(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         honest = (await cluster.nodes[0].publish("model")).manifest
-        liar, scheduler = cluster.add(is_scheduler=False), cluster.nodes[1]
-        cluster.invites[liar.node_id] = b"invite"
-        for node, is_taken in ((liar, False), (scheduler, True)):
+        attacker, scheduler = cluster.add(is_scheduler=False), cluster.nodes[1]
+        cluster.invites[attacker.node_id] = b"invite"
+        for node, is_taken in ((attacker, False), (scheduler, True)):
             other = manifest_for(
                 b"other",
                 cid="model",
@@ -160,8 +160,8 @@ async def test_invited_peer_cannot_disprove_manifest_of_another_node(
 async def test_delete_is_authorized_by_policy_named_in_tombstone(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
-        cluster.anyone, cluster.permissive_policy = False, 7
+    async with open_cluster(3) as cluster:
+        cluster.anyone_may_write, cluster.permissive_policy = False, 7
         one, two, _ = cluster.nodes
         await one.publish("model")
         with pytest.raises(NotPermitted):
@@ -173,25 +173,25 @@ async def test_delete_is_authorized_by_policy_named_in_tombstone(
 async def test_replace_and_delete_notify_every_replica(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         task_id = derive_task_id("model", "")
         await one.publish("model")
         await two.publish("model")
         await trio.sleep(1.0)
-        assert [node.over for node in cluster.nodes] == [[]] * 3, "the same content goes on"
+        assert [node.superseded for node in cluster.nodes] == [[]] * 3, "the same content goes on"
         await two.publish("model", "other", condition="any")
         await trio.sleep(1.0)
-        assert [node.over for node in cluster.nodes] == [[task_id]] * 3
+        assert [node.superseded for node in cluster.nodes] == [[task_id]] * 3
         await one.delete("model")
         await trio.sleep(1.0)
-        assert [node.over for node in cluster.nodes] == [[task_id] * 2] * 3
+        assert [node.superseded for node in cluster.nodes] == [[task_id] * 2] * 3
 
 
 async def test_concurrent_watches_are_limited(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         peer = cluster.add(is_scheduler=False)
         await trio.sleep(5.0)
         for _ in range(2):
@@ -208,21 +208,21 @@ async def test_concurrent_watches_are_limited(
 async def test_forged_manifests_are_rejected_and_attributed_to_sender(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
-        liar = cluster.add(is_scheduler=False)
-        version = liar.service.next_version()
+    async with open_cluster(3) as cluster:
+        attacker = cluster.add(is_scheduler=False)
+        version = attacker.service.next_version()
         true, *others = (manifest_named(f"task {n}", generation=version) for n in range(3))
         forged = [
             replace(one, signed=replace_struct(one.signed, signature=bytes(64))) for one in others
         ]
-        assert (await liar.service.publish_many([true, *forged])).keys() == {true.task_id}
-        assert cluster.voids == {liar.node_id: 2}
+        assert (await attacker.service.publish_many([true, *forged])).keys() == {true.task_id}
+        assert cluster.invalid_signatures == {attacker.node_id: 2}
 
 
 async def test_replica_catches_up_after_brief_outage(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, _, silent = cluster.nodes
         await trio.sleep(5.0)
         cluster.board.silence(silent.node_id)
@@ -237,7 +237,7 @@ async def test_replica_catches_up_after_brief_outage(
 async def test_replica_is_repaired_after_rejecting_write(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, three = cluster.nodes
         await trio.sleep(5.0)
         task_id, ring = derive_task_id("model", ""), one.service.ring
@@ -257,7 +257,7 @@ async def test_replica_is_repaired_after_rejecting_write(
 async def test_publish_many_retries_records_rejected_by_higher_ballot(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, *others = cluster.nodes
         refused, taken, ring = manifest_named("a"), manifest_named("b"), one.service.ring
         ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
@@ -270,7 +270,7 @@ async def test_publish_many_retries_records_rejected_by_higher_ballot(
 async def test_unresponsive_replica_does_not_block_repair_of_others(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         writer, stuck, away = cluster.nodes[:3]
         await trio.sleep(5.0)
         ring = writer.service.ring.members
@@ -294,7 +294,7 @@ async def test_unresponsive_replica_does_not_block_repair_of_others(
 async def test_publish_many_batches_messages(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
         version = peer.service.next_version()
         manifests = [manifest_named(f"task {number}", generation=version) for number in range(40)]
@@ -313,7 +313,7 @@ async def test_publish_many_batches_messages(
 async def test_batch_is_completed_when_response_exceeds_size_limit(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         service = cluster.nodes[0].service
         long_name = "x" * 1000
         tasks = [manifest_named(f"{long_name}{number}") for number in range(MAX_TASKS_PER_MESSAGE)]
@@ -324,7 +324,7 @@ async def test_batch_is_completed_when_response_exceeds_size_limit(
 async def test_overlapping_batches_do_not_deadlock(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         peers = [cluster.add(is_scheduler=False) for _ in range(4)]
         tasks = [manifest_named("a"), manifest_named("b")]
         with trio.fail_after(1.0):
@@ -335,7 +335,7 @@ async def test_overlapping_batches_do_not_deadlock(
 
 
 async def test_expired_record_is_dropped_from_cache(autojump_clock: MockClock) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         service = cluster.nodes[0].service
         short = manifest_named("short", expires_at=int(START_S) + 60)
         await service.publish_many([short])
@@ -348,7 +348,7 @@ async def test_expired_record_is_dropped_from_cache(autojump_clock: MockClock) -
 async def test_multicast_returns_immediately_when_connections_are_refused(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, *others = cluster.nodes
         for other in others:
             cluster.board.refuse(other.node_id)
@@ -362,7 +362,7 @@ async def test_multicast_returns_immediately_when_connections_are_refused(
 async def test_records_survive_sequential_scheduler_crashes(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         tasks = {
             f"task {number}": await cluster.nodes[0].publish(f"task {number}")
             for number in range(20)
@@ -371,26 +371,26 @@ async def test_records_survive_sequential_scheduler_crashes(
             node.crash()
             for cid, published in tasks.items():
                 assert await cluster.nodes[0].read(cid) == published.manifest.manifest.digest
-            await cluster.settle()
-        newcomer = cluster.add()
-        await cluster.settle()
+            await cluster.wait_stable()
+        new_node = cluster.add()
+        await cluster.wait_stable()
         for cid, published in tasks.items():
-            assert await newcomer.read(cid) == published.manifest.manifest.digest
+            assert await new_node.read(cid) == published.manifest.manifest.digest
 
 
 async def test_new_scheduler_copies_records_in_few_messages(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         node = cluster.nodes[0]
         version = node.service.next_version()
         await node.service.publish_many(
             [manifest_named(f"task {number}", generation=version) for number in range(300)]
         )
-        newcomer = cluster.add()
+        new_node = cluster.add()
         before = len(cluster.board.sent)
-        await cluster.settle()
-        assert newcomer.service.record_count > 150
+        await cluster.wait_stable()
+        assert new_node.service.record_count > 150
         copied = [
             one
             for _, _, one in cluster.board.sent[before:]
@@ -402,7 +402,7 @@ async def test_new_scheduler_copies_records_in_few_messages(
 async def test_scheduler_restores_records_from_disk(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
         written = await node.publish("model")
         node.crash()
@@ -415,7 +415,7 @@ async def test_scheduler_restores_records_from_disk(
 async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         node, other, _ = cluster.nodes
         tasks = [(await other.publish(f"task {number}")).manifest for number in range(20)]
         await trio.sleep(1.0)
@@ -431,7 +431,7 @@ async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
 async def test_expiry_follows_majority_of_scheduler_clocks(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         wrong, *others = cluster.nodes
         wrong.clock_ahead_s = 3600.0
         version = others[0].service.next_version()
@@ -446,7 +446,7 @@ async def test_expiry_follows_majority_of_scheduler_clocks(
 async def test_deletion_version_exceeds_earlier_version_of_another_task(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         (node, *_) = cluster.nodes
         await node.publish("name")
         await trio.sleep(0.9)
@@ -485,12 +485,12 @@ async def restart_on(disk: SimDisk, node: Node) -> None:
 async def test_cluster_recovers_when_majority_loses_disks(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         nodes = sorted(cluster.nodes, key=lambda node: node.node_id)
         for node in nodes[:3]:
             await restart_on(SimDisk(), node)
         with trio.fail_after(30.0):
-            await cluster.settle()
+            await cluster.wait_stable()
             written = await nodes[0].publish("model")
         assert await nodes[4].read("model") == written.manifest.manifest.digest
 
@@ -498,7 +498,7 @@ async def test_cluster_recovers_when_majority_loses_disks(
 async def test_minority_waits_for_fork_timeout_before_forming_ring(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, *others = cluster.nodes
         everybody = one.service.ring.members
         for other in others:
@@ -513,7 +513,7 @@ async def test_minority_waits_for_fork_timeout_before_forming_ring(
 async def test_holder_restores_record_lost_by_all_replicas(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         *lost, one, other = sorted(cluster.nodes, key=lambda node: node.node_id)
         members = one.service.ring.members
         cid = next(
@@ -525,7 +525,7 @@ async def test_holder_restores_record_lost_by_all_replicas(
         written = await one.publish(cid)
         for node in lost:
             await restart_on(SimDisk(), node)
-        await cluster.settle()
+        await cluster.wait_stable()
         assert await other.read(cid) is None
         assert await one.service.restore(written.manifest)
         assert await other.read(cid) == written.manifest.manifest.digest
@@ -534,7 +534,7 @@ async def test_holder_restores_record_lost_by_all_replicas(
 async def test_restore_accepts_only_newer_generation(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one = cluster.nodes[0]
         earlier = (await one.publish("model", "earlier")).manifest
         version = earlier.manifest.generation + 1
@@ -548,7 +548,7 @@ async def test_restore_accepts_only_newer_generation(
 async def test_wiped_scheduler_rejoins_after_bootstrapping_own_ring(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         other, _, last = sorted(cluster.nodes, key=lambda node: node.node_id)
         await trio.sleep(120.0)
         written = await other.publish("model")
@@ -562,14 +562,14 @@ async def test_wiped_scheduler_rejoins_after_bootstrapping_own_ring(
         with trio.fail_after(30.0):
             while last.service.ring.ring_id != other.service.ring.ring_id:  # noqa: ASYNC110
                 await trio.sleep(0.1)
-            await cluster.settle()
+            await cluster.wait_stable()
         assert await last.read("model") == written.manifest.manifest.digest
 
 
 async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, last = sorted(cluster.nodes, key=lambda node: node.node_id)
         await trio.sleep(30.0)
         image = last.disk.medium.snapshot()
@@ -592,7 +592,7 @@ async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
 async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, last = cluster.nodes
         await trio.sleep(5.0)
         image = last.disk.medium.snapshot()
@@ -610,7 +610,7 @@ async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
 async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, last = cluster.nodes
         await one.publish("first")
         await trio.sleep(5.0)
@@ -629,16 +629,16 @@ async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
 async def test_merging_clusters_keeps_all_records(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         published = await cluster.nodes[0].publish("theirs")
         lone = cluster.add()
         cluster.board.silence(lone.node_id)
         others, cluster.live = cluster.live, [lone.node_id]
-        await cluster.settle()
+        await cluster.wait_stable()
         mine = await lone.publish("mine")
         cluster.board.revive(lone.node_id)
         cluster.set_live(others)
-        await cluster.settle()
+        await cluster.wait_stable()
         for node in cluster.nodes:
             assert await node.read("theirs") == published.manifest.manifest.digest
             assert await node.read("mine") == mine.manifest.manifest.digest
@@ -647,7 +647,7 @@ async def test_merging_clusters_keeps_all_records(
 async def test_partition_merge_keeps_later_version_and_both_revisions(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         *others, alone = cluster.nodes
         await others[0].publish("model")
         cluster.board.silence(alone.node_id)
@@ -657,11 +657,11 @@ async def test_partition_merge_keeps_later_version_and_both_revisions(
             await trio.sleep(0.1)
         one = await alone.publish("model", "one", condition="any")
         cluster.live = sorted(node.node_id for node in others)
-        await cluster.settle()
+        await cluster.wait_stable()
         two = await others[0].publish("model", "two", condition="any")
         cluster.board.revive(alone.node_id)
         cluster.set_live(everybody)
-        await cluster.settle()
+        await cluster.wait_stable()
         await trio.sleep(5.0)
         for node in cluster.nodes:
             record = await node.service.read(derive_task_id("model", ""), timeout_s=1.0)
@@ -674,7 +674,7 @@ async def test_partition_merge_keeps_later_version_and_both_revisions(
 
 
 async def test_publish_succeeds_after_transient_journal_failure(autojump_clock: MockClock) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
         node.disk.fail_next("sync")
         written = await node.publish("model")
@@ -683,7 +683,7 @@ async def test_publish_succeeds_after_transient_journal_failure(autojump_clock: 
 
 
 async def test_message_rate_stays_low_without_majority(autojump_clock: MockClock) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         await cluster.nodes[0].publish("model")
         lost = cluster.nodes[2:]
         for node in lost:
@@ -702,7 +702,7 @@ async def test_message_rate_stays_low_without_majority(autojump_clock: MockClock
 
 
 async def test_acknowledged_promise_survives_power_loss(autojump_clock: MockClock) -> None:
-    async with cluster_of(2) as cluster:
+    async with open_cluster(2) as cluster:
         proposer, acceptor = cluster.nodes
         await trio.sleep(5)
         ring, key = acceptor.service.ring, derive_task_id("model", "")

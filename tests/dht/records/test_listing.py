@@ -18,13 +18,13 @@ from gossipcache.protocol.messages.records import (
     ReadRecordsRequest,
     TaskName,
 )
-from tests.dht.records.harness import Cluster, Node, cluster_of
+from tests.dht.records.harness import Cluster, Node, open_cluster
 from tests.fakes.env import START_S
 from tests.fakes.identities import node_id
 from tests.fakes.manifests import manifest_named
 
 
-async def names(node: Node, prefix: str = "") -> list[str]:
+async def list_cids(node: Node, prefix: str = "") -> list[str]:
     """Return the cids from all pages of a listing."""
     found: list[str] = []
     after = None
@@ -49,14 +49,17 @@ async def publish(cluster: Cluster, *cids: str) -> None:
 async def test_listing_is_complete_and_sorted_on_every_node(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         cids = sorted(f"{folder}/{number}" for folder in "ba" for number in range(800))
         await publish(cluster, *reversed(cids))
         peer = cluster.add(is_scheduler=False)
         for node in (peer, cluster.nodes[1]):
-            assert await names(node) == cids
-            assert await names(node, "a/59") == ["a/59", *(f"a/59{digit}" for digit in range(10))]
-            assert await names(node, "c") == []
+            assert await list_cids(node) == cids
+            assert await list_cids(node, "a/59") == [
+                "a/59",
+                *(f"a/59{digit}" for digit in range(10)),
+            ]
+            assert await list_cids(node, "c") == []
         assert not any(
             isinstance(message, ReadRecordsRequest) for _, _, message in cluster.board.sent
         ), "two schedulers know each task, so no record is read"
@@ -73,27 +76,27 @@ async def test_pagination_skips_no_tasks(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(names_module, "MAX_SCANNED_PER_PAGE", 3)
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         cids: list[str] = []
         for number in range(8):
             cids.append(f"task {number}")
             await publish(cluster, cids[-1])
-            assert await names(cluster.nodes[0]) == cids
+            assert await list_cids(cluster.nodes[0]) == cids
 
 
 async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         node = cluster.nodes[0]
         await publish(cluster, "kept", "deleted")
         version = node.service.next_version()
         short = manifest_named("short", generation=version, expires_at=int(START_S) + 60)
         tagged = [manifest_named("kept", generation=version, tag=tag) for tag in ("v10", "v2")]
         await node.service.publish_many([short, *tagged])
-        assert await names(node) == ["deleted", "kept", "kept", "kept", "short"]
+        assert await list_cids(node) == ["deleted", "kept", "kept", "kept", "short"]
         assert node.service.list_local_tags("kept") == ("", "v10", "v2")
         await node.delete("deleted")
         await trio.sleep(60.0)
-        assert await names(node) == ["kept", "kept", "kept"]
+        assert await list_cids(node) == ["kept", "kept", "kept"]
         await node.publish("deleted")
         page = await node.service.list_tasks("", None)
         assert [(task.name.cid, task.name.tag) for task in page.tasks] == [
@@ -105,20 +108,20 @@ async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock
 
 
 async def test_name_index_drops_deleted_tasks(autojump_clock: MockClock) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
         await publish(cluster, "deleted", "kept")
-        assert await names(node) == ["deleted", "kept"]
+        assert await list_cids(node) == ["deleted", "kept"]
         await node.publish("kept", "new content", condition="any")
-        assert await names(node) == ["deleted", "kept"]
+        assert await list_cids(node) == ["deleted", "kept"]
         await node.delete("deleted")
-        assert await names(node) == ["kept"]
+        assert await list_cids(node) == ["kept"]
         assert node.service._server is not None
         assert [name[0] for name in node.service._server._name_index._entries] == ["kept"]
 
 
 async def test_listing_shows_latest_version(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         await one.publish("model")
         replaced = await two.publish("model", "longer content", condition="any")
@@ -129,19 +132,19 @@ async def test_listing_shows_latest_version(autojump_clock: MockClock) -> None:
 
 
 async def test_one_unresponsive_scheduler_does_not_delay_listing(autojump_clock: MockClock) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         cids = sorted(f"task {number}" for number in range(50))
         await publish(cluster, *cids)
         cluster.board.silence(cluster.nodes[4].node_id)
         started_at = trio.current_time()
-        assert await names(cluster.nodes[0]) == cids
+        assert await list_cids(cluster.nodes[0]) == cids
         assert trio.current_time() < started_at + 0.01
 
 
 async def test_listing_reports_two_unresponsive_schedulers(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(5) as cluster:
+    async with open_cluster(5) as cluster:
         cids = [f"task {number:04}" for number in range(200)]
         await publish(cluster, *cids)
         silent = sorted(node.node_id for node in cluster.nodes[3:])
@@ -153,13 +156,13 @@ async def test_listing_reports_two_unresponsive_schedulers(
         assert [task.name.cid for task in page.tasks] == cids
         for node in silent:
             cluster.board.revive(node)
-        assert await names(cluster.nodes[0]) == cids
+        assert await list_cids(cluster.nodes[0]) == cids
 
 
 async def test_scheduler_lists_tasks_from_disk_when_restarted_alone(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         await publish(cluster, "a", "b")
         for node in cluster.nodes:
             node.crash()
@@ -167,21 +170,21 @@ async def test_scheduler_lists_tasks_from_disk_when_restarted_alone(
         first.start(delay_s=5.0)
         cluster.board.revive(first.node_id)
         cluster.set_live([first.node_id])
-        assert await names(first) == ["a", "b"]
+        assert await list_cids(first) == ["a", "b"]
 
 
 async def test_listing_waits_for_starting_scheduler(autojump_clock: MockClock) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         await publish(cluster, "a", "b")
         peer, (scheduler, _) = cluster.add(is_scheduler=False), cluster.nodes
         scheduler.scope.cancel()
         await trio.sleep(0.1)
         scheduler.start(delay_s=1.0)
-        assert await names(peer) == ["a", "b"]
+        assert await list_cids(peer) == ["a", "b"]
 
 
 async def test_listing_times_out_without_schedulers(autojump_clock: MockClock) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         peer = cluster.add(is_scheduler=False)
         cluster.board.refuse(cluster.nodes[0].node_id)
         with pytest.raises(TimedOut, match="no scheduler"):
@@ -189,7 +192,7 @@ async def test_listing_times_out_without_schedulers(autojump_clock: MockClock) -
 
 
 async def test_listing_raises_not_permitted_on_revoked_node(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
 
         async def refuse(_peer: Peer, _message: ListTasksRequest) -> ListTasksResponse:
@@ -204,18 +207,18 @@ async def test_listing_raises_not_permitted_on_revoked_node(autojump_clock: Mock
 async def test_stale_replica_does_not_resurrect_deleted_task(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, behind = cluster.nodes
         await publish(cluster, "deleted", "kept")
         cluster.board.silence(behind.node_id)
         await one.delete("deleted")
         cluster.board.revive(behind.node_id)
         cluster.board.silence(two.node_id)
-        assert await names(one) == ["kept"]
+        assert await list_cids(one) == ["kept"]
 
 
 async def test_listing_includes_task_missed_by_one_replica(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, three = cluster.nodes
         cluster.board.silence(three.node_id)
         await one.publish("model")
@@ -224,33 +227,33 @@ async def test_listing_includes_task_missed_by_one_replica(autojump_clock: MockC
         cluster.board.silence(two.node_id)
         assert one.service.get_local(derive_task_id("model", "")) is not None
         assert three.service.get_local(derive_task_id("model", "")) is None
-        assert await names(one) == ["model"]
+        assert await list_cids(one) == ["model"]
 
 
 async def test_former_replica_does_not_list_stale_record(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         cids = sorted(f"task {number}" for number in range(50))
         await publish(cluster, *cids)
         for _ in range(4):
             cluster.add()
-            await cluster.settle()
-        assert await names(cluster.nodes[0]) == cids
+            await cluster.wait_stable()
+        assert await list_cids(cluster.nodes[0]) == cids
         for cid in cids[1:]:
             await cluster.nodes[6].delete(cid)
-        assert await names(cluster.nodes[0]) == cids[:1]
+        assert await list_cids(cluster.nodes[0]) == cids[:1]
 
 
 async def test_page_is_ignored_when_cursor_does_not_advance(autojump_clock: MockClock) -> None:
-    async with cluster_of(4) as cluster:
+    async with open_cluster(4) as cluster:
         cids = [f"task {number:04}" for number in range(1000)]
         await publish(cluster, *cids)
-        liar = cluster.nodes[3]
+        attacker = cluster.nodes[3]
 
         async def stand_still(_peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
             return ListTasksResponse(tasks=(), until=message.after or TaskName("", ""))
 
-        liar.links.handlers[ListTasksRequest] = stand_still
-        assert await names(cluster.nodes[0]) == cids
+        attacker.links.handlers[ListTasksRequest] = stand_still
+        assert await list_cids(cluster.nodes[0]) == cids
 
 
 @pytest.mark.parametrize(("schedulers", "silent"), [(3, 2), (4, 2), (4, 3)])
@@ -262,7 +265,7 @@ async def test_listing_is_incomplete_when_several_schedulers_fail(
     silent: int,
     fault: str,
 ) -> None:
-    async with cluster_of(schedulers) as cluster:
+    async with open_cluster(schedulers) as cluster:
         await publish(cluster, "a")
         await trio.sleep(5)
         missing = cluster.nodes[-silent:]

@@ -8,7 +8,7 @@ from gossipcache.dht.records import proposer
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from tests.dht.records.model import simulate
 
-KINDS = [
+SCENARIOS = [
     ("one", False, False),
     ("any", False, False),
     ("any", True, False),
@@ -16,24 +16,26 @@ KINDS = [
 ]
 
 
-def wrong(seeds: range, faults: str, *, alone: bool = False, deletes: bool = False) -> list[str]:
+def find_violations(
+    seeds: range, faults: str, *, alone: bool = False, deletes: bool = False
+) -> list[str]:
     """Simulate each seed and return the linearizability violations."""
     results = [(seed, simulate(seed, faults, alone=alone, deletes=deletes)) for seed in seeds]
-    assert sum(result.answered for _, result in results) > len(seeds) / 2
+    assert sum(result.response_rate for _, result in results) > len(seeds) / 2
     return [f"seed {seed}: {result.failure}" for seed, result in results if result.failure]
 
 
-@pytest.mark.parametrize(("faults", "alone", "deletes"), KINDS)
+@pytest.mark.parametrize(("faults", "alone", "deletes"), SCENARIOS)
 def test_histories_are_linearizable(faults: str, alone: bool, deletes: bool) -> None:
-    assert wrong(range(50), faults, alone=alone, deletes=deletes) == []
+    assert find_violations(range(50), faults, alone=alone, deletes=deletes) == []
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("faults", "alone", "deletes"), KINDS)
+@pytest.mark.parametrize(("faults", "alone", "deletes"), SCENARIOS)
 def test_histories_are_linearizable_with_many_seeds(
     faults: str, alone: bool, deletes: bool
 ) -> None:
-    assert wrong(range(1000, 4000), faults, alone=alone, deletes=deletes) == []
+    assert find_violations(range(1000, 4000), faults, alone=alone, deletes=deletes) == []
 
 
 def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,9 +43,9 @@ def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch)
         return self.me in get_replicas(self.ring.members, key)
 
     monkeypatch.setattr(Acceptor, "is_ready", is_ready)
-    assert wrong(range(30), "one")
+    assert find_violations(range(30), "one")
 
 
 def test_checker_detects_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "quorum_size", lambda _group: 1)
-    assert wrong(range(5), "one")
+    assert find_violations(range(5), "one")

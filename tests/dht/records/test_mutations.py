@@ -29,29 +29,31 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from tests.dht.records.harness import Node, cluster_of
+from tests.dht.records.harness import Node, open_cluster
 from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, manifest_named
 
 
 async def test_change_without_manifest_is_rejected(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
-        cluster.anyone = False
-        publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
+    async with open_cluster(3) as cluster:
+        cluster.anyone_may_write = False
+        publisher, attacker = cluster.nodes[0], cluster.add(is_scheduler=False)
         await publisher.publish("model")
         wanted = RecordChange(
             task_id=derive_task_id("model", ""), write_id=bytes(8), condition="any"
         )
         request = WriteRecordsRequest(changes=(wanted,))
-        answer = await liar.links.request(publisher.node_id, request, WriteRecordsResponse, 5.0)
-        assert answer.results[0].code == "not_permitted"
-        assert await liar.read("model") is not None
+        response = await attacker.links.request(
+            publisher.node_id, request, WriteRecordsResponse, 5.0
+        )
+        assert response.results[0].code == "not_permitted"
+        assert await attacker.read("model") is not None
 
 
 async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
         task_id = derive_task_id("model", "")
         for number in range(MAX_HISTORY_ENTRIES + 1):
@@ -68,14 +70,14 @@ async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
                 task_id=task_id, write_id=bytes(8), manifest=mine.signed, condition="any", seen=seen
             )
             request = WriteRecordsRequest(changes=(again,))
-            answer = await node.links.request(node.node_id, request, WriteRecordsResponse, 5.0)
-            assert answer.results[0].code == code
+            response = await node.links.request(node.node_id, request, WriteRecordsResponse, 5.0)
+            assert response.results[0].code == code
 
 
 async def test_write_flood_does_not_starve_other_writers(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         scheduler = cluster.nodes[0].node_id
-        honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
+        honest, attacker = (cluster.add(is_scheduler=False) for _ in range(2))
         written: list[Node] = []
 
         async def write(node: Node, number: int) -> None:
@@ -86,7 +88,7 @@ async def test_write_flood_does_not_starve_other_writers(autojump_clock: MockClo
 
         async with trio.open_nursery() as nursery:
             for number in range(100):
-                nursery.start_soon(write, liar, number)
+                nursery.start_soon(write, attacker, number)
             await trio.sleep(0.01)
             before = len(written)
             nursery.start_soon(write, honest, 100)
@@ -94,33 +96,35 @@ async def test_write_flood_does_not_starve_other_writers(autojump_clock: MockClo
 
 
 async def test_huge_version_cannot_block_name(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
-        cluster.anyone = False
-        honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
+    async with open_cluster(3) as cluster:
+        cluster.anyone_may_write = False
+        honest, attacker = (cluster.add(is_scheduler=False) for _ in range(2))
 
         async def occupy(version: int) -> None:
-            mine = manifest_for(b"junk", cid="nightly", generation=version, publisher=liar.identity)
-            await liar.service.publish(mine, lambda _last: mine, timeout_s=5.0)
+            mine = manifest_for(
+                b"junk", cid="nightly", generation=version, publisher=attacker.identity
+            )
+            await attacker.service.publish(mine, lambda _last: mine, timeout_s=5.0)
 
         with pytest.raises(ClockSkew):
             await occupy(2**62)
         await occupy(int(START_S * 1000) + MAX_CLOCK_SKEW_MS)
-        await liar.delete("nightly")
+        await attacker.delete("nightly")
         published = await honest.publish("nightly")
-        assert await liar.read("nightly") == published.manifest.manifest.digest
+        assert await attacker.read("nightly") == published.manifest.manifest.digest
 
 
 async def test_one_node_cannot_exhaust_record_capacity(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "MAX_RECORDS", 20)
-    async with cluster_of(3) as cluster:
-        honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
+    async with open_cluster(3) as cluster:
+        honest, attacker = (cluster.add(is_scheduler=False) for _ in range(2))
         for number in range(30):
             with suppress(NoSpace):
-                await liar.publish(f"junk {number}")
+                await attacker.publish(f"junk {number}")
         with pytest.raises(NoSpace):
-            await liar.publish("more")
+            await attacker.publish("more")
         await honest.publish("model")
 
 
@@ -130,15 +134,15 @@ async def test_record_quotas_apply_per_peer_and_per_invite(
     monkeypatch.setattr(server, "GUARANTEED_RECORDS_PER_PEER", 6)
     monkeypatch.setattr(server, "MAX_RECORDS_PER_PEER", 15)
     monkeypatch.setattr(server, "MAX_RECORDS_PER_INVITE", 30)
-    async with cluster_of(1) as cluster:
-        honest, neighbour, *liars = (cluster.add(is_scheduler=False) for _ in range(7))
-        cluster.invites |= {liar.node_id: b"liars" for liar in (*liars, neighbour)}
+    async with open_cluster(1) as cluster:
+        honest, neighbour, *attackers = (cluster.add(is_scheduler=False) for _ in range(7))
+        cluster.invites |= {attacker.node_id: b"liars" for attacker in (*attackers, neighbour)}
         cluster.invites[honest.node_id] = b"other"
-        made = [0] * len(liars)
-        for index, liar in enumerate(liars):
+        made = [0] * len(attackers)
+        for index, attacker in enumerate(attackers):
             with suppress(NoSpace):
                 for _ in range(20):
-                    await liar.publish(f"junk {index} {made[index]}")
+                    await attacker.publish(f"junk {index} {made[index]}")
                     made[index] += 1
         assert made == [15, 14, 6, 6, 6]
         for number in range(15):
@@ -155,7 +159,7 @@ async def test_record_quota_resets_after_retention_period(
     monkeypatch.setattr(server, "MAX_RECORDS_PER_INVITE", 5)
     monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
     monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
-    async with cluster_of(1) as cluster:
+    async with open_cluster(1) as cluster:
         peer = cluster.add(is_scheduler=False)
         cluster.invites[peer.node_id] = b"invite"
         for number in range(5):
@@ -170,18 +174,18 @@ async def test_record_quota_resets_after_retention_period(
 async def test_only_publisher_can_request_more_than_three_copies(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
-        cluster.anyone = False
-        publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
-        standing = (await publisher.publish("model")).manifest
+    async with open_cluster(3) as cluster:
+        cluster.anyone_may_write = False
+        publisher, attacker = cluster.nodes[0], cluster.add(is_scheduler=False)
+        current = (await publisher.publish("model")).manifest
         with pytest.raises(NotPermitted, match="more than 3 copies"):
-            await liar.service.renew(renew_manifest(standing, None, 4, liar.identity), 5.0)
-        await liar.service.renew(renew_manifest(standing, None, 3, liar.identity), 5.0)
-        await publisher.service.renew(renew_manifest(standing, None, 4, publisher.identity), 5.0)
+            await attacker.service.renew(renew_manifest(current, None, 4, attacker.identity), 5.0)
+        await attacker.service.renew(renew_manifest(current, None, 3, attacker.identity), 5.0)
+        await publisher.service.renew(renew_manifest(current, None, 4, publisher.identity), 5.0)
 
 
 async def test_publish_enforces_condition(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         with pytest.raises(Conflict, match="does not exist"):
             await one.publish("model", condition=f"blake3:{'0' * 64}")
@@ -197,15 +201,15 @@ async def test_publish_enforces_condition(autojump_clock: MockClock) -> None:
 async def test_renew_extends_ttl_only_before_expiry(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         now_s = int(START_S + trio.current_time())
         version = one.service.next_version()
         short = manifest_for(
             b"short", cid="model", generation=version, expires_at=now_s + 60, publisher=one.identity
         )
-        standing = (await one.service.publish_many([short]))[short.task_id].manifest
-        longer = renew_manifest(standing, now_s + 120, 1, two.identity)
+        current = (await one.service.publish_many([short]))[short.task_id].manifest
+        longer = renew_manifest(current, now_s + 120, 1, two.identity)
         await two.service.renew(longer, 5.0)
         await trio.sleep(100.0)
         assert await one.read("model") is not None
@@ -216,7 +220,7 @@ async def test_renew_extends_ttl_only_before_expiry(
 
 
 async def test_renew_never_drops_referrers(autojump_clock: MockClock) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         version = one.service.next_version()
         layer = manifest_for(
@@ -233,12 +237,12 @@ async def test_renew_never_drops_referrers(autojump_clock: MockClock) -> None:
             assert record.manifest is not None
             return record.manifest
 
-        standing = (await one.service.publish_many([layer]))[layer.task_id].manifest
-        assert renew_manifest(standing, None, 1, one.identity, (b"a" * 32,)) is standing
-        await one.service.renew(renew_manifest(standing, None, 1, one.identity, (b"b" * 32,)), 5.0)
+        current = (await one.service.publish_many([layer]))[layer.task_id].manifest
+        assert renew_manifest(current, None, 1, one.identity, (b"a" * 32,)) is current
+        await one.service.renew(renew_manifest(current, None, 1, one.identity, (b"b" * 32,)), 5.0)
         with pytest.raises(Conflict, match="referrers"):
             await two.service.renew(
-                renew_manifest(standing, None, 1, two.identity, (b"c" * 32,)), 5.0
+                renew_manifest(current, None, 1, two.identity, (b"c" * 32,)), 5.0
             )
         found = await known()
         await two.service.renew(renew_manifest(found, None, 1, two.identity, (b"c" * 32,)), 5.0)
@@ -250,14 +254,14 @@ async def test_renew_never_drops_referrers(autojump_clock: MockClock) -> None:
 
 async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock: MockClock) -> None:
     """A gateway must not collect an unreferenced blob that has just gained a ref."""
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         seen = one.service.next_version()
         layer = manifest_for(b"layer", cid="layer", generation=seen, publisher=one.identity)
-        standing = (await one.service.publish_many([layer]))[layer.task_id].manifest
-        again = renew_manifest(standing, None, 1, two.identity, force=True)
+        current = (await one.service.publish_many([layer]))[layer.task_id].manifest
+        again = renew_manifest(current, None, 1, two.identity, force=True)
         await two.service.renew(again, 5.0)
-        tombstone = sign_tombstone(standing, one.identity, policy_number=0, deleted_at=0)
+        tombstone = sign_tombstone(current, one.identity, policy_number=0, deleted_at=0)
         with pytest.raises(Conflict, match="modified"):
             await one.service.delete(tombstone, 5.0, seen)
         renewed = await one.service.read(layer.task_id, timeout_s=5.0)
@@ -271,7 +275,7 @@ async def test_expired_record_is_purged_after_retention_period(
 ) -> None:
     monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
     monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one = cluster.nodes[0]
         version, ends_at = one.service.next_version(), int(START_S) + 100
         short = [
@@ -291,7 +295,7 @@ async def test_purged_tombstone_does_not_allow_restore(
 ) -> None:
     monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
     monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         await trio.sleep(700.0)
         old = (await one.publish("model")).manifest
@@ -308,7 +312,7 @@ async def test_fast_clock_does_not_purge_live_records(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         wrong, one, _ = cluster.nodes
         version, ends_at = one.service.next_version(), int(START_S) + 10 * 24 * 3600
         tasks = [
@@ -324,7 +328,7 @@ async def test_fast_clock_does_not_purge_live_records(
 async def test_renew_and_delete_raise_conflict_after_replacement(
     autojump_clock: MockClock,
 ) -> None:
-    async with cluster_of(3) as cluster:
+    async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         old = (await one.publish("model")).manifest
         new = (await two.publish("model", "other", condition="any")).manifest
@@ -334,9 +338,9 @@ async def test_renew_and_delete_raise_conflict_after_replacement(
         with pytest.raises(Conflict, match="replaced"):
             await one.service.renew(renew_manifest(old, None, 2, one.identity), 5.0)
         assert await one.read("model") == new.manifest.digest
-        assert not cluster.voids
+        assert not cluster.invalid_signatures
         forged = sign_tombstone(new, one.identity, policy_number=0, deleted_at=0)
         signed = replace_struct(forged.signed, signature=bytes(64))
         with pytest.raises(IntegrityError):
             await one.service.delete(replace(forged, signed=signed), 5.0)
-        assert cluster.voids == {one.node_id: 1}
+        assert cluster.invalid_signatures == {one.node_id: 1}

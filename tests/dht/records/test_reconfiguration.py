@@ -21,18 +21,18 @@ EARLIER = VersionedRing(2, b"lineage", (ONE, TWO, THREE))
 RING = VersionedRing(3, b"lineage", (*EARLIER.members, NEW), (EARLIER.as_previous,))
 
 
-def replica_on(node: NodeId, *rings: VersionedRing) -> Acceptor:
+def make_acceptor(node: NodeId, *rings: VersionedRing) -> Acceptor:
     replica = Acceptor(node)
     for ring in rings:
         assert replica.adopt_ring(ring)
     return replica
 
 
-class Others:
+class PreviousReplicas:
     """A fake transport from the new replica to the schedulers of the previous ring."""
 
     def __init__(self) -> None:
-        self.live = {node: replica_on(node, EMPTY, EARLIER) for node in (ONE, TWO, THREE)}
+        self.live = {node: make_acceptor(node, EMPTY, EARLIER) for node in (ONE, TWO, THREE)}
 
     async def multicast(
         self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
@@ -48,21 +48,25 @@ class Others:
 
 
 async def test_new_replica_waits_for_copy_quorum_until_timeout() -> None:
-    others, new = Others(), replica_on(NEW, EARLIER, RING)
+    others, new = PreviousReplicas(), make_acceptor(NEW, EARLIER, RING)
     del others.live[ONE], others.live[TWO]
-    agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
-    await agreement.step(0.0)
-    await agreement.step(COPY_QUORUM_TIMEOUT_S - 0.1)
+    reconfigurer = Reconfigurer(
+        Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW)
+    )
+    await reconfigurer.step(0.0)
+    await reconfigurer.step(COPY_QUORUM_TIMEOUT_S - 0.1)
     assert not new.state.is_ready, "the one that answers can lack a record"
-    await agreement.step(COPY_QUORUM_TIMEOUT_S)
+    await reconfigurer.step(COPY_QUORUM_TIMEOUT_S)
     assert new.state.is_ready
 
 
 async def test_new_replica_is_ready_immediately_when_quorum_responds() -> None:
-    others, new = Others(), replica_on(NEW, EARLIER, RING)
+    others, new = PreviousReplicas(), make_acceptor(NEW, EARLIER, RING)
     del others.live[ONE]
-    agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
-    await agreement.step(0.0)
+    reconfigurer = Reconfigurer(
+        Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW)
+    )
+    await reconfigurer.step(0.0)
     assert new.state.is_ready
 
 
@@ -72,19 +76,19 @@ async def test_new_replica_is_not_ready_when_live_sources_are_silent(
 ) -> None:
     earlier = VersionedRing(2, b"lineage", sources)
     ring = VersionedRing(3, b"lineage", (*sources, NEW), (earlier.as_previous,))
-    others, new = Others(), replica_on(NEW, earlier, ring)
+    others, new = PreviousReplicas(), make_acceptor(NEW, earlier, ring)
     others.live = {}
-    agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
+    reconfigurer = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
     for now in (0.0, COPY_QUORUM_TIMEOUT_S, 100 * COPY_QUORUM_TIMEOUT_S):
-        await agreement.step(now)
+        await reconfigurer.step(now)
         assert not new.state.is_ready
-    others.live = {node: replica_on(node, EMPTY, earlier) for node in sources}
-    await agreement.step(101 * COPY_QUORUM_TIMEOUT_S)
+    others.live = {node: make_acceptor(node, EMPTY, earlier) for node in sources}
+    await reconfigurer.step(101 * COPY_QUORUM_TIMEOUT_S)
     assert new.state.is_ready
 
 
 async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages() -> None:
-    class FirstPageOnly(Others):
+    class FirstPageOnly(PreviousReplicas):
         async def multicast(
             self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
         ) -> Responses:
@@ -95,8 +99,8 @@ async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages()
                     del self.live[node]
             return answers
 
-    new = replica_on(NEW, EARLIER, RING)
+    new = make_acceptor(NEW, EARLIER, RING)
     live = (ONE, TWO, THREE, NEW)
-    agreement = Reconfigurer(Proposer(new, FirstPageOnly(), random.Random(1)), lambda: live)
-    await agreement.step(0.0)
+    reconfigurer = Reconfigurer(Proposer(new, FirstPageOnly(), random.Random(1)), lambda: live)
+    await reconfigurer.step(0.0)
     assert not new.state.is_ready

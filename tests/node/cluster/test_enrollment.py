@@ -39,12 +39,12 @@ from tests.net.memory import stream_pair
 CLUSTER = FakeCluster()
 KEY = CLUSTER.authority.signing_key
 ROOT_HASH = hash_root_certificate(CLUSTER.authority.root)
-NEWCOMER = Identity(b"newcomer".ljust(32, b"."))
+JOINING_NODE = Identity(b"newcomer".ljust(32, b"."))
 NOW = 1_800_000_000.0
-ANSWERS: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRefusal
+RESPONSE_TYPES: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRefusal
 
 
-def scheduler(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
+def make_server(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
     """Create an enrollment server for a cluster with this scheduler count and policy."""
     credentials = CLUSTER.credentials(Identity(b"s" * 32), **settings)
     trust = restore_trust(
@@ -58,36 +58,36 @@ def scheduler(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
     )
 
 
-async def ask(newcomers: EnrollmentServer, question: Message) -> Any:
+async def send_request(server: EnrollmentServer, message: Message) -> Any:
     ours, theirs = stream_pair()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(newcomers.serve_connection, theirs)
-        data = encode(question)
+        nursery.start_soon(server.serve_connection, theirs)
+        data = encode(message)
         await ours.send_all(len(data).to_bytes(4) + data)
         size = int.from_bytes(await ours.receive_some(4))
-        answer = decode(bytes(await ours.receive_some(size)), ANSWERS)
+        response = decode(bytes(await ours.receive_some(size)), RESPONSE_TYPES)
         await ours.aclose()
-    return answer
+    return response
 
 
-def request(
+def make_request(
     roles: int = ROLE_PEER,
     *,
     invite: bytes = b"12345",
     ends_at: float | None = None,
     key: Identity = KEY,
     cluster: bytes = ROOT_HASH,
-    newcomer: Identity = NEWCOMER,
+    identity: Identity = JOINING_NODE,
 ) -> EnrollmentRequest:
     token = sign_invite_claims(key, invite, roles, ends_at)
     return EnrollmentRequest(
-        request=newcomer.sign(JOIN_DOMAIN, encode(EnrollmentClaim(token, cluster)))
+        request=identity.sign(JOIN_DOMAIN, encode(EnrollmentClaim(token, cluster)))
     )
 
 
 async def test_root_certificate_requires_no_authentication() -> None:
-    answer = await ask(scheduler(), RootCertificateRequest())
-    assert hash_root_certificate(answer.certificate) == ROOT_HASH
+    response = await send_request(make_server(), RootCertificateRequest())
+    assert hash_root_certificate(response.certificate) == ROOT_HASH
 
 
 @pytest.mark.parametrize(
@@ -102,68 +102,68 @@ async def test_root_certificate_requires_no_authentication() -> None:
 async def test_roles_depend_on_invite_and_scheduler_count(
     roles: int, schedulers: int, given: tuple[str, ...]
 ) -> None:
-    answer = await ask(scheduler(schedulers), request(roles))
-    assert answer.roles == given
-    assert answer.members == ("10.0.0.1:1",)
+    response = await send_request(make_server(schedulers), make_request(roles))
+    assert response.roles == given
+    assert response.members == ("10.0.0.1:1",)
 
 
 async def test_pending_enrollments_count_toward_scheduler_limit() -> None:
-    newcomers, roles = scheduler(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
+    server, roles = make_server(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
     keys = [Identity(b"key %d" % number + bytes(27)) for number in range(8)]
-    answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
-    assert [len(answer.roles) for answer in answers] == [2, 2, 2, 2, 1, 1, 1, 1]
-    again = await ask(newcomers, request(roles, newcomer=keys[0]))
+    responses = [await send_request(server, make_request(roles, identity=key)) for key in keys]
+    assert [len(response.roles) for response in responses] == [2, 2, 2, 2, 1, 1, 1, 1]
+    again = await send_request(server, make_request(roles, identity=keys[0]))
     assert "scheduler" in again.roles
 
 
 async def test_scheduler_slots_are_reused_after_pending_ttl(autojump_clock: MockClock) -> None:
     """Simulate a cloud cluster whose machines are replaced over time."""
-    newcomers, roles = scheduler(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
+    server, roles = make_server(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
     for turn in range(3):
         keys = [Identity(b"key %d %d" % (turn, number) + bytes(25)) for number in range(5)]
-        answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
-        assert [len(answer.roles) for answer in answers] == [2, 2, 2, 2, 1]
+        responses = [await send_request(server, make_request(roles, identity=key)) for key in keys]
+        assert [len(response.roles) for response in responses] == [2, 2, 2, 2, 1]
         await trio.sleep(PENDING_SCHEDULER_TTL_S)  # None of these nodes remains a member.
 
 
 @pytest.mark.parametrize(
     ("asked", "settings", "reason"),
     [
-        (request(ends_at=NOW - 1), {}, "ended"),
-        (request(key=NEWCOMER), {}, "not valid"),
-        (request(cluster=bytes(32)), {}, "different cluster"),
-        (request(), {"closed_invites": [b"12345"]}, "revoked"),
-        (request(), {"revoked_nodes": [NEWCOMER.node_id]}, "revoked"),
-        (request(), {"admission": "closed"}, "closed to new nodes"),
+        (make_request(ends_at=NOW - 1), {}, "ended"),
+        (make_request(key=JOINING_NODE), {}, "not valid"),
+        (make_request(cluster=bytes(32)), {}, "different cluster"),
+        (make_request(), {"closed_invites": [b"12345"]}, "revoked"),
+        (make_request(), {"revoked_nodes": [JOINING_NODE.node_id]}, "revoked"),
+        (make_request(), {"admission": "closed"}, "closed to new nodes"),
     ],
 )
 async def test_refusal_includes_reason(
     asked: EnrollmentRequest, settings: dict[str, Any], reason: str
 ) -> None:
-    answer = await ask(scheduler(**settings), asked)
-    assert answer.code == "not_permitted"
-    assert reason in answer.message
+    response = await send_request(make_server(**settings), asked)
+    assert response.code == "not_permitted"
+    assert reason in response.message
 
 
 async def test_enrollment_is_rate_limited_per_invite(
     monkeypatch: pytest.MonkeyPatch, mock_clock: MockClock
 ) -> None:
     monkeypatch.setattr("gossipcache.node.cluster.enrollment.JOINS_BURST", 2.0)
-    newcomers = scheduler()
-    answers = [await ask(newcomers, request()) for _ in range(20)]
-    refused = [answer for answer in answers if isinstance(answer, HandshakeRefusal)]
+    server = make_server()
+    responses = [await send_request(server, make_request()) for _ in range(20)]
+    refused = [response for response in responses if isinstance(response, HandshakeRefusal)]
     assert refused
-    assert {answer.code for answer in refused} == {"busy"}
-    assert isinstance(await ask(newcomers, request(invite=b"other")), EnrollmentResponse)
+    assert {response.code for response in refused} == {"busy"}
+    assert isinstance(await send_request(server, make_request(invite=b"other")), EnrollmentResponse)
 
 
 async def test_refused_attempts_do_not_consume_rate_limit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr("gossipcache.node.cluster.enrollment.JOINS_BURST", 2.0)
-    newcomers, admitted = scheduler(), 0
+    server, admitted = make_server(), 0
     for _ in range(10):
-        answers = [await ask(newcomers, request()) for _ in range(50)]
-        admitted += sum(isinstance(answer, EnrollmentResponse) for answer in answers)
+        responses = [await send_request(server, make_request()) for _ in range(50)]
+        admitted += sum(isinstance(response, EnrollmentResponse) for response in responses)
         await trio.sleep(1.0)
     assert admitted == 30  # Three per second after the initial burst.

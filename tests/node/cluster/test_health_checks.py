@@ -13,7 +13,7 @@ from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, DialBackReque
 from sim.cluster.client import SimNode
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.network import DatagramsBlocked
-from tests.node.harness import SimCluster, importing, in_cluster
+from tests.node.harness import SimCluster, make_import_request, run_in_cluster
 
 
 def test_clock_offset_is_within_error_bound_when_clocks_agree() -> None:
@@ -22,7 +22,7 @@ def test_clock_offset_is_within_error_bound_when_clocks_agree() -> None:
         assert sorted(view.name for view in views) == ["n1", "n2"]
         assert all(abs(view.skew_s) <= view.within_s + 0.001 for view in views)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_clock_offsets_omit_unresponsive_members() -> None:
@@ -31,7 +31,7 @@ def test_clock_offsets_omit_unresponsive_members() -> None:
         views = await world.run_on("n0", lambda node: node.measure_clock_offsets())
         assert [view.name for view in views] == ["n1"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("blocked", [False, True])
@@ -43,7 +43,7 @@ def test_reachability_check_detects_blocked_udp(blocked: bool) -> None:
         found = [(view.name, view.failure, view.datagrams) for view in views]
         assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_import_warns_when_node_is_unreachable() -> None:
@@ -53,12 +53,12 @@ def test_import_warns_when_node_is_unreachable() -> None:
         await world.wait_converged(4)
         for name, expected in (("n0", 0), ("n3", 1)):
             path = world.machines[name].put_file("f", b"hello")
-            request = importing(path, "f")
+            request = make_import_request(path, "f")
             done = await world.run_on(name, partial(SimNode.import_file, request=request))
             assert len(done.warnings) == expected
         assert "cannot connect to this node at 10.0.0.4:9" in done.warnings[0]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_dial_back_requests_are_rate_limited() -> None:
@@ -79,4 +79,4 @@ def test_dial_back_requests_are_rate_limited() -> None:
         await trio.sleep(5)
         assert 5 <= await count_answers() <= 10
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -41,15 +41,15 @@ from tests.fakes.links import Switchboard
 
 CLUSTER = FakeCluster()
 ROOT = b"cluster root".ljust(32, b".")
-EVERYBODY = range(3)
+NODE_NUMBERS = range(3)
 
 
 @asynccontextmanager
-async def schedulers(
+async def open_schedulers(
     board: Switchboard, *, running: tuple[int, ...] = ()
 ) -> AsyncIterator[list[PolicyService]]:
     """Create three schedulers with the same policy. Node 2 lacks the signing key."""
-    given = [CLUSTER.credentials(identity(number)) for number in EVERYBODY]
+    given = [CLUSTER.credentials(identity(number)) for number in NODE_NUMBERS]
     given[2] = given[2]._replace(signing_seed=b"")
     nodes: list[PolicyService] = []
 
@@ -62,9 +62,9 @@ async def schedulers(
         trust = restore_trust(
             credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
         )
-        for other in EVERYBODY:
+        for other in NODE_NUMBERS:
             trust.verify_claims(node_id(other), given[other].admission)
-        others = [node_id(other) for other in EVERYBODY if other != number]
+        others = [node_id(other) for other in NODE_NUMBERS if other != number]
         links = board.join(identity(number), frozenset({"peer", "scheduler"}))
         made = PolicyService(
             fake_env(SimDisk(), seed=number), identity(number), trust, credentials, links,
@@ -80,7 +80,7 @@ async def schedulers(
         nursery.cancel_scope.cancel()
 
 
-def stored(node: PolicyService) -> TrustStore:
+def load_trust(node: PolicyService) -> TrustStore:
     """Load the trust store from the node's disk, as a restart would."""
     disk = node._env.disk
     assert isinstance(disk, SimDisk)
@@ -95,18 +95,18 @@ def stored(node: PolicyService) -> TrustStore:
 async def test_policy_change_is_persisted_on_all_nodes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
         policy = await nodes[0].amend_policy(write="anyone")
-        assert stored(nodes[0]).policy == policy
+        assert load_trust(nodes[0]).policy == policy
         await trio.sleep(1.0)
         assert [node.trust.policy for node in nodes] == [policy] * 3
-        assert [stored(node).policy for node in nodes] == [policy] * 3
+        assert [load_trust(node).policy for node in nodes] == [policy] * 3
 
 
 async def test_concurrent_revocations_are_merged(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
         async with trio.open_nursery() as nursery:
             for number, revoked in ((0, 7), (1, 8)):
                 decide = partial(nodes[number].amend_policy, revoked_nodes=[node_id(revoked)])
@@ -120,7 +120,7 @@ async def test_concurrent_revocations_are_merged(
 async def test_revocations_are_merged_when_update_is_cancelled(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard()) as (one, two, _three):
+    async with open_schedulers(Switchboard()) as (one, two, _three):
         await one.amend_policy(revoked_nodes=[node_id(7)])
         await two.amend_policy(revoked_nodes=[node_id(8)])
         mine, other = one.trust.signed_policy, two.trust.signed_policy
@@ -132,17 +132,17 @@ async def test_revocations_are_merged_when_update_is_cancelled(
             await two.apply_update(None, mine)
         policies = [node.trust.policy for node in (one, two)]
         assert {node_id(7), node_id(8)} in [set(one.revoked_nodes) for one in policies if one]
-        assert [stored(one).policy, stored(two).policy] == policies
+        assert [load_trust(one).policy, load_trust(two).policy] == policies
 
 
 async def test_key_rotation_readmits_only_known_members(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
         await trio.sleep(3.0)
         keys = nodes[0].trust.keys
         assert keys is not None
-        new = new_key(nodes[0])
+        new = make_rotation(nodes[0])
         assert await nodes[0].rotate_signing_key(new, revoked_nodes=[node_id(2)]) == (2, 2)
         await trio.sleep(5.0)
         assert nodes[1].authority.signing_key.seed == new.seed
@@ -163,14 +163,14 @@ async def test_key_rotation_readmits_only_known_members(
 
 
 async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role() -> None:
-    async with schedulers(Switchboard()) as nodes:
+    async with open_schedulers(Switchboard()) as nodes:
         _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER_INVITE)
         nodes[0].trust.verify_claims(node_id(1), admission)
         with pytest.raises(NotPermitted):
             await nodes[1]._links.request(node_id(0), SigningKeyRequest(), SigningKeyResponse, 1.0)
 
 
-def new_key(node: PolicyService, name: bytes = b"new key") -> SigningKeyRotation:
+def make_rotation(node: PolicyService, name: bytes = b"new key") -> SigningKeyRotation:
     """Create a key rotation from the root key, as `cluster recover` does."""
     assert node.trust.keys is not None
     return rotate_signing_key(ROOT, name.ljust(32, b"."), node.trust.keys)
@@ -179,23 +179,23 @@ def new_key(node: PolicyService, name: bytes = b"new key") -> SigningKeyRotation
 async def test_rejected_key_rotation_changes_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
+    async with open_schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
         known = one.trust.version
         with pytest.raises(NotPermitted, match="cannot revoke this node"):
-            await one.rotate_signing_key(new_key(one), revoked_nodes=[node_id(0)])
+            await one.rotate_signing_key(make_rotation(one), revoked_nodes=[node_id(0)])
         with pytest.raises(UsageError, match="revocations"):
             await one.rotate_signing_key(
-                new_key(one), [NodeId(b"%016d" % each) for each in range(1025)]
+                make_rotation(one), [NodeId(b"%016d" % each) for each in range(1025)]
             )
         disk = one._env.disk
         assert isinstance(disk, SimDisk)
         disk.medium.capacity_bytes = 0
         with pytest.raises(NoSpace):
-            await one.rotate_signing_key(new_key(one), revoked_nodes=())
+            await one.rotate_signing_key(make_rotation(one), revoked_nodes=())
         assert two.credentials is not None
         two.credentials = two.credentials._replace(roles=("peer",))
         with pytest.raises(NotPermitted, match="not a scheduler"):
-            await two.rotate_signing_key(new_key(two), revoked_nodes=())
+            await two.rotate_signing_key(make_rotation(two), revoked_nodes=())
         assert one.trust.version == two.trust.version == known
         assert one.authority.signing_key.seed == CLUSTER.authority.signing_key.seed
 
@@ -204,29 +204,33 @@ async def test_second_key_rotation_raises_conflict_while_first_is_running(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Simulate a user who interrupts the command and runs it again."""
-    async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
         done: list[tuple[int, int]] = []
 
         async def first() -> None:
-            done.append(await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=()))
+            done.append(
+                await nodes[0].rotate_signing_key(make_rotation(nodes[0]), revoked_nodes=())
+            )
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(first)
             await trio.sleep(0.01)
             with pytest.raises(Conflict):
-                await nodes[0].rotate_signing_key(new_key(nodes[0], b"another"), revoked_nodes=())
+                await nodes[0].rotate_signing_key(
+                    make_rotation(nodes[0], b"another"), revoked_nodes=()
+                )
         assert done == [(3, 3)]
         assert await nodes[0].rotate_signing_key(
-            new_key(nodes[0], b"another"), revoked_nodes=()
+            make_rotation(nodes[0], b"another"), revoked_nodes=()
         ) == (3, 3)
 
 
 async def test_concurrent_key_rotations_converge_on_one_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
         await trio.sleep(3.0)
-        rivals = [new_key(nodes[0], name) for name in (b"one", b"two")]
+        rivals = [make_rotation(nodes[0], name) for name in (b"one", b"two")]
         winner, loser = sorted(rivals, key=lambda new: new.transitional_keys.payload, reverse=True)
         conflicts: list[Conflict] = []
 
@@ -248,12 +252,12 @@ async def test_concurrent_key_rotations_converge_on_one_key(
 async def test_key_rotation_recovers_from_exhausted_policy_numbers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
         policy = nodes[0].trust.policy
         assert policy is not None
         last = structs.replace(policy, number=MAX_POLICY_NUMBER)
         await nodes[0].apply_update(None, sign_policy(last, CLUSTER.authority.signing_key))
-        await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=[node_id(2)])
+        await nodes[0].rotate_signing_key(make_rotation(nodes[0]), revoked_nodes=[node_id(2)])
         await nodes[0].amend_policy(write="anyone")
         await trio.sleep(5.0)
         assert nodes[1].trust.policy is not None
@@ -267,7 +271,7 @@ async def test_compromised_scheduler_cannot_block_certificate_renewal(
 ) -> None:
     """The attacker remains a scheduler until the old key is retired, and is contacted first."""
     monkeypatch.setattr("gossipcache.node.cluster.policy_sync.CERTIFICATE_RENEWAL_TIMEOUT_S", 1.0)
-    async with schedulers(Switchboard(), running=(0, 2)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 2)) as nodes:
         thief = nodes[1]
         void = await thief._issue_certificate(
             thief.authority, identity(2).public_key, frozenset(("peer",))
@@ -279,30 +283,32 @@ async def test_compromised_scheduler_cannot_block_certificate_renewal(
 
         cast(Any, thief._links).handlers[CertificateRenewalRequest] = answer
         await trio.sleep(5.0)
-        await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=())
+        await nodes[0].rotate_signing_key(make_rotation(nodes[0]), revoked_nodes=())
         assert nodes[0].trust.has_current_admission(node_id(2))
 
 
 async def test_certificate_renewal_succeeds_when_disk_is_full(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
         disk = nodes[1]._env.disk
         assert isinstance(disk, SimDisk)
         room, disk.medium.capacity_bytes = disk.medium.capacity_bytes, 0
-        assert await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=[node_id(2)]) == (
+        assert await nodes[0].rotate_signing_key(
+            make_rotation(nodes[0]), revoked_nodes=[node_id(2)]
+        ) == (
             2,
             2,
         )
         disk.medium.capacity_bytes = room
         await trio.sleep(120.0)
-        assert stored(nodes[1]).version == nodes[0].trust.version
+        assert load_trust(nodes[1]).version == nodes[0].trust.version
         disk.medium.capacity_bytes = 0
         await nodes[0].amend_policy(write="anyone")
         await trio.sleep(5.0)
         disk.medium.capacity_bytes = room
         await trio.sleep(120.0)
-        assert stored(nodes[1]).policy == nodes[0].trust.policy
+        assert load_trust(nodes[1]).policy == nodes[0].trust.policy
         data = disk.get(PurePath("/cluster.json"))
         assert data is not None
         assert decode_credentials(data, "the file") == nodes[1].credentials
@@ -313,7 +319,7 @@ async def test_sync_with_updates_whichever_node_is_behind(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     board = Switchboard()
-    async with schedulers(board) as (one, two, three):
+    async with open_schedulers(board) as (one, two, three):
         await one.sync_with(node_id(1), two.trust.version)
         assert board.sent == [], "both know the same"
         await one.amend_policy(write="anyone")
@@ -326,7 +332,7 @@ async def test_sync_with_updates_whichever_node_is_behind(
 async def test_ensure_policy_fetches_newer_policy(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with schedulers(Switchboard()) as (one, two, _three):
+    async with open_schedulers(Switchboard()) as (one, two, _three):
         policy = await one.amend_policy(write="anyone")
         await two.ensure_policy(policy.number)
         assert two.trust.policy == policy
@@ -338,7 +344,7 @@ async def test_scheduler_retries_signing_key_request_until_it_succeeds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     board = Switchboard()
-    async with schedulers(board, running=(0, 1, 2)) as nodes:
+    async with open_schedulers(board, running=(0, 1, 2)) as nodes:
         for number in (0, 1):
             board.silence(node_id(number))
         await trio.sleep(10.0)

@@ -12,7 +12,14 @@ from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, Timed
 from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest
 from sim.cluster.client import SimNode
-from tests.node.harness import SimCluster, exporting, forget, importing, in_cluster, read
+from tests.node.harness import (
+    SimCluster,
+    make_delete_request,
+    make_export_request,
+    make_import_request,
+    read,
+    run_in_cluster,
+)
 
 FILES = 300
 
@@ -41,7 +48,9 @@ def put(world: SimCluster, machine: str, number: int) -> PurePath:
 
 def test_batch_import_creates_one_task_per_file() -> None:
     async def test(world: SimCluster) -> None:
-        requests = [importing(put(world, "n0", one), f"task {one}") for one in range(FILES)]
+        requests = [
+            make_import_request(put(world, "n0", one), f"task {one}") for one in range(FILES)
+        ]
         for one, outcome in enumerate(await import_all(world, "n0", requests)):
             assert isinstance(outcome, ImportResult), outcome
             assert (outcome.cid, outcome.record_copies) == (f"task {one}", 2)
@@ -49,7 +58,7 @@ def test_batch_import_creates_one_task_per_file() -> None:
         found = await world.stat("n1", f"task {FILES - 1}")
         assert [holder.name for holder in found.holders] == ["n0"]
 
-        exports = [exporting(f"task {one}", f"out {one}") for one in range(FILES)]
+        exports = [make_export_request(f"task {one}", f"out {one}") for one in range(FILES)]
         for outcome in await export_all(world, "n0", exports):
             assert isinstance(outcome, ExportResult), outcome
         assert read(world, "n0", "out 7") == b"content 7"
@@ -58,7 +67,7 @@ def test_batch_import_creates_one_task_per_file() -> None:
             assert isinstance(outcome, ExportResult), outcome
         assert read(world, "n1", "out 2") == b"content 2"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_failed_item_does_not_affect_rest_of_batch() -> None:
@@ -69,13 +78,13 @@ def test_failed_item_does_not_affect_rest_of_batch() -> None:
             world,
             "n0",
             [
-                importing(paths[0], "first"),
-                importing(PurePath("/nowhere"), "second"),
-                importing(paths[1], "taken"),
-                importing(paths[2], f"sha256:{'0' * 64}"),
-                importing(paths[0], "first"),
-                importing(paths[3], "first"),
-                importing(paths[3], "last", pin=True),
+                make_import_request(paths[0], "first"),
+                make_import_request(PurePath("/nowhere"), "second"),
+                make_import_request(paths[1], "taken"),
+                make_import_request(paths[2], f"sha256:{'0' * 64}"),
+                make_import_request(paths[0], "first"),
+                make_import_request(paths[3], "first"),
+                make_import_request(paths[3], "last", pin=True),
             ],
         )
         kinds = [type(outcome) for outcome in outcomes]
@@ -90,13 +99,17 @@ def test_failed_item_does_not_affect_rest_of_batch() -> None:
         exported = await export_all(
             world,
             "n0",
-            [exporting("first", "a"), exporting("none", "b"), exporting("last", "a")],
+            [
+                make_export_request("first", "a"),
+                make_export_request("none", "b"),
+                make_export_request("last", "a"),
+            ],
         )
         assert isinstance(exported[0], ExportResult)
         assert all(isinstance(one, GossipcacheError) for one in exported[1:])
         assert read(world, "n0", "a") == b"content 0"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_batch_import_replaces_existing_content() -> None:
@@ -105,7 +118,7 @@ def test_batch_import_replaces_existing_content() -> None:
         await world.import_content("n0", "here", 100)
         names = ["free", "elsewhere", "here", "here"]
         requests = [
-            importing(put(world, "n0", number), name, replace=True)
+            make_import_request(put(world, "n0", number), name, replace=True)
             for number, name in enumerate(names)
         ]
         outcomes = await import_all(world, "n0", requests)
@@ -113,25 +126,27 @@ def test_batch_import_replaces_existing_content() -> None:
         for name in names:
             assert (await world.stat("n1", name)).size == len(b"content 0")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_batch_import_recreates_deleted_task() -> None:
     async def test(world: SimCluster) -> None:
         path = put(world, "n0", 0)
-        await import_all(world, "n0", [importing(path, "report")])
-        await world.run_on("n0", lambda node: node.delete(forget("report")))
-        (outcome,) = await import_all(world, "n0", [importing(path, "report")])
+        await import_all(world, "n0", [make_import_request(path, "report")])
+        await world.run_on("n0", lambda node: node.delete(make_delete_request("report")))
+        (outcome,) = await import_all(world, "n0", [make_import_request(path, "report")])
         assert isinstance(outcome, ImportResult)
         assert (await world.stat("n1", "report")).size == len(b"content 0")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_batch_export_refetches_corrupt_piece() -> None:
     async def test(world: SimCluster) -> None:
         for machine in ("n0", "n1"):
-            await import_all(world, machine, [importing(put(world, machine, 0), "report")])
+            await import_all(
+                world, machine, [make_import_request(put(world, machine, 0), "report")]
+            )
         store = world.node("n0").services.store
         (task,) = store.tasks()
         file = store.open_data(task.signed)
@@ -141,44 +156,47 @@ def test_batch_export_refetches_corrupt_piece() -> None:
         writing = disk.open(data_path, "write")
         writing.write_at(0, b"C")
         writing.close()
-        (outcome,) = await export_all(world, "n0", [exporting("report", "out")])
+        (outcome,) = await export_all(world, "n0", [make_export_request("report", "out")])
         assert isinstance(outcome, ExportResult), outcome
         assert read(world, "n0", "out") == b"content 0"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_each_item_gets_one_result_when_whole_batch_fails() -> None:
     async def test(world: SimCluster) -> None:
         node, told = world.node("n0"), list[tuple[int, str]]()
         cids = (f"sha256:{'0' * 64}", "one", "two")
-        requests = [importing(put(world, "n0", one), cid) for one, cid in enumerate(cids)]
+        requests = [make_import_request(put(world, "n0", one), cid) for one, cid in enumerate(cids)]
         with patch.object(node.services.records, "publish_many", side_effect=TimedOut("no answer")):
             await node.import_files(
                 requests, lambda one, outcome: told.append((one, getattr(outcome, "code", "")))
             )
         assert sorted(told) == [(0, "integrity"), (1, "timeout"), (2, "timeout")]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_batch_export_updates_last_use() -> None:
     async def test(world: SimCluster) -> None:
-        requests = [importing(put(world, "n0", one), f"task {one}") for one in range(2)]
+        requests = [make_import_request(put(world, "n0", one), f"task {one}") for one in range(2)]
         await import_all(world, "n0", requests)
         await trio.sleep(100.0)
-        await export_all(world, "n0", [exporting("task 1", "out")])
+        await export_all(world, "n0", [make_export_request("task 1", "out")])
         uses = [task.last_use for task in world.node("n0").list_tasks()]
         assert uses[1] >= uses[0] + 100
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_cancelled_batch_import_is_recovered() -> None:
     async def test(world: SimCluster) -> None:
         found: dict[int, BatchItemResult] = {}
         for step in range(1, 16):
-            requests = [importing(put(world, "n0", one), f"task {step}-{one}") for one in range(20)]
+            requests = [
+                make_import_request(put(world, "n0", one), f"task {step}-{one}")
+                for one in range(20)
+            ]
             with trio.move_on_after(step / 1000):
                 await world.run_on(
                     "n0",
@@ -191,7 +209,7 @@ def test_cancelled_batch_import_is_recovered() -> None:
         for task in services.store.tasks():
             assert (await world.stat("n1", task.signed.manifest.cid)).holders
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_batch_import_honors_if_digest() -> None:
@@ -205,10 +223,10 @@ def test_batch_import_honors_if_digest() -> None:
             world,
             "n0",
             [
-                importing(path, "current", if_digest=digests["current"]),
-                importing(path, "stale", replace=True, if_digest=digests["taken"]),
-                importing(path, "taken", replace=True, if_digest="none"),
-                importing(path, "absent", if_digest=digests["taken"]),
+                make_import_request(path, "current", if_digest=digests["current"]),
+                make_import_request(path, "stale", replace=True, if_digest=digests["taken"]),
+                make_import_request(path, "taken", replace=True, if_digest="none"),
+                make_import_request(path, "absent", if_digest=digests["taken"]),
             ],
         )
         assert isinstance(current, ImportResult), current
@@ -218,4 +236,4 @@ def test_batch_import_honors_if_digest() -> None:
         for cid in ("stale", "taken"):
             assert (await world.stat("n2", cid)).digest == digests[cid]
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -19,12 +19,12 @@ from sim.faults.process import OldSnapshot, Pause
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    forget,
-    importing,
-    in_cluster,
+    make_delete_request,
+    make_export_request,
+    make_import_request,
     node_id,
     query,
+    run_in_cluster,
 )
 
 SIZE = 3 * PIECE_BYTES
@@ -45,7 +45,7 @@ def test_delete_removes_copies_from_all_live_holders() -> None:
             with pytest.raises(TaskNotFound, match="it was deleted"):
                 await world.stat(name, "report")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("frozen_for_s", [0.0, 2.0, 30.0])
@@ -67,7 +67,7 @@ def test_delete_reports_paused_holder_as_pending(frozen_for_s: float) -> None:
         with pytest.raises(TaskNotFound, match="it was deleted"):
             await world.stat("n1", "report")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
@@ -82,7 +82,7 @@ def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
                 await world.import_content("n0", "report", SIZE)
             assert len((await world.delete("n1", "report")).pending) == pending
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_delete_raises_not_found_for_unknown_task() -> None:
@@ -90,7 +90,7 @@ def test_delete_raises_not_found_for_unknown_task() -> None:
         with pytest.raises(TaskNotFound):
             await world.delete("n0", "report")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_deleted_task_can_be_imported_again() -> None:
@@ -100,7 +100,7 @@ def test_deleted_task_can_be_imported_again() -> None:
         await world.import_content("n2", "report", SIZE)
         await world.export("n0", "report")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_offline_holder_removes_copy_after_restart() -> None:
@@ -119,7 +119,7 @@ def test_offline_holder_removes_copy_after_restart() -> None:
             "the copy is dropped", lambda: not world.node("n3").list_tasks(), within_s=60
         )
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_offline_holder_removes_old_generation_after_reimport() -> None:
@@ -139,7 +139,7 @@ def test_offline_holder_removes_old_generation_after_reimport() -> None:
         (task,) = world.node("n3").services.store.tasks()
         assert task.generation == later.generation
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_reimported_task_survives_loss_of_all_record_replicas() -> None:
@@ -162,7 +162,7 @@ def test_reimported_task_survives_loss_of_all_record_replicas() -> None:
         await trio.sleep(10)  # Let the holder restore the record.
         await world.export(owner, "report")
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 @pytest.mark.parametrize("image", ["with the first content", "with the deletion"])
@@ -194,7 +194,7 @@ def test_reimported_task_survives_replica_restored_from_old_snapshot(image: str)
         (task,) = world.node(holder).services.store.tasks()
         assert (await world.stat(former, "report")).publisher == node_id(world, holder), task
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 def test_restarted_holder_checks_record_before_exporting() -> None:
@@ -210,7 +210,7 @@ def test_restarted_holder_checks_record_before_exporting() -> None:
             await world.export("n3", "report")
         assert not world.node("n3").list_tasks()
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_publisher_policy_rejects_delete_from_other_nodes() -> None:
@@ -221,7 +221,7 @@ def test_publisher_policy_rejects_delete_from_other_nodes() -> None:
         assert await world.stat("n1", "report")
         await world.delete("n0", "report")
 
-    in_cluster(test, write="publisher")
+    run_in_cluster(test, write="publisher")
 
 
 def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
@@ -229,29 +229,41 @@ def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n1"].disk
         disk.make_dirs(DATA_DIR)
-        await world.run_on("n1", lambda node: node.export(exporting("report", "output", link=True)))
+        await world.run_on(
+            "n1", lambda node: node.export(make_export_request("report", "output", link=True))
+        )
         with closing(disk.open(DATA_DIR / "output", "write")) as output:
             output.write_at(0, b"changed")
-        await world.run_on("n1", lambda node: node.delete(forget("report", local=True)))
+        await world.run_on(
+            "n1", lambda node: node.delete(make_delete_request("report", local=True))
+        )
         assert not world.node("n1").list_tasks()
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_local_delete_of_last_copy_requires_force() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NotPermitted, match="last complete copy"):
-            await world.run_on("n0", lambda node: node.delete(forget("report", local=True)))
+            await world.run_on(
+                "n0", lambda node: node.delete(make_delete_request("report", local=True))
+            )
         await world.export("n1", "report")
-        await world.run_on("n0", lambda node: node.delete(forget("report", local=True)))
+        await world.run_on(
+            "n0", lambda node: node.delete(make_delete_request("report", local=True))
+        )
         with pytest.raises(NotPermitted, match="last complete copy"):
-            await world.run_on("n1", lambda node: node.delete(forget("report", local=True)))
-        await world.run_on("n1", lambda node: node.delete(forget("report", local=True, force=True)))
+            await world.run_on(
+                "n1", lambda node: node.delete(make_delete_request("report", local=True))
+            )
+        await world.run_on(
+            "n1", lambda node: node.delete(make_delete_request("report", local=True, force=True))
+        )
         with pytest.raises(NodeUnreachable, match="no member holds one"):
             await world.run_on("n2", lambda node: node.stat(query("report")))
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("policy", ["anyone", "publisher"])
@@ -275,7 +287,7 @@ def test_tombstone_is_ignored_unless_record_confirms_it(policy: WritePolicy) -> 
         assert world.node("n2").services.store.dead_generation(genuine.task_id) == 0
         await world.export("n2", "report")
 
-    in_cluster(test, write=policy)
+    run_in_cluster(test, write=policy)
 
 
 @pytest.mark.parametrize("write", ["anyone", "publisher"])
@@ -299,7 +311,7 @@ def test_deletion_survives_rollback_of_all_record_replicas(write: WritePolicy) -
                 await world.stat(name, "report")
             assert world.node(name).list_tasks() == ()
 
-    in_cluster(test, nodes=4, write=write)
+    run_in_cluster(test, nodes=4, write=write)
 
 
 def test_user_can_delete_only_own_tasks() -> None:
@@ -307,7 +319,7 @@ def test_user_can_delete_only_own_tasks() -> None:
 
     async def put(world: SimCluster, data: bytes, by: int | None) -> None:
         path = world.machines["n0"].put_file("in", data)
-        request = importing(path, "k", replace=True)._replace(user=by)
+        request = make_import_request(path, "k", replace=True)._replace(user=by)
         await world.run_on("n0", lambda node: node.import_file(request))
 
     async def test(world: SimCluster) -> None:
@@ -318,10 +330,10 @@ def test_user_can_delete_only_own_tasks() -> None:
         store.remove(task_id, "deleted")
         await put(world, b"of the administrator", user)
         with pytest.raises(NotPermitted, match="administrator"):
-            await world.run_on("n0", lambda node: node.delete(forget("k", user=user)))
-        await world.run_on("n0", lambda node: node.delete(forget("k")))
+            await world.run_on("n0", lambda node: node.delete(make_delete_request("k", user=user)))
+        await world.run_on("n0", lambda node: node.delete(make_delete_request("k")))
         await put(world, b"of the user", user)
         store.remove(task_id, "deleted")
-        await world.run_on("n0", lambda node: node.delete(forget("k", user=user)))
+        await world.run_on("n0", lambda node: node.delete(make_delete_request("k", user=user)))
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)

@@ -13,7 +13,7 @@ from gossipcache.model.results import DrainResult, Progress
 from gossipcache.net.interface import Peer
 from gossipcache.schedule.server import SchedulerServer
 from sim.cluster.client import SimNode
-from tests.node.harness import PIECE_BYTES, SimCluster, forget, in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, make_delete_request, run_in_cluster
 
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
@@ -25,7 +25,7 @@ async def drain(node: SimNode) -> DrainResult:
     return await node.drain()
 
 
-def holders(world: SimCluster, cid: str) -> list[str]:
+def list_holders(world: SimCluster, cid: str) -> list[str]:
     """Return the names of the running nodes that store a complete copy."""
     return [
         name
@@ -34,7 +34,7 @@ def holders(world: SimCluster, cid: str) -> list[str]:
     ]
 
 
-async def holders_seen(world: SimCluster, cid: str) -> list[str]:
+async def list_reported_holders(world: SimCluster, cid: str) -> list[str]:
     """Return the names of the complete holders that `stat` reports."""
     found = await world.stat("n1", cid)
     return sorted(holder.name for holder in found.holders if holder.complete)
@@ -50,18 +50,18 @@ def test_drain_copies_unreplicated_tasks() -> None:
         for cid in ("one", "two", "shared"):
             await world.export("n2", cid)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_drain_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         assert (await world.run_on("n0", drain)).copied == 1
-        assert len(holders(world, "report")) == 3
+        assert len(list_holders(world, "report")) == 3
         await world.kill("n0")
-        assert len(holders(world, "report")) == 2
+        assert len(list_holders(world, "report")) == 2
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
@@ -69,19 +69,21 @@ def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
         assert (await world.run_on("n0", drain)).copied == 0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_drained_copy_does_not_count_for_last_copy_check() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.run_on("n0", drain)
-        (other,) = [name for name in holders(world, "report") if name != "n0"]
+        (other,) = [name for name in list_holders(world, "report") if name != "n0"]
         await trio.sleep(60)
         with pytest.raises(NotPermitted, match="last complete copy"):
-            await world.run_on(other, lambda node: node.delete(forget("report", local=True)))
+            await world.run_on(
+                other, lambda node: node.delete(make_delete_request("report", local=True))
+            )
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_drain_fails_and_lists_tasks_when_no_other_node_is_alive() -> None:
@@ -93,7 +95,7 @@ def test_drain_fails_and_lists_tasks_when_no_other_node_is_alive() -> None:
         await world.wait_converged(2)
         assert (await world.run_on("n0", drain)).copied == 1
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_drain_fails_when_other_nodes_are_full() -> None:
@@ -106,7 +108,7 @@ def test_drain_fails_when_other_nodes_are_full() -> None:
         assert len(stuck) == 1, "each of the others has room for one"
         assert "n1: " in caught.value.message
         for cid in ("one", "two", "three"):
-            assert "n0" in await holders_seen(world, cid), "it goes on as before"
+            assert "n0" in await list_reported_holders(world, cid), "it goes on as before"
 
     async def start(world: SimCluster) -> None:
         await world.start(world.add_machine().name)
@@ -116,7 +118,7 @@ def test_drain_fails_when_other_nodes_are_full() -> None:
         await world.wait_converged(3)
         await test(world)
 
-    in_cluster(start, nodes=0)
+    run_in_cluster(start, nodes=0)
 
 
 def test_cancelled_drain_restores_normal_operation() -> None:
@@ -130,13 +132,13 @@ def test_cancelled_drain_restores_normal_operation() -> None:
 
         await world.run_on("n0", drain_for_a_while)
         await trio.sleep(1)
-        assert "n0" in await holders_seen(world, "small")
-        assert await holders_seen(world, "long") == ["n0"]
+        assert "n0" in await list_reported_holders(world, "small")
+        assert await list_reported_holders(world, "long") == ["n0"]
         result = await world.import_content("n1", "new", SIZE, copies=3)
         assert result.copies == 3, "it takes copies again"
         assert (await world.run_on("n0", drain)).tasks == 3
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_drain_picks_another_target_when_first_one_dies() -> None:
@@ -151,23 +153,23 @@ def test_drain_picks_another_target_when_first_one_dies() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kill_the_target)
             await world.run_on("n0", drain)
-        assert len(holders(world, "report")) == 2
+        assert len(list_holders(world, "report")) == 2
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.0, 2.0, 3.0, 4.0, 6.0, 10.0])
 def test_drain_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
-        (holder,) = [name for name in holders(world, "report") if name != "n0"]
+        (holder,) = [name for name in list_holders(world, "report") if name != "n0"]
         await world.kill("n0", power_loss=True)
         await trio.sleep(after_s)
         await world.run_on(holder, drain)
         await world.kill(holder)
-        assert len(holders(world, "report")) == 1
+        assert len(list_holders(world, "report")) == 1
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:
@@ -180,9 +182,9 @@ def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:
             for name in ("n0", "n1"):
                 nursery.start_soon(world.run_on, name, drain)
         for cid in ("report", "one", "two"):
-            assert "n2" in holders(world, cid)
+            assert "n2" in list_holders(world, cid)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_drain_copies_tasks_imported_while_draining() -> None:
@@ -200,7 +202,7 @@ def test_drain_copies_tasks_imported_while_draining() -> None:
             result = await world.run_on("n0", drain)
         assert result == DrainResult(2, 2, LONG + SIZE)
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 @pytest.mark.parametrize("size", [SIZE, LONG])
@@ -221,7 +223,7 @@ def test_drain_copies_content_replaced_while_draining(size: int) -> None:
         await world.kill("n0")
         assert (await world.export("n1", "name")).size == 9
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_drain_skips_task_deleted_while_draining() -> None:
@@ -236,9 +238,9 @@ def test_drain_skips_task_deleted_while_draining() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(delete)
             await world.run_on("n0", drain)
-        assert len(holders(world, "other")) == 2
+        assert len(list_holders(world, "other")) == 2
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_drain_progress_is_monotonic_and_reaches_total() -> None:
@@ -253,7 +255,7 @@ def test_drain_progress_is_monotonic_and_reaches_total() -> None:
         assert len(set(done)) > 8
         assert seen[-1].done_bytes == seen[-1].total_bytes == 2 * LONG
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
@@ -269,7 +271,7 @@ def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
         found = await world.run_on("n0", lambda node: node.find_unreplicated())
         assert found.tasks == (), "nobody is left who could want them"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 async def add_peer(world: SimCluster) -> str:
@@ -292,7 +294,7 @@ def test_drain_refuses_on_last_scheduler_until_another_joins(is_peer_offline: bo
         await world.wait_converged(2 if is_peer_offline else 3)
         await world.run_on("n0", drain)
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
@@ -313,7 +315,7 @@ def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
         if len(refused) == 2:
             await world.run_on("n0", drain)
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
@@ -331,7 +333,7 @@ def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
                 await world.run_on("n0", drain)
         await world.import_content(peer, "new", SIZE)
 
-    in_cluster(test, nodes=2, transfer=SLOW)
+    run_in_cluster(test, nodes=2, transfer=SLOW)
 
 
 def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -359,4 +361,4 @@ def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.M
         await world.run_on("n0", drain)
         assert count_replicas() == 0
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -26,12 +26,12 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    importing,
-    in_cluster,
+    make_export_request,
+    make_import_request,
     node_id,
     query,
     read,
+    run_in_cluster,
 )
 
 SIZE = 5 * PIECE_BYTES + 3
@@ -48,7 +48,7 @@ def test_exporting_node_becomes_holder() -> None:
         again = await world.export("n2", "report")
         assert (again.bytes_by_source, again.resumed_bytes) == ({}, SIZE)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_replaces_existing_file_only_with_overwrite() -> None:
@@ -56,14 +56,14 @@ def test_export_replaces_existing_file_only_with_overwrite() -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("out", b"precious")
         with pytest.raises(Conflict, match="exists"):
-            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
         assert read(world, "n1", "out") == b"precious"
         await world.run_on(
-            "n1", lambda node: node.export(exporting("report", "out", overwrite=True))
+            "n1", lambda node: node.export(make_export_request("report", "out", overwrite=True))
         )
         assert read(world, "n1", "out") == world.contents["report", ""]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_of_missing_task_raises_not_found_and_writes_nothing() -> None:
@@ -71,17 +71,17 @@ def test_export_of_missing_task_raises_not_found_and_writes_nothing() -> None:
         world.machines["n1"].put_file("other", b"")
         began_at = trio.current_time()
         with pytest.raises(TaskNotFound, match="nobody in the cluster knows it"):
-            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
         assert trio.current_time() - began_at < 1.0, "no replica is new, so none is asked again"
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(TaskNotFound, match="not complete on this node") as caught:
             await world.run_on(
-                "n1", lambda node: node.export(exporting("report", "out", local=True))
+                "n1", lambda node: node.export(make_export_request("report", "out", local=True))
             )
         assert "--local" in caught.value.hint
         assert world.machines["n1"].disk.list_dir(DATA_DIR) == ["other"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_resumes_after_timeout() -> None:
@@ -92,14 +92,14 @@ def test_export_resumes_after_timeout() -> None:
         world.machines["n1"].put_file("other", b"")
         with pytest.raises(TimedOut, match=r"0\.2 s"):
             await world.run_on(
-                "n1", lambda node: node.export(exporting("report", "out", timeout_s=0.2))
+                "n1", lambda node: node.export(make_export_request("report", "out", timeout_s=0.2))
             )
         assert read(world, "n1", "out") is None
         resumed = await world.export("n1", "report")
         assert 0 < resumed.resumed_bytes < size
         assert sum(resumed.bytes_by_source.values()) == size - resumed.resumed_bytes
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("timeout_s", [0.2, 60.0])
@@ -113,7 +113,7 @@ def test_export_refetches_corrupt_piece(timeout_s: float) -> None:
         result = await world.export("n1", "report")
         assert sum(result.bytes_by_source.values()) >= PIECE_BYTES
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_local_corruption_is_not_reported_as_digest_mismatch() -> None:
@@ -126,7 +126,7 @@ def test_local_corruption_is_not_reported_as_digest_mismatch() -> None:
         await world.run_on("n1", lambda node: node.export(request))
         assert read(world, "n1", "pinned") == world.contents["report", ""]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reader_closes_files_and_bounds_archive_cache(
@@ -140,7 +140,7 @@ def test_reader_closes_files_and_bounds_archive_cache(
         for name in "abc":
             folder = machine.put_file(f"{name}/file", name.encode() * SIZE).parent
             imported = await world.run_on(
-                "n0", partial(SimNode.import_file, request=importing(folder, None))
+                "n0", partial(SimNode.import_file, request=make_import_request(folder, None))
             )
             async with node.open_reader(query(imported.cid), path="file") as reader:
                 assert await reader.read(0, SIZE) == name.encode() * SIZE
@@ -148,7 +148,7 @@ def test_reader_closes_files_and_bounds_archive_cache(
             assert len(node.services.archive_cache) == 1
         assert len(open_files) == 1
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_range_read_fetches_only_needed_pieces() -> None:
@@ -159,7 +159,7 @@ def test_range_read_fetches_only_needed_pieces() -> None:
             await trio.sleep(1.0)
         assert world.node("n1").metrics.value("pieces_received") == 2
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_cancelled_export_leaks_no_open_files() -> None:
@@ -175,7 +175,7 @@ def test_cancelled_export_leaks_no_open_files() -> None:
             await trio.sleep(0.1)
             assert disk.open_files == open_files
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_export_copies_when_link_cannot_be_journaled() -> None:
@@ -187,13 +187,13 @@ def test_export_copies_when_link_cannot_be_journaled() -> None:
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         open_files = disk.open_files
         done = await world.run_on(
-            "n0", lambda node: node.export(exporting("report", "out", link=True))
+            "n0", lambda node: node.export(make_export_request("report", "out", link=True))
         )
         assert done.method != "link"
         assert disk.open_files == open_files
         assert read(world, "n0", "out") == world.contents["report", ""]
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_concurrent_exports_share_download() -> None:
@@ -205,7 +205,7 @@ def test_concurrent_exports_share_download() -> None:
         sent = world.node("n0").metrics.value("pieces_sent")
         assert sent == 50
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_pinned_digest_and_publisher_must_match() -> None:
@@ -223,7 +223,7 @@ def test_pinned_digest_and_publisher_must_match() -> None:
             with pytest.raises(TaskNotFound, match="other content than the one pinned"):
                 await world.run_on("n2", lambda node, wrong=wrong: node.stat(wrong))  # type: ignore[misc]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reader_reads_ranges_of_remote_task() -> None:
@@ -238,7 +238,7 @@ def test_reader_reads_ranges_of_remote_task() -> None:
             whole = b"".join([chunk async for chunk in reader.iter_chunks()])
         assert whole == content
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_exception_in_reader_block_keeps_cached_copy() -> None:
@@ -251,7 +251,7 @@ def test_exception_in_reader_block_keeps_cached_copy() -> None:
                 raise IntegrityError("an error of the reader")
         assert [one.complete for one in node.services.store.tasks()] == [True]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_directory_exports_as_tree_and_reads_as_tar() -> None:
@@ -263,10 +263,14 @@ def test_directory_exports_as_tree_and_reads_as_tar() -> None:
             file = disk.open(folder / name, "create")
             file.write_at(0, content)
             file.close()
-        imported = await world.run_on("n0", lambda node: node.import_file(importing(folder, None)))
+        imported = await world.run_on(
+            "n0", lambda node: node.import_file(make_import_request(folder, None))
+        )
         assert imported.cid.startswith("tree:")
         world.machines["n1"].put_file("other", b"")
-        await world.run_on("n1", lambda node: node.export(exporting(imported.cid, "tree")))
+        await world.run_on(
+            "n1", lambda node: node.export(make_export_request(imported.cid, "tree"))
+        )
         assert world.machines["n1"].disk.list_dir(DATA_DIR / "tree") == ["a", "b", "empty"]
         assert world.machines["n1"].get_file(DATA_DIR / "tree" / "a") == b"first"
         async with world.node("n2").open_reader(query(imported.cid)) as reader:
@@ -275,7 +279,7 @@ def test_directory_exports_as_tree_and_reads_as_tar() -> None:
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
             assert archive.getnames() == ["a", "b", "empty"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_fails_until_only_holder_restarts() -> None:
@@ -285,36 +289,38 @@ def test_export_fails_until_only_holder_restarts() -> None:
         await world.kill("n0")
         started = trio.current_time()
         with pytest.raises(NodeUnreachable, match=r"its only copy is on n0 .*, offline since"):
-            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
         assert trio.current_time() - started < 60
         assert read(world, "n1", "out") is None
         await world.start("n0")
         assert (await world.export("n1", "report")).bytes_by_source == {node_id(world, "n0"): SIZE}
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_synced_export_survives_power_loss() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("other", b"")
-        await world.run_on("n1", lambda node: node.export(exporting("report", "out", sync=True)))
+        await world.run_on(
+            "n1", lambda node: node.export(make_export_request("report", "out", sync=True))
+        )
         await world.kill("n1", power_loss=True)
         assert read(world, "n1", "out") == world.contents["report", ""]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_synced_batch_export_survives_power_loss() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_many("n0", ["a", "b"], SIZE)
         world.machines["n1"].put_file("other", b"")
-        requests = [exporting(cid, cid, sync=True) for cid in ("a", "b")]
+        requests = [make_export_request(cid, cid, sync=True) for cid in ("a", "b")]
         await world.run_on("n1", lambda node: node.export_files(requests, lambda *_: None))
         await world.kill("n1", power_loss=True)
         assert all(read(world, "n1", cid) == world.contents[cid, ""] for cid in ("a", "b"))
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_pinned_digest_is_verified_for_cached_content(
@@ -326,7 +332,9 @@ def test_pinned_digest_is_verified_for_cached_content(
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("other", b"")
-        await world.run_on("n1", lambda node: node.export(exporting("report", "unpinned")))
+        await world.run_on(
+            "n1", lambda node: node.export(make_export_request("report", "unpinned"))
+        )
         pinned = ExportRequest(query("report", digest=claimed), DATA_DIR / "pinned")
         with pytest.raises(IntegrityError, match="does not match the digest"):
             await world.run_on("n1", lambda node: node.export(pinned))
@@ -339,7 +347,7 @@ def test_pinned_digest_is_verified_for_cached_content(
             await world.run_on("n2", lambda node: node.export(pinned))
         assert world.node("n2").list_tasks() == (), "such content takes no room"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_range_reads_fail_before_completing_content_with_wrong_digest(
@@ -363,7 +371,7 @@ def test_range_reads_fail_before_completing_content_with_wrong_digest(
         assert got[:1] == [pieces - 1], "the end of the file came before the rest"
         assert len(got) < pieces
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_range_reads_fail_before_completing_member_with_wrong_digest(
@@ -381,7 +389,9 @@ def test_range_reads_fail_before_completing_member_with_wrong_digest(
         machine.put_file("tree/a", b"x" * size)
         machine.put_file("tree/b", b"x" * 200 * PIECE_BYTES)
         monkeypatch.setattr(ingest_tree, "build_listing", lie)
-        imported = await world.run_on("n0", lambda node: node.import_file(importing(folder, None)))
+        imported = await world.run_on(
+            "n0", lambda node: node.import_file(make_import_request(folder, None))
+        )
         async with world.node("n1").open_reader(query(imported.cid)) as reader:
             assert await reader.read(header_bytes, size - 1) == b"x" * (size - 1)
             with pytest.raises(IntegrityError, match="listing"):
@@ -394,7 +404,7 @@ def test_range_reads_fail_before_completing_member_with_wrong_digest(
             with pytest.raises(IntegrityError, match="listing"):
                 await read_ranges(reader, others)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 async def read_ranges(reader: TaskReader, ranges: Iterable[tuple[int, int]]) -> None:

@@ -11,7 +11,14 @@ from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import FollowedTask
 from tests.node.commands.test_replace import SIZE, content, move, seen_by
-from tests.node.harness import PIECE_BYTES, SimCluster, exporting, in_cluster, query, read
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    make_export_request,
+    query,
+    read,
+    run_in_cluster,
+)
 
 LONG = 64 * PIECE_BYTES
 SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
@@ -23,14 +30,14 @@ async def follow(world: SimCluster, *names: str) -> None:
         await world.run_on(name, lambda node: node.follow(query("latest")))
 
 
-def state(world: SimCluster, name: str) -> FollowedTask:
+def get_follow_state(world: SimCluster, name: str) -> FollowedTask:
     (one,) = world.node(name).list_followed()
     return one
 
 
-def has(world: SimCluster, name: str, digest: str) -> bool:
+def has_content(world: SimCluster, name: str, digest: str) -> bool:
     """Return whether the node both stores this content and reports it as complete."""
-    one = state(world, name)
+    one = get_follow_state(world, name)
     stored = world.node(name).services.store.tasks()
     is_here = any(task.complete and task.signed.manifest.digest == digest for task in stored)
     return is_here and (one.state, one.digest) == ("complete", digest)
@@ -38,7 +45,9 @@ def has(world: SimCluster, name: str, digest: str) -> bool:
 
 async def wait_for(world: SimCluster, digest: str, *names: str, within_s: float = 5.0) -> None:
     await world.expect_eventually(
-        "all have it", lambda: all(has(world, name, digest) for name in names), within_s=within_s
+        "all have it",
+        lambda: all(has_content(world, name, digest) for name in names),
+        within_s=within_s,
     )
 
 
@@ -46,13 +55,13 @@ async def wait_for(world: SimCluster, digest: str, *names: str, within_s: float 
 def test_followers_download_each_new_version(size: int) -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1", "n2", "n3")
-        assert state(world, "n1").state == "waiting"
+        assert get_follow_state(world, "n1").state == "waiting"
         for number in range(5):
             moved = await move(world, f"n{number % 2}", content(number, size))
             await wait_for(world, moved.digest, "n1", "n2", "n3", within_s=1.0)
         assert not world.node("n4").list_tasks()
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 def test_restarted_and_late_followers_catch_up() -> None:
@@ -69,7 +78,7 @@ def test_restarted_and_late_followers_catch_up() -> None:
         await follow(world, late)
         await wait_for(world, newest.digest, "n1", late)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_follower_waits_for_reimport_after_deletion() -> None:
@@ -79,13 +88,13 @@ def test_follower_waits_for_reimport_after_deletion() -> None:
             moved = await move(world, "n0", content(0))
             await wait_for(world, moved.digest, "n1")
             await world.delete("n0", "latest")
-            assert state(world, "n1") == FollowedTask("latest", "", "waiting", "")
+            assert get_follow_state(world, "n1") == FollowedTask("latest", "", "waiting", "")
         records = world.node("n1").services.records
         with patch.object(records, "read", wraps=records.read) as asked:
             await trio.sleep(300)
         assert asked.call_count < 30
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_follower_reports_full_store_and_retries() -> None:
@@ -97,13 +106,13 @@ def test_follower_reports_full_store_and_retries() -> None:
         await follow(world, small)
         moved = await move(world, "n0", content(0))
         await world.expect_eventually(
-            "it fails", lambda: state(world, small).cause != "", within_s=5
+            "it fails", lambda: get_follow_state(world, small).cause != "", within_s=5
         )
-        assert "do not fit into the store" in state(world, small).cause
+        assert "do not fit into the store" in get_follow_state(world, small).cause
         await world.delete(small, "own")
         await wait_for(world, moved.digest, small, within_s=70.0)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_followed_task_is_not_evicted() -> None:
@@ -119,12 +128,12 @@ def test_followed_task_is_not_evicted() -> None:
         with pytest.raises(TaskNotFound):
             await world.run_on("n1", lambda node: node.unfollow(query("latest")))
 
-    in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
+    run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
-async def here(world: SimCluster, name: str, **pins: str) -> bytes | None:
+async def export_cached(world: SimCluster, name: str, **pins: str) -> bytes | None:
     """Export from the local cache, or by digest if `pins` has one, and return the content."""
-    request = exporting("latest", "out", overwrite=True, local=not pins)
+    request = make_export_request("latest", "out", overwrite=True, local=not pins)
     request = request._replace(task=query("latest", **pins))
     world.machines[name].put_file("out", b"")
     await world.run_on(name, lambda node: node.export(request))
@@ -139,19 +148,19 @@ def test_old_version_is_served_until_new_one_is_complete() -> None:
         new = await move(world, "n0", content(1, LONG))
         await trio.sleep(2)
         await world.kill("n0")
-        assert await here(world, "n1") == content(0, LONG)
-        assert await here(world, "n1", digest=old.digest) == content(0, LONG)
+        assert await export_cached(world, "n1") == content(0, LONG)
+        assert await export_cached(world, "n1", digest=old.digest) == content(0, LONG)
         await world.kill("n1")
         await world.start("n1")
-        assert await here(world, "n1") == content(0, LONG)
+        assert await export_cached(world, "n1") == content(0, LONG)
         found = await world.run_on("n1", lambda node: node.stat(query("latest"), local=True))
         assert (found.cid, found.digest) == ("latest", old.digest)
         await world.start("n0")
         await wait_for(world, new.digest, "n1", within_s=90.0)
-        assert await here(world, "n1") == content(1, LONG)
+        assert await export_cached(world, "n1") == content(1, LONG)
         assert len(world.node("n1").services.store.tasks(unpublished=True)) == 1
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_local_delete_also_removes_superseded_version() -> None:
@@ -166,7 +175,7 @@ def test_local_delete_also_removes_superseded_version() -> None:
         await world.delete("n1", "latest", local=True, force=True)
         assert world.node("n1").services.store.tasks(unpublished=True) == []
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 @patch("gossipcache.node.content.eviction.KEPT_S", 5)
@@ -180,12 +189,12 @@ def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
         await world.kill("n0")
         await trio.sleep(10)
         await world.run_on("n1", lambda node: node.gc(dry_run=False))
-        assert await here(world, "n1") == content(0, LONG)
+        assert await export_cached(world, "n1") == content(0, LONG)
         await world.run_on("n1", lambda node: node.unfollow(query("latest")))
         await world.run_on("n1", lambda node: node.gc(dry_run=False))
         assert world.node("n1").services.store.earlier() == {}
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_old_version_is_evicted_when_both_do_not_fit() -> None:
@@ -195,7 +204,7 @@ def test_old_version_is_evicted_when_both_do_not_fit() -> None:
             moved = await move(world, "n0", content(number))
             await wait_for(world, moved.digest, "n1")
 
-    in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
+    run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
 def test_follower_finishes_current_download_before_starting_next() -> None:
@@ -209,11 +218,11 @@ def test_follower_finishes_current_download_before_starting_next() -> None:
             await trio.sleep(2)
             if number >= 5:
                 for name in seen:
-                    seen[name].add(await here(world, name))
+                    seen[name].add(await export_cached(world, name))
         assert all(len(versions) >= 3 for versions in seen.values())
         await wait_for(world, moved.digest, "n1", "n2", within_s=30.0)
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_export_returns_latest_version_while_older_one_is_downloading() -> None:
@@ -223,6 +232,6 @@ def test_export_returns_latest_version_while_older_one_is_downloading() -> None:
         await trio.sleep(2)
         await move(world, "n0", content(1, LONG))
         assert await seen_by(world, "n1") == content(1, LONG)
-        assert await here(world, "n1") == content(1, LONG)
+        assert await export_cached(world, "n1") == content(1, LONG)
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)

@@ -30,12 +30,12 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    forget,
-    importing,
-    in_cluster,
+    make_delete_request,
+    make_export_request,
+    make_import_request,
     query,
     read,
+    run_in_cluster,
 )
 
 
@@ -57,17 +57,19 @@ def test_imported_task_is_immediately_visible_on_other_nodes() -> None:
         assert found.publisher == world.node("n0").node_id.hex()
         assert not found.local.present
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_cid_defaults_to_sha256_digest() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"content")
-        imported = await world.run_on("n0", lambda node: node.import_file(importing(path, None)))
+        imported = await world.run_on(
+            "n0", lambda node: node.import_file(make_import_request(path, None))
+        )
         assert imported.cid == f"sha256:{hashlib.sha256(b'content').hexdigest()}"
         assert imported.digest == imported.cid
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize(
@@ -80,10 +82,12 @@ def test_import_stores_nothing_when_digest_cid_does_not_match(digits: str) -> No
         path = world.machines["n0"].put_file("file", b"content")
         wrong = f"sha256:{digits}"
         with pytest.raises(IntegrityError, match=f"not {wrong}"):
-            await world.run_on("n0", lambda node: node.import_file(importing(path, wrong)))
+            await world.run_on(
+                "n0", lambda node: node.import_file(make_import_request(path, wrong))
+            )
         assert world.node("n0").services.store.tasks(unpublished=True) == []
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_import_of_same_content_adds_holder() -> None:
@@ -96,7 +100,7 @@ def test_import_of_same_content_adds_holder() -> None:
         found = await world.stat("n2", "report")
         assert sorted(holder.name for holder in found.holders) == ["n0", "n1"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_import_of_different_content_raises_conflict() -> None:
@@ -104,11 +108,13 @@ def test_import_of_different_content_raises_conflict() -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].put_file("other", b"something else")
         with pytest.raises(Conflict, match=r"other content already: .*, by n0"):
-            await world.run_on("n1", lambda node: node.import_file(importing(path, "report")))
+            await world.run_on(
+                "n1", lambda node: node.import_file(make_import_request(path, "report"))
+            )
         assert world.node("n1").list_tasks() == ()
         assert (await world.stat("n1", "report")).digest == first.digest
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_large_import_is_rejected_before_copying(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,11 +123,11 @@ def test_large_import_is_rejected_before_copying(monkeypatch: pytest.MonkeyPatch
         path = world.machines["n1"].put_file("large", bytes(MAX_COPIED_BYTES + 1))
         monkeypatch.setattr("gossipcache.node.commands.import_._ingest", None)
         for wanted, error in (({}, Conflict), ({"replace": True}, NotPermitted)):
-            request = importing(path, "report", **wanted)
+            request = make_import_request(path, "report", **wanted)
             with pytest.raises(error):
                 await world.run_on("n1", partial(SimNode.import_file, request=request))
 
-    in_cluster(test, write="publisher")
+    run_in_cluster(test, write="publisher")
 
 
 def test_import_accepts_stream() -> None:
@@ -134,7 +140,7 @@ def test_import_accepts_stream() -> None:
         imported = await world.run_on("n0", lambda node: node.import_file(request, chunks()))
         assert (imported.size, imported.pieces) == (3 * PIECE_BYTES, 3)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("size", [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 3 * PIECE_BYTES])
@@ -144,16 +150,18 @@ def test_import_export_round_trip(size: int) -> None:
         exported = await world.export("n1", "report")
         assert exported.size == size
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_import_of_missing_path_raises_usage_error() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"").with_name("missing")
         with pytest.raises(UsageError, match="does not exist"):
-            await world.run_on("n0", lambda node: node.import_file(importing(path, "report")))
+            await world.run_on(
+                "n0", lambda node: node.import_file(make_import_request(path, "report"))
+            )
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("killed_after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
@@ -174,7 +182,7 @@ def test_import_is_atomic_when_node_is_killed(killed_after_s: float) -> None:
                 await world.stat("n0", "report")
             await world.import_content("n0", "report", PIECE_BYTES)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
@@ -190,7 +198,7 @@ def test_import_is_atomic_when_cancelled(after_s: float) -> None:
         else:
             await world.import_content("n0", "report", PIECE_BYTES)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("is_stream", [False, True])
@@ -203,7 +211,7 @@ def test_cancelled_import_leaks_no_files(is_stream: bool) -> None:
     async def test(world: SimCluster) -> None:
         disk, store = world.machines["n0"].disk, world.node("n0").services.store
         path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
-        request = importing(path, "k")
+        request = make_import_request(path, "k")
         open_files = disk.open_files
         for step in range(40):
             with trio.move_on_after(step * 0.0001):
@@ -212,7 +220,7 @@ def test_cancelled_import_leaks_no_files(is_stream: bool) -> None:
         numbers = {task.place.file for task in store.tasks(unpublished=True)}
         assert set(store.files.numbers()) == numbers
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 MINE, OTHERS = b"mine" * PIECE_BYTES, b"others" * PIECE_BYTES
@@ -231,7 +239,7 @@ async def _import_same(world: SimCluster) -> None:
 
 
 async def _delete(world: SimCluster) -> None:
-    await world.run_on("n0", lambda node: node.delete(forget("k")))
+    await world.run_on("n0", lambda node: node.delete(make_delete_request("k")))
 
 
 async def _delete_and_import_others(world: SimCluster) -> None:
@@ -284,7 +292,7 @@ def test_interrupted_import_is_recovered_from_current_record(
             else:
                 assert await _get(world, name) == stands
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("is_content_damaged", [False, True])
@@ -313,7 +321,7 @@ def test_interrupted_import_is_recovered_when_sidecar_is_corrupt(
         else:
             assert await _get(world, "n0") == MINE
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def _stop_at_the_write(world: SimCluster, name: str, *, after: bool, reached: trio.Event) -> None:
@@ -334,7 +342,7 @@ def _stop_at_the_write(world: SimCluster, name: str, *, after: bool, reached: tr
 async def _put(world: SimCluster, name: str, content: bytes, **options: object) -> ImportResult:
     """Imports `content` as `k`."""
     path = world.machines[name].put_file("in", content)
-    request = importing(path, "k", **options)
+    request = make_import_request(path, "k", **options)
     return await world.run_on(name, partial(SimNode.import_file, request=request))
 
 
@@ -346,7 +354,7 @@ async def _put_until_killed(world: SimCluster, name: str, content: bytes) -> Non
 async def _get(world: SimCluster, name: str, **options: object) -> bytes | None:
     """What an export of `k` on a node writes."""
     world.machines[name].put_file("out", b"")
-    request = exporting("k", "out", overwrite=True, **options)
+    request = make_export_request("k", "out", overwrite=True, **options)
     await world.run_on(name, lambda node: node.export(request))
     return read(world, name, "out")
 
@@ -359,7 +367,7 @@ def test_reimport_repairs_corrupt_copy(size: int, in_batch: bool, damage: str) -
 
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", content)
-        request = importing(path, "k")
+        request = make_import_request(path, "k")
 
         async def run(node: SimNode) -> None:
             if in_batch:
@@ -375,7 +383,7 @@ def test_reimport_repairs_corrupt_copy(size: int, in_batch: bool, damage: str) -
         assert await _get(world, "n0", local=True) == content
         assert await _get(world, "n1") == content
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("size", [100, 20 * PIECE_BYTES])
@@ -396,7 +404,7 @@ def test_power_loss_during_reimport_keeps_content(size: int) -> None:
             )
             assert await _get(world, "n1", local=True) == content
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def _damage(world: SimCluster, name: str, damage: str) -> None:
@@ -420,18 +428,18 @@ def test_reimport_repairs_corrupt_directory() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_tree("n0", "k", {"a": b"content of a", "b/c": b"content of c"})
         _damage(world, "n0", "a byte")
-        again = importing(DATA_DIR / "import-tree", "k")
+        again = make_import_request(DATA_DIR / "import-tree", "k")
         await world.run_on("n0", lambda node: node.import_file(again))
         await world.export("n1", "k")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reimport_repairs_copy_when_linked_file_was_edited() -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
         linked = machine.put_file("linked", MINE)
-        request = importing(linked, "k", link=True)
+        request = make_import_request(linked, "k", link=True)
         await world.run_on("n0", lambda node: node.import_file(request))
         with machine.disk.suspend_faults(), closing(machine.disk.open(linked, "write")) as file:
             file.write_at(0, b"edit")
@@ -439,7 +447,7 @@ def test_reimport_repairs_copy_when_linked_file_was_edited() -> None:
         assert await _get(world, "n0", local=True) == MINE
         assert machine.get_file(linked) == b"edit" + MINE[4:]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reimport_switches_between_link_and_copy() -> None:
@@ -450,17 +458,17 @@ def test_reimport_switches_between_link_and_copy() -> None:
             stored = store.require(derive_task_id("k", ""))
             assert (stored.linked is not None, stored.disk_bytes == 0) == (link, link)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_import_does_not_link_file_of_unprivileged_user() -> None:
     async def test(world: SimCluster) -> None:
         linked = world.machines["n0"].put_file("linked", MINE)
-        request = importing(linked, "k", link=True)._replace(user=1000)
+        request = make_import_request(linked, "k", link=True)._replace(user=1000)
         result = await world.run_on("n0", lambda node: node.import_file(request))
         assert result.method != "link"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reimport_can_pin_but_never_unpins() -> None:
@@ -469,7 +477,7 @@ def test_reimport_can_pin_but_never_unpins() -> None:
             await _put(world, "n0", MINE, pin=pin)
             assert [task.pinned for task in world.node("n0").list_tasks()] == [is_pinned]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 async def _wait_and_collect(world: SimCluster, seconds: float) -> None:
@@ -504,7 +512,7 @@ def test_longest_ttl_of_all_imports_applies(
                 with pytest.raises(TaskNotFound):
                     await _get(world, name)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_ttl_extension_reaches_other_holders_promptly() -> None:
@@ -515,7 +523,7 @@ def test_ttl_extension_reaches_other_holders_promptly() -> None:
         (task,) = world.node("n0").list_tasks()
         assert task.expires_at == second.expires_at
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_holder_checks_record_before_removing_expired_copy() -> None:
@@ -530,7 +538,7 @@ def test_holder_checks_record_before_removing_expired_copy() -> None:
         await world.kill("n0")
         assert await _get(world, "n2") == MINE
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("again_on", ["n0", "n1"])
@@ -544,7 +552,7 @@ def test_reimport_raises_copy_count(again_on: str) -> None:
 
         await world.expect_eventually("there are three copies", lambda: copies() == 3, 10)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_renewed_task_can_be_deleted_and_imported_again() -> None:
@@ -557,7 +565,7 @@ def test_renewed_task_can_be_deleted_and_imported_again() -> None:
         await _put(world, "n1", OTHERS)
         assert await _get(world, "n0") == OTHERS
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 async def _import_until_killed(world: SimCluster) -> None:
@@ -578,13 +586,17 @@ def test_import_detects_record_with_forged_digest(monkeypatch: pytest.MonkeyPatc
         path = world.machines["n0"].put_file("wrong", bytes(len(right)))
         with monkeypatch.context() as lying:
             lying.setattr(IngestResult, "digest", f"blake3:{blake3(right).hexdigest()}")
-            await world.run_on("n0", lambda node: node.import_file(importing(path, "model")))
+            await world.run_on(
+                "n0", lambda node: node.import_file(make_import_request(path, "model"))
+            )
         mine = world.machines["n1"].put_file("right", right)
         with pytest.raises(IntegrityError, match="made a false statement"):
-            await world.run_on("n1", lambda node: node.import_file(importing(mine, "model")))
+            await world.run_on(
+                "n1", lambda node: node.import_file(make_import_request(mine, "model"))
+            )
         assert world.node("n1").services.store.tasks() == []
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.fixture
@@ -615,23 +627,25 @@ def test_import_needs_at_most_three_sequential_syncs(
     """One for the content and its entry, two for the record."""
 
     async def test(world: SimCluster) -> None:
-        request = importing(world.machines["n0"].put_file("in", bytes(size)), "k", link=link)
+        request = make_import_request(
+            world.machines["n0"].put_file("in", bytes(size)), "k", link=link
+        )
         for _ in range(2):  # the second import replaces a copy of the same content
             waits.clear()
             await world.run_on("n0", lambda node: node.import_file(request))
             assert len(waits) <= 3
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_batch_import_needs_no_more_syncs_than_single_import(waits: list[str]) -> None:
     async def test(world: SimCluster) -> None:
         paths = [world.machines["n0"].put_file(f"in {one}", bytes(one)) for one in range(20)]
-        requests = [importing(path, path.name) for path in paths]
+        requests = [make_import_request(path, path.name) for path in paths]
         found: dict[int, BatchItemResult] = {}
         waits.clear()
         await world.run_on("n0", lambda node: node.import_files(requests, found.__setitem__))
         assert len(waits) <= 3
         assert all(isinstance(outcome, ImportResult) for outcome in found.values())
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)

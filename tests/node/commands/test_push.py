@@ -17,7 +17,7 @@ from gossipcache.protocol.messages.replication import ReplicateRequest, Replicat
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
 from tests.node.commands.test_replace import content, move
-from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
@@ -32,11 +32,11 @@ async def push(
     return await world.run_on(at, lambda node: node.push(request))
 
 
-def states(result: PushResult) -> dict[str, str]:
+def get_copy_states(result: PushResult) -> dict[str, str]:
     return {copy.name: copy.state for copy in result.copies}
 
 
-def holders(world: SimCluster) -> set[str]:
+def get_holders(world: SimCluster) -> set[str]:
     return {
         name
         for name in world.running_names()
@@ -48,11 +48,11 @@ def test_push_to_all_works_from_node_without_copy() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         result = await push(world, "n2", "all")
-        assert states(result) == dict.fromkeys(("n0", "n1", "n2", "n3"), "complete")
+        assert get_copy_states(result) == dict.fromkeys(("n0", "n1", "n2", "n3"), "complete")
         assert (result.size, result.digest) == (SIZE, imported.digest)
-        assert holders(world) == {"n0", "n1", "n2", "n3"}
+        assert get_holders(world) == {"n0", "n1", "n2", "n3"}
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_push_selects_targets_by_name_address_or_id() -> None:
@@ -60,15 +60,15 @@ def test_push_selects_targets_by_name_address_or_id() -> None:
         await world.import_content("n0", "report", SIZE)
         one, two = (world.machines[name].identity.node_id.hex() for name in ("n1", "n2"))
         result = await push(world, "n0", one, two[:12], "n3", "n3", "10.0.0.5")
-        assert states(result) == dict.fromkeys(("n1", "n2", "n3", "n4"), "complete")
-        assert holders(world) == {"n0", "n1", "n2", "n3", "n4"}
+        assert get_copy_states(result) == dict.fromkeys(("n1", "n2", "n3", "n4"), "complete")
+        assert get_holders(world) == {"n0", "n1", "n2", "n3", "n4"}
         for wrong in ("n9", "zone=west", ""):
             with pytest.raises(UsageError, match=r"unknown node|no live node"):
                 await push(world, "n0", wrong)
         with pytest.raises(TaskNotFound):
             await push(world, "n0", "all", cid="other")
 
-    in_cluster(test, nodes=6)
+    run_in_cluster(test, nodes=6)
 
 
 def test_push_sends_content_across_zones_about_once() -> None:
@@ -80,10 +80,10 @@ def test_push_sends_content_across_zones_about_once() -> None:
         await world.import_content("n0", "report", 2 * LONG)
         result = await push(world, "n0", "zone=far")
         assert len(result.copies) == 3
-        assert set(states(result).values()) == {"complete"}
+        assert set(get_copy_states(result).values()) == {"complete"}
         assert world.node("n0").metrics.value("piece_sent_bytes") < 1.1 * 2 * LONG
 
-    in_cluster(test, nodes=0)
+    run_in_cluster(test, nodes=0)
 
 
 def test_push_reports_cause_for_full_and_dead_targets() -> None:
@@ -94,12 +94,12 @@ def test_push_reports_cause_for_full_and_dead_targets() -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n2")
         result = await push(world, "n0", "n1", "n2", full.name)
-        assert states(result) == {"n1": "complete", "n2": "missing", full.name: "missing"}
+        assert get_copy_states(result) == {"n1": "complete", "n2": "missing", full.name: "missing"}
         causes = {copy.name: copy.cause for copy in result.copies}
         assert causes["n2"].endswith(": Connection refused")
         assert causes[full.name] == "the store is full"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_target_serves_pushing_nodes_fairly() -> None:
@@ -109,10 +109,10 @@ def test_target_serves_pushing_nodes_fairly() -> None:
             await world.import_content("n0", cid, LONG // 4)
             await push(world, "n0", "n2", cid=cid, no_wait=True)
         await world.import_content("n1", "urgent", LONG // 4)
-        assert states(await push(world, "n1", "n2", cid="urgent")) == {"n2": "complete"}
+        assert get_copy_states(await push(world, "n1", "n2", cid="urgent")) == {"n2": "complete"}
         assert len(world.node("n2").services.store.tasks()) < len(many)
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_long_push_survives_lost_response() -> None:
@@ -131,10 +131,10 @@ def test_long_push_survives_lost_response() -> None:
         handlers[ReplicateRequest] = answer
         await world.import_content("n0", "report", 2 * LONG)
         began_at = trio.current_time()
-        assert states(await push(world, "n0", "n1")) == {"n1": "complete"}
+        assert get_copy_states(await push(world, "n0", "n1")) == {"n1": "complete"}
         assert lost
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_push_can_be_retried_after_disk_error_on_target() -> None:
@@ -143,27 +143,31 @@ def test_push_can_be_retried_after_disk_error_on_target() -> None:
         await world.start(small.name)
         await world.wait_converged(4)
         await world.import_content("n0", "old", SIZE)
-        assert states(await push(world, "n0", small.name, cid="old")) == {small.name: "complete"}
+        assert get_copy_states(await push(world, "n0", small.name, cid="old")) == {
+            small.name: "complete"
+        }
         await world.import_content("n0", "report", SIZE)
         small.disk.fail_next("remove")  # Fail the eviction of the old copy.
-        assert states(await push(world, "n0", small.name)) == {small.name: "missing"}
+        assert get_copy_states(await push(world, "n0", small.name)) == {small.name: "missing"}
         await trio.sleep(2.0)
-        assert states(await push(world, "n0", small.name)) == {small.name: "complete"}
+        assert get_copy_states(await push(world, "n0", small.name)) == {small.name: "complete"}
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_push_honors_timeout_and_no_wait() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
         result = await push(world, "n0", "n1", timeout_s=2.0)
-        assert (states(result), round(result.seconds)) == ({"n1": "missing"}, 2)
+        assert (get_copy_states(result), round(result.seconds)) == ({"n1": "missing"}, 2)
         result = await push(world, "n0", "n2", no_wait=True)
-        assert states(result) == {"n2": "fetching"}
+        assert get_copy_states(result) == {"n2": "fetching"}
         assert result.seconds < 0.5
-        await world.expect_eventually("both have it", lambda: len(holders(world)) == 3, within_s=30)
+        await world.expect_eventually(
+            "both have it", lambda: len(get_holders(world)) == 3, within_s=30
+        )
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_push_delivers_new_version_when_replaced_midway() -> None:
@@ -179,12 +183,12 @@ def test_push_delivers_new_version_when_replaced_midway() -> None:
             await trio.sleep(3)
             new = await move(world, "n1", content(1, LONG))
         assert results[0].digest == new.digest
-        assert set(states(results[0]).values()) == {"complete"}
+        assert set(get_copy_states(results[0]).values()) == {"complete"}
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
-async def ask_and_die(world: SimCluster, count: int) -> int:
+async def request_copies_then_crash(world: SimCluster, count: int) -> int:
     """Queue `count` small tasks from `n0` on `n1`, then kill `n0` before any is copied.
 
     Return the number of requests that `n1` refused.
@@ -208,19 +212,19 @@ async def ask_and_die(world: SimCluster, count: int) -> int:
 
 def test_queued_copies_fail_quickly_when_holder_dies() -> None:
     async def test(world: SimCluster) -> None:
-        assert await ask_and_die(world, 200) == 0
+        assert await request_copies_then_crash(world, 200) == 0
         metrics = world.node("n1").metrics
         await world.expect_eventually(
             "n1 has given up", lambda: metrics.value("copies_not_kept") == 200, within_s=80
         )
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_replication_queue_limit_applies_per_requester() -> None:
     async def test(world: SimCluster) -> None:
-        assert await ask_and_die(world, MAX_WAITING + FETCHES_AT_ONCE + 3) == 3
+        assert await request_copies_then_crash(world, MAX_WAITING + FETCHES_AT_ONCE + 3) == 3
         await world.import_content("n2", "report", SIZE)
-        assert states(await push(world, "n2", "n1")) == {"n1": "complete"}
+        assert get_copy_states(await push(world, "n2", "n1")) == {"n1": "complete"}
 
-    in_cluster(test)
+    run_in_cluster(test)

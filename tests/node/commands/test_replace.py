@@ -18,7 +18,7 @@ from gossipcache.node.content.inline_fetch import find_one
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import NodeKilled
-from tests.node.harness import exporting, importing, in_cluster, query, read
+from tests.node.harness import make_export_request, make_import_request, query, read, run_in_cluster
 
 SIZE = 3 * PIECE_BYTES
 
@@ -31,13 +31,13 @@ def content(number: int, size: int = SIZE) -> bytes:
 async def move(world: SimCluster, name: str, data: bytes, **options: object) -> ImportResult:
     """Imports `data` as `latest` on a node."""
     path = world.machines[name].put_file(f"in-{data[:8].decode()}", data)
-    request = importing(path, "latest", **({"replace": True} | options))
+    request = make_import_request(path, "latest", **({"replace": True} | options))
     return await world.run_on(name, partial(SimNode.import_file, request=request))
 
 
 async def seen_by(world: SimCluster, name: str) -> bytes:
     """What an export on a node gives now."""
-    request = exporting("latest", "out", overwrite=True)
+    request = make_export_request("latest", "out", overwrite=True)
     world.machines[name].put_file("out", b"")
     await world.run_on(name, lambda node: node.export(request))
     found = read(world, name, "out")
@@ -74,7 +74,7 @@ def moved_in_turn(times: int, size: int) -> None:
             f"n{number % 3}" for number in range(times - 8, times)
         ]
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 @pytest.mark.parametrize("size", [100, SIZE])
@@ -101,7 +101,7 @@ def test_export_does_not_return_known_stale_version_on_record_timeout() -> None:
         with patch.object(records, "read", wraps=records.read, side_effect=answers):
             assert await seen_by(world, "n1") == content(1)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("ends_by", ["a power cut", "Ctrl-C"])
@@ -133,7 +133,7 @@ def test_interrupted_replace_leaves_old_or_new_content(ends_by: str) -> None:
         tasks = world.node("n0").services.store.tasks(unpublished=True)
         return all(task.published or task.earlier_of for task in tasks)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_interrupted_replace_can_be_retried_immediately() -> None:
@@ -145,7 +145,7 @@ def test_interrupted_replace_can_be_retried_immediately() -> None:
             with trio.fail_after(2.0):
                 await move(world, "n0", content(number))
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("size", [100, SIZE])
@@ -165,7 +165,7 @@ def test_concurrent_export_does_not_disturb_replace(size: int) -> None:
             await move(world, "n1", content(number + 100, size))
             await world.delete("n0", "latest", local=True, force=True)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_concurrent_replacements_converge_on_one_version() -> None:
@@ -186,7 +186,7 @@ def test_concurrent_replacements_converge_on_one_version() -> None:
         for name in world.running_names():
             assert await seen_by(world, name) == content(last, 100)
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 def test_replace_enforces_if_digest() -> None:
@@ -202,7 +202,7 @@ def test_replace_enforces_if_digest() -> None:
         assert await seen_by(world, "n2") == content(2)
         assert second.digest != first.digest
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_conditional_replace_can_be_retried_after_losing_race() -> None:
@@ -224,7 +224,7 @@ def test_conditional_replace_can_be_retried_after_losing_race() -> None:
             for name in lost:
                 await move(world, name, content(9))
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_exactly_one_concurrent_create_succeeds() -> None:
@@ -244,7 +244,7 @@ def test_exactly_one_concurrent_create_succeeds() -> None:
         (winner,) = won
         assert await seen_by(world, "n1") == content(winner, 100)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_reader_gets_old_version_when_replaced_before_first_piece() -> None:
@@ -262,7 +262,7 @@ def test_reader_gets_old_version_when_replaced_before_first_piece() -> None:
         with patch("gossipcache.node.commands.read.find_one", find_in_time):
             assert await world.run_on("n2", read_all) == content(0)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_open_reader_keeps_its_version_after_replace() -> None:
@@ -275,7 +275,7 @@ def test_open_reader_keeps_its_version_after_replace() -> None:
         await move(world, "n0", content(0))
         assert await world.run_on("n0", read_late) == content(0)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_new_reader_gets_new_version_while_old_one_is_downloading() -> None:
@@ -294,7 +294,7 @@ def test_new_reader_gets_new_version_while_old_one_is_downloading() -> None:
             await move(world, "n1", content(1))
             assert await world.run_on("n2", read_all) == content(1)
 
-    in_cluster(test, transfer=TransferConfig(PIECE_BYTES, upload_rate=10 * PIECE_BYTES))
+    run_in_cluster(test, transfer=TransferConfig(PIECE_BYTES, upload_rate=10 * PIECE_BYTES))
 
 
 def test_partial_reader_continues_after_replace() -> None:
@@ -311,7 +311,7 @@ def test_partial_reader_continues_after_replace() -> None:
                 assert await reader.read(reader.size - 8, 8) == b"0" * 8
 
         async def export(node: SimNode) -> None:
-            wanted = exporting("latest", "out")
+            wanted = make_export_request("latest", "out")
             await node.export(wanted, progress=lambda now: told.append(now.waits_for))
 
         await move(world, "n0", content(0, 40 * PIECE_BYTES))
@@ -324,4 +324,4 @@ def test_partial_reader_continues_after_replace() -> None:
         assert read(world, "n2", "out") == content(1)
         assert "a program on this machine that reads the earlier content" in told
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -20,15 +20,15 @@ from tests.node.commands.test_replace import content, move
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    forget,
-    importing,
-    in_cluster,
+    make_delete_request,
+    make_export_request,
+    make_import_request,
     query,
+    run_in_cluster,
 )
 
 
-def told(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:
+def summarize_changes(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:
     return [(change.cid, change.action, change.node.name) for change in changes]
 
 
@@ -46,7 +46,7 @@ def test_list_transfers_shows_active_download_on_every_node() -> None:
         await trio.sleep(20)
         assert (await world.node("n0").list_transfers()).transfers == ()
 
-    in_cluster(test, nodes=4, transfer=SLOW)
+    run_in_cluster(test, nodes=4, transfer=SLOW)
 
 
 def test_list_changes_shows_action_and_node() -> None:
@@ -57,24 +57,24 @@ def test_list_changes_shows_action_and_node() -> None:
         await trio.sleep(1)
         await world.import_content("n3", "report", PIECE_BYTES)
         await trio.sleep(1)
-        await world.run_on("n2", lambda node: node.delete(forget("latest")))
+        await world.run_on("n2", lambda node: node.delete(make_delete_request("latest")))
         await world.kill("n1")
         await trio.sleep(2)
         found = await world.node("n3").list_changes()
-        assert told(found.changes) == [
+        assert summarize_changes(found.changes) == [
             ("latest", "deleted", "n2"),
             ("report", "published", "n3"),
             ("latest", "replaced", "n1"),
             ("latest", "published", "n0"),
         ]
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
-        request = importing(path, "k")
+        request = make_import_request(path, "k")
         await world.run_on("n0", partial(SimNode.import_file, request=request))
         found = await world.node("n1").diagnose(query("k"))
         assert sorted(node.name for node in found.schedulers) == ["n0", "n1", "n2"]
@@ -83,7 +83,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
 
         await world.kill("n0")
         with pytest.raises(GossipcacheError) as caught:
-            await world.run_on("n1", lambda node: node.export(exporting("k", "out")))
+            await world.run_on("n1", lambda node: node.export(make_export_request("k", "out")))
         found = await world.node("n1").diagnose(query("k"))
         (holder,) = found.holders
         assert holder.name == "n0"
@@ -93,13 +93,13 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
 
         await world.start("n0")
         world.machines["n1"].put_file("out", b"")
-        request_again = exporting("k", "out", overwrite=True)
+        request_again = make_export_request("k", "out", overwrite=True)
         await world.run_on("n1", lambda node: node.export(request_again))
         found = await world.node("n1").diagnose(query("k"))
         assert found.failed_export is None
         assert sorted(node.name for node in found.holders) == ["n0", "n1"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_diagnose_reports_read_timeout_as_failed_export() -> None:
@@ -116,7 +116,7 @@ def test_diagnose_reports_read_timeout_as_failed_export() -> None:
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,4 +137,4 @@ def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.M
         listing = await world.node("n0").list_cluster()
         assert {node.name for node in listing.silent} == {"n1", "n2"}
 
-    in_cluster(test)
+    run_in_cluster(test)

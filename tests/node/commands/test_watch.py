@@ -11,13 +11,13 @@ from gossipcache.model.results import TaskVersion
 from sim.cluster.cluster import SimCluster
 from sim.storage.inodes import DiskTiming
 from tests.node.commands.test_replace import content, move
-from tests.node.harness import in_cluster, query
+from tests.node.harness import query, run_in_cluster
 
-SOON_S = 0.1
+MAX_NOTIFY_DELAY_S = 0.1
 SLOW = DiskTiming(operation_s=0.1)
 
 
-async def next_of(
+async def wait_for_version(
     world: SimCluster, name: str, after: int, timeout_s: float = 30.0
 ) -> TaskVersion | None:
     """Wait for a version newer than `after`. Return None on timeout."""
@@ -27,11 +27,13 @@ async def next_of(
     return found.version
 
 
-async def follow(world: SimCluster, name: str, seen: list[tuple[float, TaskVersion]]) -> None:
+async def record_versions(
+    world: SimCluster, name: str, seen: list[tuple[float, TaskVersion]]
+) -> None:
     """Append each new version and its arrival time to `seen`."""
     after = 0
     while True:
-        if (found := await next_of(world, name, after)) is not None:
+        if (found := await wait_for_version(world, name, after)) is not None:
             seen.append((trio.current_time(), found))
             after = found.version
 
@@ -43,7 +45,7 @@ def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
         }
         async with trio.open_nursery() as nursery:
             for name in seen:
-                nursery.start_soon(follow, world, name, seen[name])
+                nursery.start_soon(record_versions, world, name, seen[name])
             await trio.sleep(1)
             for number in range(3):
                 written = await move(world, f"n{number}", content(number, 100))
@@ -52,10 +54,10 @@ def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
                 for told in seen.values():
                     assert len(told) == number + 1
                     assert told[-1][1].digest == written.digest
-                    assert told[-1][0] <= at + SOON_S
+                    assert told[-1][0] <= at + MAX_NOTIFY_DELAY_S
             nursery.cancel_scope.cancel()
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 def test_watchers_on_one_node_share_record_read() -> None:
@@ -64,7 +66,7 @@ def test_watchers_on_one_node_share_record_read() -> None:
         await move(world, "n0", content(0, 100))
         async with trio.open_nursery() as nursery:
             for _ in range(20):
-                nursery.start_soon(follow, world, "n1", seen)
+                nursery.start_soon(record_versions, world, "n1", seen)
             await trio.sleep(1)
             records = world.node("n1").services.records
             with patch.object(records, "read", wraps=records.read) as asked:
@@ -74,70 +76,70 @@ def test_watchers_on_one_node_share_record_read() -> None:
             assert asked.call_count == 1
             nursery.cancel_scope.cancel()
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_remaining_watcher_takes_over_when_polling_watcher_exits() -> None:
     async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0, 100))
-        known = await next_of(world, "n1", 0)
+        known = await wait_for_version(world, "n1", 0)
         assert known is not None
         assert known.digest == first.digest
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(next_of, world, "n1", known.version, 1.0)
+            nursery.start_soon(wait_for_version, world, "n1", known.version, 1.0)
             await trio.sleep(0.5)
-            nursery.start_soon(next_of, world, "n1", known.version)
+            nursery.start_soon(wait_for_version, world, "n1", known.version)
             await trio.sleep(0.8)
             await move(world, "n0", content(1, 100))
             at = trio.current_time()
-        assert trio.current_time() <= at + SOON_S
+        assert trio.current_time() <= at + MAX_NOTIFY_DELAY_S
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_watch_ignores_expired_version() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100), ttl_s=5.0)
-        assert await next_of(world, "n1", 0) is not None
+        assert await wait_for_version(world, "n1", 0) is not None
         await trio.sleep(6)
-        assert await next_of(world, "n1", 0, timeout_s=1.0) is None
+        assert await wait_for_version(world, "n1", 0, timeout_s=1.0) is None
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_slow_watcher_skips_to_latest_version() -> None:
     async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0, 100))
-        known = await next_of(world, "n1", 0)
+        known = await wait_for_version(world, "n1", 0)
         assert known is not None
         assert known.digest == first.digest
         for number in (1, 2):
             last = await move(world, "n0", content(number, 100))
-        newest = await next_of(world, "n1", known.version)
+        newest = await wait_for_version(world, "n1", known.version)
         assert newest is not None
         assert newest.digest == last.digest
-        assert await next_of(world, "n1", newest.version, timeout_s=1.0) is None
+        assert await wait_for_version(world, "n1", newest.version, timeout_s=1.0) is None
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_watch_ignores_renewal_and_deletion() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100), replace=False, ttl_s=1000.0)
-        known = await next_of(world, "n1", 0)
+        known = await wait_for_version(world, "n1", 0)
         assert known is not None
         await move(world, "n1", content(0, 100), replace=False)
-        assert await next_of(world, "n2", known.version, timeout_s=1.0) is None
+        assert await wait_for_version(world, "n2", known.version, timeout_s=1.0) is None
         found = await world.run_on("n2", lambda node: node.history(query("latest")))
         assert [one.digest for one in found.versions] == 2 * [known.digest]
         await world.delete("n0", "latest")
-        assert await next_of(world, "n2", known.version, timeout_s=1.0) is None
+        assert await wait_for_version(world, "n2", known.version, timeout_s=1.0) is None
         again = await move(world, "n0", content(1, 100))
-        newest = await next_of(world, "n2", known.version)
+        newest = await wait_for_version(world, "n2", known.version)
         assert newest is not None
         assert newest.digest == again.digest
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("dies", [0, 1, 2])
@@ -148,7 +150,7 @@ def test_watch_survives_scheduler_crash(dies: int) -> None:
         replicas = [owner, *replicas]
         seen: list[tuple[float, TaskVersion]] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(follow, world, watcher, seen)
+            nursery.start_soon(record_versions, world, watcher, seen)
             await trio.sleep(1)
             await world.kill(replicas[dies])
             written = await move(world, writer, content(1, 100))
@@ -156,7 +158,7 @@ def test_watch_survives_scheduler_crash(dies: int) -> None:
             assert seen[-1][1].digest == written.digest
             nursery.cancel_scope.cancel()
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 @pytest.mark.parametrize("old_holder_dies", [False, True])
@@ -172,9 +174,9 @@ def test_stat_finds_holder_immediately_after_watch_fires(
         watchers, looked = world.running_names(), list[str]()
 
         async def look(name: str) -> None:
-            known = await next_of(world, name, 0)
+            known = await wait_for_version(world, name, 0)
             assert known is not None
-            newest = await next_of(world, name, known.version)
+            newest = await wait_for_version(world, name, known.version)
             found = await world.run_on(name, lambda node: node.stat(query("latest")))
             assert newest is not None
             assert found.digest == newest.digest
@@ -189,4 +191,4 @@ def test_stat_finds_holder_immediately_after_watch_fires(
             await move(world, "n1", content(1, 100))
         assert sorted(looked) == sorted(watchers)
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)

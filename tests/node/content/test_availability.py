@@ -25,7 +25,15 @@ from sim.faults.disk import ReadError
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.network import Isolation, StreamsBlocked
 from sim.faults.process import Kill, Pause
-from tests.node.harness import PIECE_BYTES, SimCluster, exporting, forget, in_cluster, query, read
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    make_delete_request,
+    make_export_request,
+    query,
+    read,
+    run_in_cluster,
+)
 
 SIZE = 4 * PIECE_BYTES
 FOR_EVER_S = 500.0
@@ -50,7 +58,7 @@ async def failure(work: Callable[[], object]) -> Failure:
 async def failed_export(world: SimCluster, name: str) -> Failure:
     world.machines[name].put_file("other", b"")
     failed = await failure(
-        lambda: world.run_on(name, lambda node: node.export(exporting("report", "out")))
+        lambda: world.run_on(name, lambda node: node.export(make_export_request("report", "out")))
     )
     assert read(world, name, "out") is None
     return failed
@@ -75,7 +83,7 @@ def test_export_error_names_unavailable_holder(fault: AnyFault, cause: str) -> N
         assert failed.code == 4
         assert failed.after_s <= 60.0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
@@ -90,7 +98,7 @@ def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
         stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
         assert stat.code == 6
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_timeout_names_offline_holder() -> None:
@@ -101,7 +109,7 @@ def test_export_timeout_names_offline_holder() -> None:
         with pytest.raises(TimedOut, match=r"waited for n0 10.0.0.1:7100 \(offline since"):
             await world.export("n1", "report", timeout_s=5.0)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_succeeds_when_holder_clock_is_wrong() -> None:
@@ -110,7 +118,7 @@ def test_export_succeeds_when_holder_clock_is_wrong() -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_standalone_export_fails_fast_when_copy_is_corrupt() -> None:
@@ -122,7 +130,7 @@ def test_standalone_export_fails_fast_when_copy_is_corrupt() -> None:
         assert "this node" in failed.text
         assert (failed.code, failed.after_s < 3.0) == (6, True)
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_export_waits_for_restarting_holder() -> None:
@@ -134,7 +142,7 @@ def test_export_waits_for_restarting_holder() -> None:
             await trio.sleep(30.0)
             await world.start("n0")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_waits_for_restarting_holder_when_another_is_long_dead() -> None:
@@ -149,7 +157,7 @@ def test_export_waits_for_restarting_holder_when_another_is_long_dead() -> None:
             await trio.sleep(20)
             await world.start("n0")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_waits_for_late_announcement() -> None:
@@ -164,14 +172,16 @@ def test_export_waits_for_late_announcement() -> None:
             await trio.sleep(4.0)
             announce(publisher, stored.task_id)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n3", "report", sync=True)
-        await world.run_on("n0", lambda node: node.delete(forget("report", local=True)))
+        await world.run_on(
+            "n0", lambda node: node.delete(make_delete_request("report", local=True))
+        )
         await world.kill("n3")
         await world.wait_converged(3)
         await trio.sleep(60.0)
@@ -181,7 +191,7 @@ def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
         stat = await failure(lambda: world.run_on("n2", lambda node: node.stat(query("report"))))
         assert (stat.code, stat.text) == (failed.code, failed.text)
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
@@ -206,7 +216,7 @@ def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
         assert [copy.why for copy in lost[:16]] == ["does not answer"] * 16
         assert [copy.where for copy in lost[16:]] == ["83 more"]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
@@ -232,7 +242,7 @@ def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
         assert "it was deleted by n2 at 08:" in await why("gone")
         assert await why("other") == "cannot find 'other': nobody in the cluster knows it"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
@@ -243,7 +253,7 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
         )
         assert "nobody in the cluster knows it" in str(absent)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_not_found_hint_shell_quotes_tag() -> None:
@@ -253,7 +263,7 @@ def test_not_found_hint_shell_quotes_tag() -> None:
             await world.run_on("n1", lambda node: node.stat(query("model")))
         assert "-t '$(reboot)'" in caught.value.hint
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_one_fast_clock_does_not_expire_task() -> None:
@@ -262,7 +272,7 @@ def test_one_fast_clock_does_not_expire_task() -> None:
         await world.import_content("n0", "short", SIZE, ttl_s=300.0)
         await world.stat("n1", "short")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_stat_reports_isolation() -> None:
@@ -273,7 +283,7 @@ def test_stat_reports_isolation() -> None:
         assert "this node sees no other member" in stat.text
         assert stat.code == 4
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize(
@@ -290,7 +300,7 @@ def test_stat_fails_fast_when_only_holder_is_unresponsive(fault: AnyFault, nodes
         assert "n0 10.0.0.1:7100" in alone.text
         assert (alone.code, alone.after_s < 2.0) == (4, True)
 
-    in_cluster(test, nodes=nodes)
+    run_in_cluster(test, nodes=nodes)
 
 
 def test_stat_marks_crashed_holder_unreachable() -> None:
@@ -301,7 +311,7 @@ def test_stat_marks_crashed_holder_unreachable() -> None:
         found = await world.stat("n2", "report")
         assert {one.name: one.reachable for one in found.holders} == {"n0": False, "n1": True}
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -320,7 +330,7 @@ def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatc
             assert (await world.stat("n1", "report")).holders[0].reachable
         assert not asked
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_stat_finds_empty_file_without_live_holder() -> None:
@@ -332,4 +342,4 @@ def test_stat_finds_empty_file_without_live_holder() -> None:
         await trio.sleep(30.0)
         assert (await world.stat("n1", "empty")).holders == ()
 
-    in_cluster(test)
+    run_in_cluster(test)

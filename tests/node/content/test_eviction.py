@@ -14,7 +14,7 @@ from gossipcache.node.commands.export import NOT_KEPT
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.commands.test_replace import content, move, seen_by
-from tests.node.harness import PIECE_BYTES, SimCluster, importing, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, make_import_request, query, run_in_cluster
 
 SIZE = 4 * PIECE_BYTES
 ROOM_FOR_FOUR = StoreConfig(quota_bytes=4 * SIZE + PIECE_BYTES)
@@ -40,7 +40,7 @@ def test_export_evicts_least_recently_used() -> None:
         await world.export("n1", "e")
         assert held(world, "n1") == ["a", "d", "e"]
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)
 
 
 def test_file_and_stream_imports_evict_least_recently_used() -> None:
@@ -51,7 +51,7 @@ def test_file_and_stream_imports_evict_least_recently_used() -> None:
         await world.import_stream("n1", "f", SIZE, chunk_bytes=PIECE_BYTES, interval_s=0.01)
         assert held(world, "n1") == ["c", "d", "e", "f"]
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)
 
 
 def test_eviction_skips_file_that_cannot_be_removed() -> None:
@@ -61,7 +61,7 @@ def test_eviction_skips_file_that_cannot_be_removed() -> None:
         await world.import_content("n1", "e", SIZE)
         assert held(world, "n1") == ["a", "c", "d", "e"]
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)
 
 
 def test_batch_import_evicts_least_recently_used() -> None:
@@ -69,12 +69,12 @@ def test_batch_import_evicts_least_recently_used() -> None:
         await fill(world)
         machine, found = world.machines["n1"], dict[int, BatchItemResult]()
         paths = [machine.put_file(cid, cid.encode() * SIZE) for cid in "ef"]
-        requests = [importing(path, path.name) for path in paths]
+        requests = [make_import_request(path, path.name) for path in paths]
         await world.run_on("n1", lambda node: node.import_files(requests, found.__setitem__))
         assert [type(found[number]) for number in range(2)] == [ImportResult, ImportResult]
         assert held(world, "n1") == ["c", "d", "e", "f"]
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)
 
 
 def test_eviction_keeps_pinned_open_and_last_copies() -> None:
@@ -95,7 +95,7 @@ def test_eviction_keeps_pinned_open_and_last_copies() -> None:
             assert (await world.export("n1", "large")).warnings == (NOT_KEPT,)
         assert held(world, "n1") == ["busy", "last", "pinned"]
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)
 
 
 def test_import_evicts_nothing_when_content_exceeds_quota() -> None:
@@ -105,7 +105,7 @@ def test_import_evicts_nothing_when_content_exceeds_quota() -> None:
             await world.import_content("n1", "huge", 5 * SIZE)
         assert held(world, "n1") == ["a", "b", "c", "d"]
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)
 
 
 def test_content_replaced_by_another_node_is_evictable_immediately() -> None:
@@ -113,14 +113,14 @@ def test_content_replaced_by_another_node_is_evictable_immediately() -> None:
         for mover in ("n0", "n1"):
             for cid in "abcd":
                 path = world.machines[mover].put_file(cid, mover.encode() + cid.encode() * SIZE)
-                request = importing(path, cid, replace=True)
+                request = make_import_request(path, cid, replace=True)
                 await world.run_on(mover, partial(SimNode.import_file, request=request))
         for cid in "efgh":
             await world.import_content("n0", cid, SIZE)
         assert held(world, "n0") == ["e", "f", "g", "h"]
         assert held(world, "n1") == ["a", "b", "c", "d"]
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)
 
 
 def test_repeated_replacement_does_not_exhaust_quota() -> None:
@@ -129,4 +129,4 @@ def test_repeated_replacement_does_not_exhaust_quota() -> None:
             await move(world, f"n{number // 4 % 3}", content(number, SIZE))
         assert await seen_by(world, "n1") == content(39, SIZE)
 
-    in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=ROOM_FOR_FOUR)

@@ -32,12 +32,12 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    forget,
-    importing,
-    in_cluster,
+    make_delete_request,
+    make_export_request,
+    make_import_request,
     node_id,
     read,
+    run_in_cluster,
 )
 
 Answer = Callable[[Peer, InlineContentRequest], Awaitable[InlineContentResponse]]
@@ -53,7 +53,7 @@ def content(number: int, size: int = 4096) -> bytes:
 
 async def import_small(world: SimCluster, machine: str, count: int, size: int = 4096) -> None:
     requests = [
-        importing(
+        make_import_request(
             world.machines[machine].put_file(f"file {one}", content(one, size)), f"task {one}"
         )
         for one in range(count)
@@ -71,7 +71,9 @@ async def import_small(world: SimCluster, machine: str, count: int, size: int = 
 async def export_all(world: SimCluster, machine: str, count: int) -> list[BatchItemResult]:
     """What came of each, in order."""
     world.machines[machine].put_file("anything", b"")  # makes the folder
-    requests: list[ExportRequest] = [exporting(f"task {one}", f"out {one}") for one in range(count)]
+    requests: list[ExportRequest] = [
+        make_export_request(f"task {one}", f"out {one}") for one in range(count)
+    ]
     found: dict[int, BatchItemResult] = {}
     await world.run_on(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(count)]
@@ -79,7 +81,7 @@ async def export_all(world: SimCluster, machine: str, count: int) -> list[BatchI
 
 async def export_one(world: SimCluster, machine: str, number: int) -> ExportResult:
     world.machines[machine].put_file("anything", b"")
-    request = exporting(f"task {number}", f"out {number}")
+    request = make_export_request(f"task {number}", f"out {number}")
     result = await world.run_on(machine, lambda node: node.export(request))
     assert read(world, machine, f"out {number}") == content(number, result.size)
     return result
@@ -121,7 +123,7 @@ def test_small_file_is_fetched_inline_and_announced() -> None:
         found = await world.stat("n2", "task 0")
         assert {holder.name for holder in found.holders if holder.complete} == {"n0", "n1"}
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_first_read_of_small_file_takes_one_round_trip() -> None:
@@ -136,7 +138,7 @@ def test_first_read_of_small_file_takes_one_round_trip() -> None:
         assert 0.1 <= took_s < 0.15
         assert value(world, "n0", "piece_channels") == 0
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 @pytest.mark.parametrize("size", [0, 1, MAX_INLINE_CONTENT_BYTES])
@@ -150,7 +152,7 @@ def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
         assert value(world, "n0", "contents_sent") == 2
         assert value(world, "n0", "piece_channels") == 0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
@@ -160,7 +162,7 @@ def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
         assert value(world, "n0", "contents_sent") == 0
         assert value(world, "n0", "piece_channels") > 0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_batch_export_fetches_inline_from_holder() -> None:
@@ -182,7 +184,7 @@ def test_batch_export_fetches_inline_from_holder() -> None:
         assert len(tasks) == 200
         assert all(announced.is_confirmed(task.task_id) for task in tasks)
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 def test_corrupt_inline_content_is_discarded() -> None:
@@ -200,7 +202,7 @@ def test_corrupt_inline_content_is_discarded() -> None:
             assert not [store.verify(task.task_id) for task in store.tasks() if not task.complete]
             assert all(store.verify(task.task_id) == () for task in store.tasks())
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_inline_content_for_another_manifest_is_ignored() -> None:
@@ -223,7 +225,7 @@ def test_inline_content_for_another_manifest_is_ignored() -> None:
         assert value(world, "n1", "contents_bad") == 0
         assert value(world, "n0", "piece_channels") > 0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
@@ -236,7 +238,7 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
                 for one in range(4):
                     await world.run_on(
                         "n2",
-                        lambda node, one=one: node.delete(forget(f"task {one}")),  # type: ignore[misc]
+                        lambda node, one=one: node.delete(make_delete_request(f"task {one}")),  # type: ignore[misc]
                     )
                 return true
 
@@ -254,7 +256,7 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
             with pytest.raises(TaskNotFound):
                 await world.stat(machine, "task 0")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def never(_honest: Answer) -> Answer:
@@ -274,7 +276,7 @@ def test_inline_fetch_falls_back_to_another_holder() -> None:
             await export_one(world, "n1", number)
         assert value(world, "n1", "contents_received") == 8
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_corrupt_small_copy_is_refetched() -> None:
@@ -283,11 +285,11 @@ def test_corrupt_small_copy_is_refetched() -> None:
         await export_one(world, "n1", 0)
         store = world.node("n1").services.store
         world.machines["n1"].disk.flip_bit(store.data_path(derive_task_id("task 0", "")), 0)
-        await world.run_on("n1", lambda node: node.export(exporting("task 0", "again")))
+        await world.run_on("n1", lambda node: node.export(make_export_request("task 0", "again")))
         assert read(world, "n1", "again") == content(0)
         assert all(store.verify(one.task_id) == () for one in store.tasks() if one.complete)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_inline_fetch_tolerates_extra_response_entries() -> None:
@@ -302,7 +304,7 @@ def test_inline_fetch_tolerates_extra_response_entries() -> None:
         answering(world, "n0", doubled)
         await export_one(world, "n1", 0)
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_inline_fetch_times_out_quickly_on_unresponsive_holder() -> None:
@@ -314,7 +316,7 @@ def test_inline_fetch_times_out_quickly_on_unresponsive_holder() -> None:
         assert result.size == 4096
         assert trio.current_time() - started < 3.0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_inline_fetch_honors_upload_rate() -> None:
@@ -326,7 +328,7 @@ def test_inline_fetch_honors_upload_rate() -> None:
         # 1 MiB at 512 KiB/s, but for what may go at once.
         assert trio.current_time() - started > 1.0
 
-    in_cluster(test, transfer=TransferConfig(upload_rate=512 * 1024))
+    run_in_cluster(test, transfer=TransferConfig(upload_rate=512 * 1024))
 
 
 def test_batch_export_keeps_existing_destination() -> None:
@@ -338,18 +340,22 @@ def test_batch_export_keeps_existing_destination() -> None:
         assert isinstance(second, ExportResult)
         assert read(world, "n1", "out 0") == b"mine"
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 async def publish(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> None:
     write_tree(world.machines["n0"].disk, DATA_DIR / cid, dict(files))
-    await world.run_on("n0", lambda node: node.import_file(importing(DATA_DIR / cid, cid)))
+    await world.run_on(
+        "n0", lambda node: node.import_file(make_import_request(DATA_DIR / cid, cid))
+    )
 
 
 async def fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> int:
     """Exports a folder on n1. Returns how much came from other nodes."""
     world.machines["n1"].disk.make_dirs(DATA_DIR)
-    result = await world.run_on("n1", lambda node: node.export(exporting(cid, f"{cid}-copy")))
+    result = await world.run_on(
+        "n1", lambda node: node.export(make_export_request(cid, f"{cid}-copy"))
+    )
     for name, content in files.items():
         assert read(world, "n1", f"{cid}-copy/{name}") == content
     fetched = sum(result.bytes_by_source.values())
@@ -375,7 +381,7 @@ def test_unchanged_files_are_copied_from_local_version(
         await publish(world, "v2", files)
         assert await fetched_bytes(world, "v2", files) <= most_bytes
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_dedup_works_between_files_and_directories() -> None:
@@ -390,7 +396,7 @@ def test_dedup_works_between_files_and_directories() -> None:
         await publish(world, "v2", PARTS | CHANGED)
         assert await fetched_bytes(world, "v2", PARTS | CHANGED) <= BORDERS
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
@@ -404,7 +410,7 @@ def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
         fetched = await fetched_bytes(world, "v2", PARTS | CHANGED)
         assert fetched == pytest.approx(21 * PIECE_BYTES + BORDERS, abs=2 * PIECE_BYTES)
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_fetch_fails_fast_when_content_was_replaced() -> None:
@@ -412,11 +418,11 @@ def test_fetch_fails_fast_when_content_was_replaced() -> None:
         await world.import_content("n0", "name", 3 * PIECE_BYTES)
         (old,) = world.node("n0").services.store.tasks()
         path = world.machines["n0"].put_file("new", b"new")
-        request = importing(path, "name", replace=True)
+        request = make_import_request(path, "name", replace=True)
         await world.run_on("n0", partial(SimNode.import_file, request=request))
         started = trio.current_time()
         with pytest.raises(TaskNotFound, match="'name' has other content now"):
             await fetch(world.node("n1").services, old.signed)
         assert trio.current_time() - started < 3.0
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -15,7 +15,7 @@ from gossipcache.node.content import eviction
 from gossipcache.node.content.maintenance import repair
 from gossipcache.node.context import NodeContext
 from tests.node.commands.test_replace import content, move, seen_by
-from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
 SIZE = 4 * PIECE_BYTES
 
@@ -30,7 +30,7 @@ def test_list_tasks_is_sorted_by_name() -> None:
             ("b", True, False),
         ]
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
@@ -49,7 +49,7 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
         await trio.sleep(1.0)
         assert [holder.name for holder in (await world.stat("n2", "spare")).holders] == ["n1"]
 
-    in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
+    run_in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
 
 
 def test_gc_keeps_content_replaced_during_collection() -> None:
@@ -69,7 +69,7 @@ def test_gc_keeps_content_replaced_during_collection() -> None:
             await world.node("n0").gc(dry_run=False)
         assert await seen_by(world, "n2") == content(1)
 
-    in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
+    run_in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
 
 
 def test_gc_removes_expired_last_copy() -> None:
@@ -82,7 +82,7 @@ def test_gc_removes_expired_last_copy() -> None:
         await world.node("n0").gc(dry_run=False)
         assert world.node("n0").list_tasks() == ()
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_verify_repairs_corrupt_piece() -> None:
@@ -97,7 +97,7 @@ def test_verify_repairs_corrupt_piece() -> None:
         assert store.tasks()[0].complete
         assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_verify_reports_each_tag_separately() -> None:
@@ -118,7 +118,7 @@ def test_verify_reports_each_tag_separately() -> None:
         ]
         assert (found.bad, found.repaired) == ({"report": (0, 1)}, {})
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_verify_continues_when_corruption_cannot_be_recorded() -> None:
@@ -137,7 +137,7 @@ def test_verify_continues_when_corruption_cannot_be_recorded() -> None:
         again = await world.run_on("n1", lambda node: node.verify(None))
         assert (again.checked, again.repaired, again.unchecked) == (2, {"a": (1,)}, ())
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_repair_succeeds_on_retry_after_write_error() -> None:
@@ -155,7 +155,7 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
         assert await world.run_on("n1", lambda node: repair(node.services, stored)) is None
         assert node.list_tasks()[0].complete
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_wait_for_members_timeout_reports_live_count() -> None:
@@ -164,7 +164,7 @@ def test_wait_for_members_timeout_reports_live_count() -> None:
         with pytest.raises(TimedOut, match="3 members are alive"):
             await world.run_on("n0", lambda node: node.wait_for_members(4, 1.0))
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_all_nodes_agree_on_record_replicas() -> None:
@@ -174,7 +174,7 @@ def test_all_nodes_agree_on_record_replicas() -> None:
         assert sum(share.share for share in rings[0].schedulers) == pytest.approx(1.0)
         assert len(rings[0].replicas) == 2
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
@@ -189,4 +189,4 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
         found = await world.run_on("n1", lambda node: node.look_up(task_ids))
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 
-    in_cluster(test)
+    run_in_cluster(test)

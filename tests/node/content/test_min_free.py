@@ -10,8 +10,14 @@ import trio
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from tests.node.content.test_eviction import held
-from tests.node.harness import DATA_DIR, PIECE_BYTES, SimCluster, exporting, in_cluster
-from tests.node.test_disk_full import fill
+from tests.node.harness import (
+    DATA_DIR,
+    PIECE_BYTES,
+    SimCluster,
+    make_export_request,
+    run_in_cluster,
+)
+from tests.node.test_disk_full import fill_disk
 
 SIZE = 64 * PIECE_BYTES
 MIN_FREE = 8 * SIZE
@@ -32,78 +38,78 @@ def test_command_evicts_oldest_spare_copy_when_disk_would_fall_below_min_free(co
     async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
         if command == "import":
-            fill(world, "n1", MIN_FREE + SIZE + SIZE // 2)  # The source file takes space too.
+            fill_disk(world, "n1", MIN_FREE + SIZE + SIZE // 2)  # The source file takes space too.
             await world.import_content("n1", "new", SIZE)
         else:
             await world.import_content("n0", "new", SIZE)
-            fill(world, "n1", MIN_FREE + SIZE // 2)
+            fill_disk(world, "n1", MIN_FREE + SIZE // 2)
             await world.export("n1", "new")
         assert held(world, "n1") == ["b", "last", "new"]
 
-    in_cluster(test, store=STORE)
+    run_in_cluster(test, store=STORE)
 
 
 def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() -> None:
     async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
-        fill(world, "n1", MIN_FREE - SIZE // 2)
+        fill_disk(world, "n1", MIN_FREE - SIZE // 2)
         assert len((await world.run_on("n1", lambda node: node.gc(dry_run=True))).removed) == 1
         await trio.sleep(1.5 * STORE.gc_interval_s)
         assert held(world, "n1") == ["b", "last"]
-        fill(world, "n1", SIZE)
+        fill_disk(world, "n1", SIZE)
         await trio.sleep(1.5 * STORE.gc_interval_s)
         assert held(world, "n1") == ["last"]
 
-    in_cluster(test, store=STORE)
+    run_in_cluster(test, store=STORE)
 
 
 def test_store_accepts_what_fits_when_below_min_free_with_nothing_to_evict() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
-        fill(world, "n1", MIN_FREE - SIZE)
+        fill_disk(world, "n1", MIN_FREE - SIZE)
         await world.import_content("n1", "imported", SIZE)
         assert (await world.import_content("n0", "copied", SIZE, copies=2)).copies == 2
         assert held(world, "n1") == ["copied", "imported", "last"]
 
-    in_cluster(test, nodes=2, store=STORE)
+    run_in_cluster(test, nodes=2, store=STORE)
 
 
 def test_imports_scan_store_once_when_below_min_free_with_nothing_to_evict() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
-        fill(world, "n1", MIN_FREE - SIZE)
+        fill_disk(world, "n1", MIN_FREE - SIZE)
         store = world.node("n1").services.store
         with patch.object(store, "evictable", wraps=store.evictable) as scan:
             for cid in "abc":
                 await world.import_content("n1", cid, PIECE_BYTES)
         assert scan.call_count == 1
 
-    in_cluster(test, nodes=2, store=STORE)
+    run_in_cluster(test, nodes=2, store=STORE)
 
 
 def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("spare", "new"):
             await world.import_content("n0", cid, SIZE)
-        fill(world, "n1", MIN_FREE - SIZE)
+        fill_disk(world, "n1", MIN_FREE - SIZE)
         await world.export("n1", "spare")
         await trio.sleep(2.0)
-        fill(world, "n1", SIZE // 2)
-        request = exporting("new", "out", link=True)
+        fill_disk(world, "n1", SIZE // 2)
+        request = make_export_request("new", "out", link=True)
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         await world.run_on("n1", lambda node: node.export(request))
         assert held(world, "n1") == ["new"]
 
-    in_cluster(test, store=STORE)
+    run_in_cluster(test, store=STORE)
 
 
 def test_export_evicts_nothing_when_content_exceeds_disk() -> None:
     async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
         await world.import_content("n0", "huge", 5 * SIZE)
-        fill(world, "n1", SIZE)
+        fill_disk(world, "n1", SIZE)
         with pytest.raises(NoSpace):
             await world.export("n1", "huge")
         assert held(world, "n1") == ["a", "b", "last"]
 
-    in_cluster(test, store=STORE)
+    run_in_cluster(test, store=STORE)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 from tests.test_layers import load_modules
 
 SIZE = 3 * PIECE_BYTES
@@ -60,7 +60,7 @@ def test_removal_of_last_copy_is_logged_with_reason(caplog: pytest.LogCaptureFix
         await world.run_on("n0", lambda node: node.gc(dry_run=False))
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
     removals = [vars(record)["fields"] for record in caplog.records if record.msg == "remove"]
     assert [(fields["cid"], fields["reason"]) for fields in removals] == [
         ("deleted", "deleted"),

@@ -11,7 +11,7 @@ from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.requests import TaskQuery
-from tests.node.harness import PIECE_BYTES, SimCluster, importing, in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, make_import_request, run_in_cluster
 
 SIZE = 3 * PIECE_BYTES
 LONG = 16 * PIECE_BYTES
@@ -38,7 +38,7 @@ def test_import_waits_for_requested_copies() -> None:
         assert _holders(world) == 3
         assert result.seconds > 7
 
-    in_cluster(test, nodes=5, transfer=SLOW)
+    run_in_cluster(test, nodes=5, transfer=SLOW)
 
 
 def test_small_content_is_replicated_inline() -> None:
@@ -52,7 +52,7 @@ def test_small_content_is_replicated_inline() -> None:
                 assert await reader.read(0, 9) == content
         assert world.node("n0").metrics.snapshot().get("piece_channels", 0) == 0
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_import_with_no_wait_replicates_in_background() -> None:
@@ -62,7 +62,7 @@ def test_import_with_no_wait_replicates_in_background() -> None:
         assert result.seconds < 1
         await world.expect_eventually("three hold it", lambda: _holders(world) == 3, within_s=30)
 
-    in_cluster(test, nodes=5, transfer=SLOW)
+    run_in_cluster(test, nodes=5, transfer=SLOW)
 
 
 @pytest.mark.parametrize("no_wait", [False, True])
@@ -79,7 +79,7 @@ def test_import_warns_when_cluster_has_too_few_nodes(no_wait: bool) -> None:
             "the new node holds it", lambda: _holders(world) == 3, within_s=30
         )
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_import_picks_another_target_when_first_one_dies() -> None:
@@ -101,7 +101,7 @@ def test_import_picks_another_target_when_first_one_dies() -> None:
         assert results[0].copies == _holders(world) == 2
         assert results[0].seconds < 30
 
-    in_cluster(test, nodes=4, transfer=SLOW)
+    run_in_cluster(test, nodes=4, transfer=SLOW)
 
 
 def test_import_skips_full_targets_and_names_them_in_warning() -> None:
@@ -118,7 +118,7 @@ def test_import_skips_full_targets_and_names_them_in_warning() -> None:
         (warning,) = result.warnings
         assert all(f"{machine.name}: " in warning for machine in full)
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_full_target_is_offered_only_smaller_copies_during_backoff() -> None:
@@ -139,7 +139,7 @@ def test_full_target_is_offered_only_smaller_copies_during_backoff() -> None:
         await trio.sleep(91)
         assert await copies("large", 3) == 2
 
-    in_cluster(test, nodes=1)
+    run_in_cluster(test, nodes=1)
 
 
 def test_replication_timeout_reports_that_import_succeeded() -> None:
@@ -148,33 +148,33 @@ def test_replication_timeout_reports_that_import_succeeded() -> None:
             await world.import_content("n0", "report", LONG, copies=2, timeout_s=3)
         await world.expect_eventually("two hold it", lambda: _holders(world) == 2, within_s=10)
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_import_progress_counts_bytes_of_all_copies() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("long", b"x" * LONG)
         seen = list[Progress]()
-        request = importing(path, "report", copies=3)
+        request = make_import_request(path, "report", copies=3)
         await world.run_on("n0", lambda node: node.import_file(request, progress=seen.append))
         copying = [one for one in seen if one.phase == "copying"]
         assert [one.done_bytes for one in copying] == sorted(one.done_bytes for one in copying)
         assert len({one.done_bytes for one in copying}) > 8
         assert copying[-1].done_bytes == copying[-1].total_bytes == 2 * LONG
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_batch_import_waits_for_copies_of_each_file() -> None:
     async def test(world: SimCluster) -> None:
         machine, ended = world.machines["n0"], dict[int, BatchItemResult]()
         paths = [machine.put_file(f"file-{number}", bytes((number,)) * 9) for number in range(40)]
-        requests = [importing(path, path.name, copies=2) for path in paths]
+        requests = [make_import_request(path, path.name, copies=2) for path in paths]
         await world.run_on("n0", lambda node: node.import_files(requests, ended.__setitem__))
         assert all(isinstance(one, ImportResult) and one.copies == 2 for one in ended.values())
         assert sum(len(world.node(name).list_tasks()) for name in world.running_names()) == 80
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_repair_replaces_lost_copy() -> None:
@@ -187,7 +187,7 @@ def test_repair_replaces_lost_copy() -> None:
             "three hold it again", lambda: _holders(world) == 3, within_s=90
         )
 
-    in_cluster(test, nodes=5)
+    run_in_cluster(test, nodes=5)
 
 
 def test_repair_skips_full_targets() -> None:
@@ -203,7 +203,7 @@ def test_repair_skips_full_targets() -> None:
             "two hold it again", lambda: _holders(world) == 2, within_s=240
         )
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_backlog_from_one_node_does_not_starve_others() -> None:
@@ -214,7 +214,7 @@ def test_backlog_from_one_node_does_not_starve_others() -> None:
         assert result.copies == 3
         assert result.seconds < 80, "eight are fetched before it, not all 20, which take 160"
 
-    in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, transfer=SLOW)
 
 
 def test_slow_uploader_does_not_block_copies_from_others() -> None:
@@ -237,7 +237,7 @@ def test_slow_uploader_does_not_block_copies_from_others() -> None:
             for name in world.running_names()
         )
 
-    in_cluster(test, nodes=2, transfer=SLOW)
+    run_in_cluster(test, nodes=2, transfer=SLOW)
 
 
 def test_slow_copy_resumes_across_time_slices() -> None:
@@ -249,7 +249,7 @@ def test_slow_copy_resumes_across_time_slices() -> None:
         assert (result.copies, result.warnings) == (2, ())
         assert result.seconds < 130
 
-    in_cluster(test, nodes=1, transfer=SLOW)
+    run_in_cluster(test, nodes=1, transfer=SLOW)
 
 
 @pytest.mark.parametrize("after_s", [0.0, 2.0, 3.0, 4.0])
@@ -262,7 +262,7 @@ def test_reimport_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
         result = await world.import_content("n0", "report", SIZE, copies=2)
         assert result.copies == _holders(world) == 2
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_import_keeps_one_copy_by_default() -> None:
@@ -272,7 +272,7 @@ def test_import_keeps_one_copy_by_default() -> None:
         await world.wait_converged(3)
         assert _holders(world) == 1
 
-    in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=4)
 
 
 def test_eviction_preserves_requested_copy_count() -> None:
@@ -289,7 +289,7 @@ def test_eviction_preserves_requested_copy_count() -> None:
             with pytest.raises(NoSpace):
                 await world.import_content(name, f"from {name}", SIZE)
 
-    in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
+    run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
 def test_copies_are_spread_across_zones() -> None:
@@ -302,7 +302,7 @@ def test_copies_are_spread_across_zones() -> None:
         zones = {world.machines[name].config.zone for name in _who(world)}
         assert zones == {"east", "west"}
 
-    in_cluster(test, nodes=0)
+    run_in_cluster(test, nodes=0)
 
 
 def test_idle_eviction_preserves_requested_copy_count() -> None:
@@ -316,7 +316,7 @@ def test_idle_eviction_preserves_requested_copy_count() -> None:
         await trio.sleep(100)
         assert _holders(world) == 3
 
-    in_cluster(test, nodes=5, store=StoreConfig(idle_ttl_s=60.0, gc_interval_s=40.0))
+    run_in_cluster(test, nodes=5, store=StoreConfig(idle_ttl_s=60.0, gc_interval_s=40.0))
 
 
 def test_repair_restores_copies_concurrently() -> None:
@@ -337,4 +337,4 @@ def test_repair_restores_copies_concurrently() -> None:
             "all have two", lambda: copies() == 2 * len(names), within_s=12
         )
 
-    in_cluster(test, nodes=6)
+    run_in_cluster(test, nodes=6)

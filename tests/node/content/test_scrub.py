@@ -16,10 +16,10 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    importing,
-    in_cluster,
+    make_export_request,
+    make_import_request,
     read,
+    run_in_cluster,
 )
 
 SIZE = 4 * PIECE_BYTES
@@ -42,7 +42,7 @@ def test_background_scrub_repairs_corruption(is_readable: bool, bad: int) -> Non
         assert node.metrics.value("pieces_rotten") == bad
         assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
 
-    in_cluster(test, store=StoreConfig(scrub_age_s=100.0, gc_interval_s=10.0))
+    run_in_cluster(test, store=StoreConfig(scrub_age_s=100.0, gc_interval_s=10.0))
 
 
 def test_verify_refetches_unreadable_task_and_continues() -> None:
@@ -56,7 +56,7 @@ def test_verify_refetches_unreadable_task_and_continues() -> None:
         assert (found.checked, bad.repaired) == (2, True)
         assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_verify_ignores_missing_pieces_of_partial_download() -> None:
@@ -70,7 +70,7 @@ def test_verify_ignores_missing_pieces_of_partial_download() -> None:
         assert 0 < task.pieces_present < task.pieces
 
     slow = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=SIZE)
-    in_cluster(test, transfer=slow)
+    run_in_cluster(test, transfer=slow)
 
 
 def test_verify_reports_unrepairable_task_and_continues() -> None:
@@ -81,7 +81,7 @@ def test_verify_reports_unrepairable_task_and_continues() -> None:
         found = await world.run_on("n0", lambda node: node.verify(None))
         assert (found.checked, [bad.repaired for bad in found.rotten]) == (2, [False])
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
@@ -96,7 +96,7 @@ def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
             assert "all copies of 'report' are damaged" in task.cause
             assert trio.current_time() - started < 10.0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_linked_file_is_still_served_after_append() -> None:
@@ -105,39 +105,43 @@ def test_linked_file_is_still_served_after_append() -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
         log = world.machines["n0"].put_file("log", content)
-        await world.run_on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
+        await world.run_on(
+            "n0", lambda node: node.import_file(make_import_request(log, "log", link=True))
+        )
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(SIZE, b"more")
         world.machines["n1"].disk.make_dirs(DATA_DIR)
-        await world.run_on("n1", lambda node: node.export(exporting("log", "out")))
+        await world.run_on("n1", lambda node: node.export(make_export_request("log", "out")))
         assert read(world, "n1", "out") == content
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_export_waits_while_holder_reverifies_linked_file() -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
         store, log = world.node("n0").services.store, world.machines["n0"].put_file("log", content)
-        await world.run_on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
+        await world.run_on(
+            "n0", lambda node: node.import_file(make_import_request(log, "log", link=True))
+        )
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, content[:1])
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                world.run_on, "n1", lambda node: node.export(exporting("log", "out"))
+                world.run_on, "n1", lambda node: node.export(make_export_request("log", "out"))
             )
             with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")):
                 await trio.sleep(20.0)
         assert read(world, "n1", "out") == content
 
-    in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
+    run_in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
 
 
 def test_failed_reverification_is_retried_with_backoff() -> None:
     async def test(world: SimCluster) -> None:
         node, log = world.node("n0"), world.machines["n0"].put_file("log", b"x" * SIZE)
-        await node.import_file(importing(log, "log", link=True))
+        await node.import_file(make_import_request(log, "log", link=True))
         store = node.services.store
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, b"x")
@@ -149,7 +153,7 @@ def test_failed_reverification_is_retried_with_backoff() -> None:
         await trio.sleep(30.0)
         assert store.require(derive_task_id("log", "")).complete
 
-    in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=10.0))
+    run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=10.0))
 
 
 def test_holder_serves_content_after_index_corruption() -> None:
@@ -166,4 +170,4 @@ def test_holder_serves_content_after_index_corruption() -> None:
         assert holder.complete
         await world.export("n1", "report")
 
-    in_cluster(test)
+    run_in_cluster(test)

@@ -20,10 +20,10 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
-    exporting,
-    importing,
-    in_cluster,
+    make_export_request,
+    make_import_request,
     query,
+    run_in_cluster,
 )
 
 GC_S = 75.0
@@ -35,13 +35,13 @@ FOLDER: Tree = {f"{number}": content(number, FILE_BYTES) for number in range(8)}
 async def put(world: SimCluster, name: str, tree: Tree) -> None:
     """n0 imports its folder `name` with these files as `latest`."""
     write_tree(world.machines["n0"].disk, DATA_DIR / name, tree)
-    request = importing(DATA_DIR / name, "latest", replace=True)
+    request = make_import_request(DATA_DIR / name, "latest", replace=True)
     await world.run_on("n0", partial(SimNode.import_file, request=request))
 
 
 async def received(world: SimCluster, name: str) -> int:
     """Exports `latest` to n1. Returns the number of bytes that came from other nodes."""
-    result = await world.run_on("n1", lambda node: node.export(exporting("latest", name)))
+    result = await world.run_on("n1", lambda node: node.export(make_export_request("latest", name)))
     return sum(result.bytes_by_source.values())
 
 
@@ -90,7 +90,7 @@ def test_replaced_directory_transfers_only_changed_file(
         await trio.sleep(GC_S)
         assert kept(world) == 0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_replaced_file_transfers_only_changed_pieces() -> None:
@@ -103,7 +103,7 @@ def test_replaced_file_transfers_only_changed_pieces() -> None:
         await move(world, "n0", bytes(old) + b"more")
         assert await received(world, "second") == PIECE_BYTES + len(b"more")
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 def test_superseded_content_is_removed_after_retention_period() -> None:
@@ -111,13 +111,13 @@ def test_superseded_content_is_removed_after_retention_period() -> None:
         await replace(world)
         with pytest.raises(TaskNotFound):
             await world.run_on(
-                "n1", lambda node: node.export(exporting("latest", "out", local=True))
+                "n1", lambda node: node.export(make_export_request("latest", "out", local=True))
             )
         await trio.sleep(2 * GC_S)
         assert kept(world) == 0
 
     with patch.object(eviction, "KEPT_S", int(1.5 * GC_S)):
-        in_cluster(test)
+        run_in_cluster(test)
 
 
 def test_delete_removes_superseded_content() -> None:
@@ -127,7 +127,7 @@ def test_delete_removes_superseded_content() -> None:
         await trio.sleep(GC_S)
         assert kept(world) == 0
 
-    in_cluster(test)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
@@ -149,7 +149,7 @@ def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
         assert await world.run_on("n1", lambda node: node.stat(query("latest")))
 
     quota_bytes = None if is_disk_full else 2 * SIZE + PIECE_BYTES
-    in_cluster(test, store=StoreConfig(quota_bytes=quota_bytes))
+    run_in_cluster(test, store=StoreConfig(quota_bytes=quota_bytes))
 
 
 def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
@@ -162,4 +162,4 @@ def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
         await world.import_content("n1", "new", SIZE)
         assert "new" in [task.cid for task in world.node("n1").list_tasks()]
 
-    in_cluster(test, store=StoreConfig(quota_bytes=2 * SIZE + PIECE_BYTES))
+    run_in_cluster(test, store=StoreConfig(quota_bytes=2 * SIZE + PIECE_BYTES))

@@ -32,7 +32,7 @@ from sim.faults import (
 )
 from sim.faults.injection.injector import FaultInjector
 from sim.kernel.entropy import WALL_EPOCH_S
-from tests.node.harness import in_cluster
+from tests.node.harness import run_in_cluster
 
 STATELESS_FAULTS = {ClonedKey, ExtremeValues, FlashJoin, SlowLoris, Stall}
 """Faults that only add temporary nodes or connections, or briefly pause a process."""
@@ -83,7 +83,7 @@ def test_longer_fault_outlasts_shorter_fault_of_same_kind(kind: type[Fault]) -> 
         await trio.sleep(6.0)
         assert active_conditions(cluster) == []
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_overlapping_faults_combine() -> None:
@@ -102,7 +102,7 @@ def test_overlapping_faults_combine() -> None:
             await trio.sleep(1.0)
         assert seen == [(5_000_000, 101), (9_000_000, 3), (round(before, -6), 0)]
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_cloned_machine_does_not_share_disk_faults() -> None:
@@ -116,7 +116,7 @@ def test_cloned_machine_does_not_share_disk_faults() -> None:
             assert original.disk.free_bytes(PurePath("/")) == 0
             assert copy.disk.free_bytes(PurePath("/")) > 0
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_pause_expiry_does_not_resume_killed_node() -> None:
@@ -130,7 +130,7 @@ def test_pause_expiry_does_not_resume_killed_node() -> None:
         await faults.inject(Restart(node="n0"))
         await cluster.wait_converged(2)
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_node_stays_down_until_last_outage_ends() -> None:
@@ -147,7 +147,7 @@ def test_node_stays_down_until_last_outage_ends() -> None:
         assert cluster.running_names() == ["n0", "n1"]
         await cluster.wait_converged(2)
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
 
 
 def test_victim_is_not_blamed_when_its_disconnect_is_blackholed() -> None:
@@ -160,4 +160,4 @@ def test_victim_is_not_blamed_when_its_disconnect_is_blackholed() -> None:
             await faults.inject(HalfOpen(node="n0"))
         assert cluster.violations == []
 
-    in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2)
