@@ -1,4 +1,4 @@
-"""Clusters for the tests of users end, whatever happens to the test."""
+"""Tests that `gossipcache.testing.cluster` cleans up however the test ends."""
 
 from __future__ import annotations
 
@@ -28,55 +28,55 @@ with cluster(nodes=2):
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def temp_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     return tmp_path
 
 
-def test_a_failed_test_leaves_nothing(folder: Path) -> None:
+def test_cluster_cleans_up_when_test_fails(temp_root: Path) -> None:
     def fail() -> None:
         with cluster(nodes=1) as (node,):
             node.import_bytes(b"data", "x")
-            again = pickle.loads(pickle.dumps(node))
-            assert type(again) is Cache
-            assert again.read("x") == b"data"
+            unpickled = pickle.loads(pickle.dumps(node))
+            assert type(unpickled) is Cache
+            assert unpickled.read("x") == b"data"
             _ = 1 / 0
 
     with pytest.raises(ZeroDivisionError):
         fail()
-    assert list(folder.iterdir()) == []
+    assert list(temp_root.iterdir()) == []
 
 
-def test_a_killed_test_leaves_nothing(folder: Path) -> None:
+def test_cluster_cleans_up_when_test_is_killed(temp_root: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE) as program:
         assert program.stdout is not None
         assert program.stdout.readline() == b"ready\n"
         processes = subprocess.run(
-            ["pgrep", "-f", str(folder)], capture_output=True, text=True, check=True
+            ["pgrep", "-f", str(temp_root)], capture_output=True, text=True, check=True
         ).stdout.split()
         assert len(processes) == 2
         program.send_signal(signal.SIGKILL)
     wait_until(
-        lambda: not any(Path("/proc", one).exists() for one in processes), "the nodes have ended"
+        lambda: not any(Path("/proc", pid).exists() for pid in processes), "the nodes have exited"
     )
-    assert list(folder.iterdir()) == []
+    assert list(temp_root.iterdir()) == []
 
 
-def test_a_node_that_cannot_start_says_why(folder: Path) -> None:
+def test_cluster_reports_cause_when_node_cannot_start(temp_root: Path) -> None:
     with (
         pytest.raises(NodeUnreachable, match="quota"),
         cluster(settings={"store.quota_bytes": "much"}),
     ):
         pytest.fail("it started")
-    assert list(folder.iterdir()) == []
+    assert list(temp_root.iterdir()) == []
 
 
-def test_a_node_that_ends_at_the_last_step_of_its_start_is_told_with_its_cause(
+def test_cluster_reports_cause_when_node_exits_late_in_startup(
     tmp_path: Path,
 ) -> None:
     home = Home(tmp_path / "home")
-    with served(home):  # It answers already, as a node does before its gateway has started.
+    with served(home):  # Like a real node, it responds before its gateway has started.
         home.log_path.write_text("cannot read the tokens")
         node = LocalNode(home.path, {})
         node._process = subprocess.Popen(["sleep", "0.1"])

@@ -292,7 +292,7 @@ class ControlClient:
                 http_response = _send_request(
                     connection, method, target, body, headers, socket_timeout_s, file
                 )
-            except StaleConnection:  # the node closed this idle connection to make room for another
+            except StaleConnection:  # The node evicted this idle connection.
                 self._release(connection, False)
             except BaseException:
                 self._release(connection, False)
@@ -518,8 +518,10 @@ def task_query_fields(task: TaskQuery) -> dict[str, object]:
 
 
 def task_path(cid: str, *parts: str) -> str:
-    """Return the URL path of a task, followed by `parts`. Raise `UsageError` if `cid` is
-    invalid."""
+    """Return the URL path of a task, followed by `parts`.
+
+    Raises `UsageError` if `cid` is invalid.
+    """
     encode_task_name(cid, "")
     return "/".join(("/v1/tasks", quote(cid, safe=""), *parts))
 

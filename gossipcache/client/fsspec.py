@@ -313,8 +313,7 @@ def _file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
 
 @contextmanager
 def _map_not_found(path: str) -> Iterator[None]:
-    """Translate `TaskNotFound` to `FileNotFoundError`, which libraries expect for optional
-    files."""
+    """Translate `TaskNotFound` to `FileNotFoundError`, which libraries expect."""
     try:
         yield
     except TaskNotFound as error:

@@ -719,8 +719,10 @@ def warn_once(warning: str) -> None:
 
 
 def read_seed(path: Path, hint: str) -> bytes:
-    """Read the 32-byte seed of a private key. Raise `IntegrityError` with `hint` if it is
-    corrupt."""
+    """Read the 32-byte seed of a private key.
+
+    Raises `IntegrityError` with `hint` if it is corrupt.
+    """
     seed = _from_hex(read_private(path).decode("ascii", "replace").strip())
     if seed is None or len(seed) != SEED_BYTES:
         raise IntegrityError(f"invalid key file: {path}", hint)

@@ -292,7 +292,7 @@ class NodeServices:
             metrics = services.metrics
             self._last_live_members = self._live_members()
             watch = self._watch_membership
-            nursery.start_soon(supervise, metrics, "following the members", watch)
+            nursery.start_soon(supervise, metrics, "membership watcher", watch)
             if self._membership.joined.is_set():
                 await self._join_ring(nursery)
             else:
@@ -312,11 +312,11 @@ class NodeServices:
                 with trio.move_on_after(STARTUP_MIGRATION_WAIT_S):
                     await published.wait()
             for description, loop in (
-                ("ending interrupted imports", settle_unpublished),
-                ("keeping the store in order", keep_in_order),
-                ("reading stored tasks back", scrub),
-                ("replacing lost copies", keep_copies),
-                ("looking after deletions", tombstone_repair_loop),
+                ("import recovery loop", settle_unpublished),
+                ("garbage collection loop", keep_in_order),
+                ("scrub loop", scrub),
+                ("copy repair loop", keep_copies),
+                ("tombstone repair loop", tombstone_repair_loop),
             ):
                 nursery.start_soon(supervise, metrics, description, partial(loop, services))
             nursery.start_soon(self._replication_queue.run)
@@ -325,7 +325,7 @@ class NodeServices:
             task_status.started()
 
     async def _publish_migrated(self, migrated: list[SignedManifest], done: trio.Event) -> None:
-        with log_errors(self.services.metrics, "publishing tasks that came along"):
+        with log_errors(self.services.metrics, "publishing migrated tasks"):
             await publish_taken(self.services, migrated)
         done.set()
 
@@ -341,15 +341,15 @@ class NodeServices:
         if port is not None:
             loop = partial(self._member_snapshot.save_loop, self._membership)
             metrics = services.metrics
-            nursery.start_soon(supervise, metrics, "keeping the list of members", loop)
+            nursery.start_soon(supervise, metrics, "member snapshot loop", loop)
             if services.cluster.requires_admission and "scheduler" in self._config.roles:
                 loop = partial(
                     keepalive_loop, services.transport, self._membership, services.node_id
                 )
-                nursery.start_soon(supervise, metrics, "calling schedulers", loop)
+                nursery.start_soon(supervise, metrics, "scheduler keepalive loop", loop)
             if self._config.advertise is None:
                 watch = partial(self._watch_address, port)
-                nursery.start_soon(supervise, metrics, "following the address", watch)
+                nursery.start_soon(supervise, metrics, "address watcher", watch)
 
     # Callbacks that connect the services
 
@@ -428,7 +428,7 @@ class NodeServices:
             attempted.set()
 
         run_supervised = partial(supervise, fatal=(UnsupportedVersion,))
-        nursery.start_soon(run_supervised, self.services.metrics, "keeping records", run_records)
+        nursery.start_soon(run_supervised, self.services.metrics, "record server", run_records)
         nursery.start_soon(activate)
         await attempted.wait()
 

@@ -1,4 +1,4 @@
-"""A command that starts a node in the background."""
+"""Tests for starting a node in the background."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.home.directory import Home
 
 
-def test_the_last_words_of_a_node_that_cannot_start_are_told(
+def test_start_failure_reports_last_log_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = Home(tmp_path)

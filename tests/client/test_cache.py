@@ -410,10 +410,10 @@ def test_async_cache_works_on_each_backend(fake: Served, tmp_path: Path, runtime
             break
 
         files = [(tmp_path / "out", "a"), (tmp_path / "none", "b")]
-        imported = [ended.error is None async for ended in cache.import_files(files)]
+        imported = [result.error is None async for result in cache.import_files(files)]
         assert imported == [True, False]
-        exported = [one.get() async for one in cache.export_files([("a", tmp_path / "a")])]
-        assert [one.size for one in exported] == [10]
+        exported = [result.get() async for result in cache.export_files([("a", tmp_path / "a")])]
+        assert [result.size for result in exported] == [10]
 
     anyio.run(use, backend=runtime)
 
@@ -480,18 +480,18 @@ def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) 
     for path in paths:
         path.write_text(path.name)
     named = [(path, path.name) for path in paths]
-    ended = list(cache.import_files([*named, tmp_path / "none"]))
-    assert [one.get().cid for one in ended[:-1]] == [path.name for path in paths]
-    assert [one.path for one in ended] == [*paths, tmp_path / "none"]
-    assert isinstance(ended[-1].error, UsageError)
+    results = list(cache.import_files([*named, tmp_path / "none"]))
+    assert [result.get().cid for result in results[:-1]] == [path.name for path in paths]
+    assert [result.path for result in results] == [*paths, tmp_path / "none"]
+    assert isinstance(results[-1].error, UsageError)
     with pytest.raises(UsageError):
-        ended[-1].get()
+        results[-1].get()
 
     (tmp_path / "out").mkdir()
     outputs = [(path.name, tmp_path / "out" / path.name) for path in paths]
     exported = list(cache.export_files([*outputs, ("none", tmp_path / "out" / "none")]))
     assert isinstance(exported[-1].error, TaskNotFound)
-    assert all(isinstance(one.get(), ExportResult) for one in exported[:-1])
+    assert all(isinstance(result.get(), ExportResult) for result in exported[:-1])
     assert (tmp_path / "out" / "f599").read_text() == "f599"
 
 
@@ -499,10 +499,10 @@ def test_invalid_request_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Pat
     (tmp_path / "file").write_text("content")
     too_many = ImportRequest(tmp_path / "file", "b", copies=5000)
     imported = list(cache.import_files([(tmp_path / "file", "a"), too_many]))
-    assert [type(one.error) for one in imported] == [NoneType, UsageError]
+    assert [type(result.error) for result in imported] == [NoneType, UsageError]
     too_long = ExportRequest(TaskQuery("a"), tmp_path / "2", timeout_s=1e12)
     exported = list(cache.export_files([("a", tmp_path / "1"), too_long]))
-    assert [type(one.error) for one in exported] == [NoneType, UsageError]
+    assert [type(result.error) for result in exported] == [NoneType, UsageError]
 
 
 @pytest.mark.parametrize("create", [io.BytesIO, TemporaryFile, SpooledTemporaryFile])
@@ -538,7 +538,10 @@ def test_batch_import_sends_if_digest(fake: Served, tmp_path: Path) -> None:
     requests = [ImportRequest(tmp_path / "file", cid, if_digest="none") for cid in "ab"]
     with closing(ControlClient(fake.home)) as client:
         import_files(client, requests)
-    assert [getattr(one, "if_digest", None) for one in fake.node.requests] == ["none", "none"]
+    assert [getattr(request, "if_digest", None) for request in fake.node.requests] == [
+        "none",
+        "none",
+    ]
 
 
 def test_list_all_names_schedulers_when_silent_for_one_page_only(

@@ -1,4 +1,4 @@
-"""The read-only files and folders that `get` gives, from a real node in this program."""
+"""Tests for the read-only checkouts that `Cache.get` returns, using an embedded node."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from gossipcache.requests import TaskQuery
 from gossipcache.testing import cluster
 
 BIG = os.urandom(2 * 2**20)
-"""Large tasks have a file of their own in the store, to which a hard link can be made."""
+"""Large enough to be stored in its own file, which can be hard-linked."""
 
 
 @pytest.fixture
@@ -38,19 +38,19 @@ async def cache(tmp_path: Path) -> AsyncIterator[AsyncCache]:
         yield opened
 
 
-async def test_a_path_for_programs_that_take_one(cache: AsyncCache) -> None:
+async def test_get_returns_stable_read_only_path(cache: AsyncCache) -> None:
     await cache.import_bytes(BIG, "models/small.npy", "v1")
     path = await cache.get("models/small.npy", "v1")
     assert path.name == "small.npy"
     assert path.read_bytes() == BIG
     assert path.stat().st_mode & 0o222 == 0, "read-only"
     before = path.stat()
-    assert before.st_nlink == 2, "it shares the disk space of the node's copy"
+    assert before.st_nlink == 2, "hard-linked to the node's copy"
     assert await cache.get("models/small.npy", "v1") == path
     assert path.stat().st_ino == before.st_ino
 
 
-async def test_new_content_has_a_new_path(cache: AsyncCache) -> None:
+async def test_get_returns_new_path_after_replace(cache: AsyncCache) -> None:
     await cache.import_bytes(b"old", "x")
     old = await cache.get("x")
     await cache.import_bytes(b"new", "x", replace=True)
@@ -61,8 +61,8 @@ async def test_new_content_has_a_new_path(cache: AsyncCache) -> None:
         await cache.get("x")
 
 
-async def test_an_empty_digest_fits_no_content(cache: AsyncCache) -> None:
-    """As from a variable that a program forgot to set."""
+async def test_empty_digest_matches_nothing(cache: AsyncCache) -> None:
+    """An unset variable in the caller must not silently disable the check."""
     await cache.import_bytes(b"other", "x")
     with pytest.raises(TaskNotFound):
         await cache.get("x", digest="")
@@ -74,71 +74,71 @@ async def test_an_empty_digest_fits_no_content(cache: AsyncCache) -> None:
         await cache.import_bytes(b"mine", "")
 
 
-async def test_a_folder_has_read_only_files_and_can_be_deleted(
+async def test_directory_checkout_has_read_only_files_and_writable_directories(
     cache: AsyncCache, tmp_path: Path
 ) -> None:
     source = tmp_path / "source"
     (source / "sub").mkdir(parents=True)
     (source / "sub" / "a").write_bytes(b"1")
     (source / "link").symlink_to("sub/a")
-    await cache.import_file(source, "folder")
-    path = await cache.get("folder")
+    await cache.import_file(source, "dataset")
+    path = await cache.get("dataset")
     assert (path / "link").read_bytes() == b"1"
     assert (path / "sub" / "a").stat().st_mode & 0o777 == 0o444
     assert (path / "sub").stat().st_mode & 0o200
-    assert await cache.get("folder") == path
+    assert await cache.get("dataset") == path
 
 
-async def test_many_processes_at_once_get_one_copy(cache: AsyncCache, tmp_path: Path) -> None:
+async def test_concurrent_processes_share_one_checkout(cache: AsyncCache, tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.mkdir()
     for number in range(50):
         (source / str(number)).write_bytes(b"%d" % number)
-    await cache.import_file(source, "folder")
+    await cache.import_file(source, "dataset")
     code = (
-        "import sys; from gossipcache import Cache; path = Cache(sys.argv[1]).get('folder');"
+        "import sys; from gossipcache import Cache; path = Cache(sys.argv[1]).get('dataset');"
         "print(path, path.stat().st_ino, len(list(path.iterdir())))"
     )
-    told = set[bytes]()
+    outputs = set[bytes]()
 
-    async def ask() -> None:
+    async def get_in_subprocess() -> None:
         command = [sys.executable, "-c", code, str(tmp_path / "home")]
-        told.add((await trio.run_process(command, capture_stdout=True)).stdout)
+        outputs.add((await trio.run_process(command, capture_stdout=True)).stdout)
 
     async with trio.open_nursery() as nursery:
         for _ in range(4):
-            nursery.start_soon(ask)
-    (one,) = told
-    assert one.endswith(b" 50\n")
+            nursery.start_soon(get_in_subprocess)
+    (output,) = outputs
+    assert output.endswith(b" 50\n")
 
 
 def write(path: Path, text: str = "made") -> None:
     path.write_text(text)
 
 
-def keep(
+def create_checkout(
     root: Path, cid: str, create: Callable[[Path], None] = write, timeout_s: float | None = None
 ) -> Path:
     task, store = TaskQuery(cid, digest="blake3:01"), StoreLookup({}, 100)
     return CheckoutCache(root).get_or_create(task, 4, create, lambda _ids: store, timeout_s)
 
 
-def test_the_work_of_a_killed_process_is_done_again(tmp_path: Path) -> None:
+def test_checkout_is_recreated_after_interrupted_attempt(tmp_path: Path) -> None:
     def fail(path: Path) -> None:
         path.mkdir()
         (path / "part").touch()
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        keep(tmp_path, "x", fail)
-    assert keep(tmp_path, "x").read_text() == "made"
+        create_checkout(tmp_path, "x", fail)
+    assert create_checkout(tmp_path, "x").read_text() == "made"
 
 
-def test_the_wait_for_another_process_ends(tmp_path: Path) -> None:
-    with FileLock(keep(tmp_path, "x").with_name(".lock")) as lock:
+def test_checkout_times_out_when_lock_is_held(tmp_path: Path) -> None:
+    with FileLock(create_checkout(tmp_path, "x").with_name(".lock")) as lock:
         assert lock.acquire(0)
         with pytest.raises(TimedOut):
-            keep(tmp_path, "x", timeout_s=0.01)
+            create_checkout(tmp_path, "x", timeout_s=0.01)
 
 
 @pytest.mark.parametrize(
@@ -152,11 +152,11 @@ def test_the_wait_for_another_process_ends(tmp_path: Path) -> None:
         ("é" * 200, "é" * 100),
     ],
 )
-def test_the_name_is_the_last_part_of_the_cid(tmp_path: Path, cid: str, name: str) -> None:
-    assert keep(tmp_path, cid).name == name
+def test_checkout_is_named_after_last_cid_component(tmp_path: Path, cid: str, name: str) -> None:
+    assert create_checkout(tmp_path, cid).name == name
 
 
-def test_without_a_chosen_home_it_is_the_user_s_cache_folder(tmp_path: Path) -> None:
+def test_checkout_root_defaults_to_user_cache_directory(tmp_path: Path) -> None:
     code = (
         "from gossipcache import Cache; print(Cache()._checkout_root, Cache('/h')._checkout_root)"
     )
@@ -168,14 +168,14 @@ def test_without_a_chosen_home_it_is_the_user_s_cache_folder(tmp_path: Path) -> 
     assert done.stdout.split() == [f"{tmp_path}/gossipcache", "/h/files"]
 
 
-def test_a_relative_cache_folder_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some versions of platformdirs give one if XDG_CACHE_HOME is relative."""
+def test_checkout_root_ignores_relative_cache_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some versions of platformdirs return a relative path if XDG_CACHE_HOME is relative."""
     monkeypatch.setattr("platformdirs.user_cache_dir", lambda *_name, **_how: "none/gossipcache")
     home = Home(Path("/h"), is_default=True)
     assert find_checkout_root(home) == Path("/h/files")
 
 
-def test_outputs_are_in_home_when_hosts_share_user_directory(tmp_path: Path) -> None:
+def test_checkout_root_is_in_home_when_hosts_share_user_directory(tmp_path: Path) -> None:
     home = Home(tmp_path / f"host-{get_host_name()}", is_default=True)
     assert find_checkout_root(home) == home.path / "files"
 
@@ -200,7 +200,7 @@ async def test_get_keeps_current_and_previous_version_only(
     assert not list((tmp_path / "home" / "files").rglob("policy"))
 
 
-def test_outputs_are_reported_and_freed_by_commands() -> None:
+def test_cli_reports_and_removes_checkouts() -> None:
     with cluster(nodes=1) as (node,):
         node.import_bytes(b"old", "policy")
         old = node.get("policy")
@@ -217,7 +217,7 @@ def test_outputs_are_reported_and_freed_by_commands() -> None:
 
 
 @pytest.mark.parametrize("is_default_home", [False, True])
-async def test_node_removes_outputs_when_another_client_deletes_task(
+async def test_node_removes_checkouts_when_another_client_deletes_task(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_default_home: bool
 ) -> None:
     monkeypatch.setattr(embedded, "PRUNE_CHECKOUTS_INTERVAL_S", 0.05)
@@ -238,7 +238,7 @@ async def test_node_removes_outputs_when_another_client_deletes_task(
         assert not path.exists()
 
 
-async def test_get_keeps_two_outputs_when_content_exceeds_quota(tmp_path: Path) -> None:
+async def test_get_keeps_two_checkouts_when_content_exceeds_quota(tmp_path: Path) -> None:
     async with (
         open_node(tmp_path / "a", listen="127.0.0.1:0") as publisher,
         open_node(
@@ -259,13 +259,13 @@ async def test_get_keeps_two_outputs_when_content_exceeds_quota(tmp_path: Path) 
         assert paths[1].read_bytes() == BIG
 
 
-def test_prune_removes_output_one_hour_after_content_left_store(
+def test_prune_removes_checkout_one_hour_after_eviction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outputs, now = CheckoutCache(tmp_path), time.time()
     stored = StoreLookup({derive_task_id("x", "").hex(): "blake3:01"}, 100)
     evicted, too_large = StoreLookup({}, 100), StoreLookup({}, 1)
-    path = keep(tmp_path, "x")
+    path = create_checkout(tmp_path, "x")
 
     def survives(store: StoreLookup, after_s: float) -> bool:
         nonlocal now
@@ -282,15 +282,15 @@ def test_prune_removes_output_one_hour_after_content_left_store(
     assert not survives(evicted, 2)
 
 
-def test_prune_spares_output_when_get_returns_it_after_scan(tmp_path: Path) -> None:
-    outputs, path = CheckoutCache(tmp_path), keep(tmp_path, "x")
+def test_prune_spares_checkout_when_get_returns_it_after_scan(tmp_path: Path) -> None:
+    outputs, path = CheckoutCache(tmp_path), create_checkout(tmp_path, "x")
     scanned = outputs.scan()
-    keep(tmp_path, "x")
+    create_checkout(tmp_path, "x")
     outputs.prune(scanned, StoreLookup({}, 100, deleted=(scanned[0].task_id,)))
     assert path.exists()
 
 
-async def test_get_replaces_output_when_linked_source_was_modified(
+async def test_get_recreates_checkout_when_linked_source_was_modified(
     cache: AsyncCache, tmp_path: Path
 ) -> None:
     source = tmp_path / "source"

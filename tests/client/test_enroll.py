@@ -1,4 +1,4 @@
-"""What stands at the addresses of a code may be somebody else by now."""
+"""Tests for enrollment when an address in the invite token now belongs to an unrelated server."""
 
 from __future__ import annotations
 
@@ -24,20 +24,22 @@ from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 
-NOBODY = Address("127.0.0.1", 1)
-OTHER = RootCertificateResponse(certificate=FakeCluster("other").authority.root)
+CLOSED_PORT = Address("127.0.0.1", 1)
+OTHER_CLUSTER_ROOT = RootCertificateResponse(certificate=FakeCluster("other").authority.root)
 
 
 @contextmanager
-def stranger(folder: Path, answer: Message, *, pause_s: float = 0.0) -> Iterator[Address]:
-    """Gives the same answer to everybody, with a pause after each byte."""
+def unrelated_server(
+    directory: Path, response: Message, *, pause_s: float = 0.0
+) -> Iterator[Address]:
+    """Run a TLS server that always sends the same response, sleeping `pause_s` after each byte."""
     key = Identity(b"stranger".ljust(32, b"."))
-    pem = folder / "stranger.pem"
+    pem = directory / "stranger.pem"
     pem.write_text(key.private_pem() + FakeCluster("other").credentials(key).chain)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem)
     context.set_alpn_protocols([ALPN])
-    data = encode(answer)
+    data = encode(response)
 
     def serve() -> None:
         with suppress(OSError):
@@ -60,32 +62,36 @@ def stranger(folder: Path, answer: Message, *, pause_s: float = 0.0) -> Iterator
 
 
 @pytest.mark.parametrize(
-    ("answer", "pause_s", "reason"),
+    ("response", "pause_s", "reason"),
     [
-        (OTHER, 0.0, "another cluster"),
+        (OTHER_CLUSTER_ROOT, 0.0, "another cluster"),
         (HandshakeRefusal(code="not_permitted", message="go away"), 0.0, "not part of a cluster"),
         (RootCertificateResponse(certificate="made up"), 0.0, "not part of a cluster"),
-        (OTHER, 0.05, "timed out"),
+        (OTHER_CLUSTER_ROOT, 0.05, "timed out"),
     ],
 )
-def test_a_stranger_at_one_address_does_not_hide_the_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: Message, pause_s: float, reason: str
+def test_enrollment_tries_next_address_after_unrelated_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, response: Message, pause_s: float, reason: str
 ) -> None:
     monkeypatch.setattr(enroll, "REQUEST_TIMEOUT_S", 0.5)
     home = Home(tmp_path / "home")
     home.prepare()
-    with stranger(tmp_path, answer, pause_s=pause_s) as address:
+    with unrelated_server(tmp_path, response, pause_s=pause_s) as address:
         with pytest.raises(NodeUnreachable) as caught:
-            request_admission(home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address, NOBODY)))
+            request_admission(
+                home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address, CLOSED_PORT))
+            )
         assert reason in caught.value.message
-        assert f"{NOBODY}: Connection refused" in caught.value.message
+        assert f"{CLOSED_PORT}: Connection refused" in caught.value.message
 
 
-def test_who_has_only_an_address_of_another_cluster_hears_so(tmp_path: Path) -> None:
+def test_enrollment_raises_cluster_mismatch_when_only_other_cluster_responds(
+    tmp_path: Path,
+) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
     with (
-        stranger(tmp_path, OTHER) as address,
+        unrelated_server(tmp_path, OTHER_CLUSTER_ROOT) as address,
         pytest.raises(ClusterMismatch, match="than the invite token"),
     ):
         request_admission(home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address,)))

@@ -1,5 +1,4 @@
-"""How the caller of an export puts the content at its place, or into a pipe, a device or an open
-descriptor."""
+"""Tests for how the client writes an export to a path, pipe, device or file descriptor."""
 
 from __future__ import annotations
 
@@ -40,26 +39,26 @@ def fake(tmp_path: Path) -> Iterator[Served]:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    path = tmp_path / "folder"
+def output_dir(tmp_path: Path) -> Path:
+    path = tmp_path / "output_dir"
     path.mkdir()
     return path
 
 
-def put_out(fake: Served, target: str | Path, **options: Any) -> dict[str, Any]:
+def export_to(fake: Served, target: str | Path, **options: Any) -> dict[str, Any]:
     client = ControlClient(fake.home)
     try:
-        is_folder = str(target).endswith("/")
+        is_directory = str(target).endswith("/")
         request = ExportRequest(
-            TaskQuery("x"), Path(target), umask=0o027, requires_directory=is_folder, **options
+            TaskQuery("x"), Path(target), umask=0o027, requires_directory=is_directory, **options
         )
         return export(client, request)
     finally:
         client.close()
 
 
-def keep_tree(fake: Served, **files: bytes) -> None:
-    """The node has a folder with these files, and with a link."""
+def store_tree(fake: Served, **files: bytes) -> None:
+    """Store a directory with `files` and a symlink in the node. `__` in a name stands for `/`."""
     entries: list[TreeEntry] = [SymlinkEntry(b"link", b"a")]
     entries += [
         FileEntry(path.encode(), len(content), path.endswith("run"), blake3(content).digest())
@@ -71,154 +70,154 @@ def keep_tree(fake: Served, **files: bytes) -> None:
     fake.node.tasks["x", ""] = listing + b"".join(files[name] for name in sorted(files))
 
 
-def test_a_file_goes_into_no_folder_that_does_not_exist(fake: Served, folder: Path) -> None:
+def test_export_rejects_missing_target_directory(fake: Served, output_dir: Path) -> None:
     with pytest.raises(Conflict, match="no such directory"):
-        put_out(fake, f"{folder}/new/")
-    assert not list(folder.iterdir())
+        export_to(fake, f"{output_dir}/new/")
+    assert not list(output_dir.iterdir())
 
 
-def test_the_caller_writes_the_output_with_its_own_umask(fake: Served, folder: Path) -> None:
-    result = put_out(fake, folder / "out")
-    assert (folder / "out").read_bytes() == CONTENT
-    assert (folder / "out").stat().st_mode & 0o777 == 0o640
-    assert (result["path"], result["size"]) == (str(folder / "out"), len(CONTENT))
+def test_export_applies_caller_umask(fake: Served, output_dir: Path) -> None:
+    result = export_to(fake, output_dir / "out")
+    assert (output_dir / "out").read_bytes() == CONTENT
+    assert (output_dir / "out").stat().st_mode & 0o777 == 0o640
+    assert (result["path"], result["size"]) == (str(output_dir / "out"), len(CONTENT))
     with pytest.raises(Conflict, match="out already exists"):
-        put_out(fake, folder / "out")
+        export_to(fake, output_dir / "out")
     fake.node.tasks["x", ""] = b"new"
-    put_out(fake, folder / "out", overwrite=True, sync=True)
-    assert (folder / "out").read_bytes() == b"new"
-    assert os.listdir(folder) == ["out"]
+    export_to(fake, output_dir / "out", overwrite=True, sync=True)
+    assert (output_dir / "out").read_bytes() == b"new"
+    assert os.listdir(output_dir) == ["out"]
 
 
-def test_what_is_sure_to_fail_is_not_fetched(fake: Served, folder: Path) -> None:
-    (folder / "file").touch()
+def test_export_validates_target_before_fetching(fake: Served, output_dir: Path) -> None:
+    (output_dir / "file").touch()
     for name in ("none", "file"):
         with pytest.raises(
             UsageError, match=f"{name}: (the directory does not exist|not a directory)"
         ):
-            put_out(fake, folder / name / "out")
+            export_to(fake, output_dir / name / "out")
     with pytest.raises(Conflict):
-        put_out(fake, folder / "file")
+        export_to(fake, output_dir / "file")
     assert fake.node.requests == []
     with pytest.raises(Conflict, match="is a directory"):
-        put_out(fake, folder)
-    assert not [one for one in fake.node.requests if isinstance(one, FetchRequest)]
+        export_to(fake, output_dir)
+    assert not [sent for sent in fake.node.requests if isinstance(sent, FetchRequest)]
 
 
-@pytest.mark.parametrize("stands", [False, True])
-def test_the_caller_writes_a_folder_too(fake: Served, folder: Path, stands: bool) -> None:
-    keep_tree(fake, a=b"1", sub__run=b"2" * 5000)
-    target = folder / "out"
-    if stands:
+@pytest.mark.parametrize("exists", [False, True])
+def test_export_creates_or_merges_directory(fake: Served, output_dir: Path, exists: bool) -> None:
+    store_tree(fake, a=b"1", sub__run=b"2" * 5000)
+    target = output_dir / "out"
+    if exists:
         (target / "sub").mkdir(parents=True)
         (target / "sub" / "mine").write_bytes(b"mine")
-    put_out(fake, target)
+    export_to(fake, target)
     assert (target / "link").read_bytes() == b"1"
     assert (target / "sub" / "run").read_bytes() == b"2" * 5000
     assert (target / "sub" / "run").stat().st_mode & 0o777 == 0o750
-    assert (target / "sub" / "mine").exists() is stands
+    assert (target / "sub" / "mine").exists() is exists
     with pytest.raises(Conflict, match="3 files already exist"):
-        put_out(fake, target)
-    assert os.listdir(folder) == ["out"]
+        export_to(fake, target)
+    assert os.listdir(output_dir) == ["out"]
     assert sorted(os.listdir(target)) == ["a", "link", "sub"]
 
 
-def test_a_file_system_without_modes_and_links_will_do(
-    fake: Served, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_export_works_on_file_system_without_modes_or_links(
+    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """FAT refuses these calls."""
+    """Emulate FAT, which rejects these system calls."""
 
     def refuse(*_args: object, **_named: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
     for name in ("fchmod", "chmod", "link", "symlink"):
         monkeypatch.setattr(os, name, refuse)
-    put_out(fake, folder / "out", link=True)
-    assert (folder / "out").read_bytes() == CONTENT
+    export_to(fake, output_dir / "out", link=True)
+    assert (output_dir / "out").read_bytes() == CONTENT
     fake.node.is_full = True
-    put_out(fake, folder / "out", overwrite=True)
+    export_to(fake, output_dir / "out", overwrite=True)
     fake.node.is_full = False
-    keep_tree(fake, a=b"1")
+    store_tree(fake, a=b"1")
     with pytest.raises(NotPermitted, match="symlinks"):
-        put_out(fake, folder / "tree")
-    assert os.listdir(folder) == ["out"]
+        export_to(fake, output_dir / "tree")
+    assert os.listdir(output_dir) == ["out"]
 
 
 @pytest.mark.parametrize("is_tree", [False, True])
-def test_content_that_the_store_has_no_room_for_goes_to_the_output_alone(
-    fake: Served, folder: Path, is_tree: bool
+def test_export_bypasses_store_when_store_is_full(
+    fake: Served, output_dir: Path, is_tree: bool
 ) -> None:
     fake.node.is_full = True
     if is_tree:
-        keep_tree(fake, a=CONTENT)
-    put_out(fake, folder / "out")
-    written = folder / "out" / "a" if is_tree else folder / "out"
+        store_tree(fake, a=CONTENT)
+    export_to(fake, output_dir / "out")
+    written = output_dir / "out" / "a" if is_tree else output_dir / "out"
     assert written.read_bytes() == CONTENT
     assert written.stat().st_mode & 0o777 == 0o640
-    assert os.listdir(folder) == ["out"]
+    assert os.listdir(output_dir) == ["out"]
 
 
 @pytest.mark.parametrize("target", ["file", "stream", "only file"])
-def test_a_store_that_gets_room_again_gives_the_content(
-    fake: Served, folder: Path, monkeypatch: pytest.MonkeyPatch, target: str
+def test_export_succeeds_when_store_frees_space_before_retry(
+    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
-    """Between two requests. The caller's own file, which was to take the content, stays empty."""
-    real, answers = ControlClient.fetch, [NoSpace("the store is full")]
+    """The node then serves the content from its store, and leaves the scratch file empty."""
+    real, errors = ControlClient.fetch, [NoSpace("the store is full")]
 
     def fetch(self: ControlClient, *args: Any) -> tuple[dict[str, Any], int | None]:
-        if answers:
-            raise answers.pop()
+        if errors:
+            raise errors.pop()
         return real(self, *args)
 
     monkeypatch.setattr(ControlClient, "fetch", fetch)
-    monkeypatch.setenv("TMPDIR", str(folder))
-    out = folder / "out"
+    monkeypatch.setenv("TMPDIR", str(output_dir))
+    out = output_dir / "out"
     out.write_bytes(b"old")
     if target == "only file":
         monkeypatch.setattr(os, "access", lambda *_args, **_options: False)
     if target == "stream":
-        monkeypatch.setattr(ControlClient, "stream_content", fetch_nothing)
+        monkeypatch.setattr(ControlClient, "stream_content", raise_no_space)
         with out.open("wb") as file:
-            put_out(fake, f"/dev/fd/{file.fileno()}")
+            export_to(fake, f"/dev/fd/{file.fileno()}")
     else:
-        put_out(fake, out, overwrite=True)
+        export_to(fake, out, overwrite=True)
     assert out.read_bytes() == CONTENT
-    assert os.listdir(folder) == ["out"]
+    assert os.listdir(output_dir) == ["out"]
 
 
-def fetch_nothing(*_args: object, **_options: object) -> None:
+def raise_no_space(*_args: object, **_options: object) -> None:
     raise NoSpace("the store is full")
 
 
-def test_nothing_stays_of_content_that_turns_bad(fake: Served, folder: Path) -> None:
+def test_export_leaves_no_output_when_content_is_corrupt(fake: Served, output_dir: Path) -> None:
     fake.node.fail_after = 0
     with pytest.raises(IntegrityError):
-        put_out(fake, folder / "out")
-    assert os.listdir(folder) == []
+        export_to(fake, output_dir / "out")
+    assert os.listdir(output_dir) == []
 
 
-def test_a_file_in_a_folder_that_stays_as_it_is_is_written_to(
-    fake: Served, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_export_writes_in_place_when_directory_is_read_only(
+    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one that is mounted into a container whose other files are read-only."""
-    out = folder / "out"
+    """This is the case for a file that is bind-mounted into a read-only container."""
+    out = output_dir / "out"
     out.write_bytes(b"mine" * 5000)
     before = out.stat()
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
     fake.node.fail_after = 2000
     with pytest.raises(IntegrityError):
-        put_out(fake, out, overwrite=True)
-    assert out.read_bytes() == b"mine" * 5000, "nothing is written before all is verified"
+        export_to(fake, out, overwrite=True)
+    assert out.read_bytes() == b"mine" * 5000, "nothing is written until verification succeeds"
     fake.node.fail_after = None
-    put_out(fake, out, overwrite=True)
+    export_to(fake, out, overwrite=True)
     assert out.read_bytes() == CONTENT
     assert out.stat().st_ino == before.st_ino
 
 
-def test_a_link_that_comes_to_the_place_of_such_a_file_is_not_followed(
-    fake: Served, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_in_place_export_ignores_symlink_swapped_in_during_fetch(
+    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    out, secret = folder / "out", folder / "secret"
+    out, secret = output_dir / "out", output_dir / "secret"
     out.write_bytes(b"mine")
     secret.write_bytes(b"my secret")
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
@@ -230,48 +229,48 @@ def test_a_link_that_comes_to_the_place_of_such_a_file_is_not_followed(
         return fetch(*args, **options)
 
     monkeypatch.setattr(ControlClient, "fetch", swap_and_fetch)
-    put_out(fake, out, overwrite=True)
+    export_to(fake, out, overwrite=True)
     assert secret.read_bytes() == b"my secret"
 
 
-def test_open_descriptors_and_pipes_get_the_content(fake: Served, folder: Path) -> None:
-    with (folder / "log").open("wb", buffering=0) as log:
+def test_export_writes_to_open_descriptors_and_pipes(fake: Served, output_dir: Path) -> None:
+    with (output_dir / "log").open("wb", buffering=0) as log:
         log.write(b"before ")
         for name in (f"/dev/fd/{log.fileno()}", f"/proc/self/fd/{log.fileno()}"):
-            put_out(fake, name, overwrite=True)
-    assert (folder / "log").read_bytes() == b"before " + 2 * CONTENT
+            export_to(fake, name, overwrite=True)
+    assert (output_dir / "log").read_bytes() == b"before " + 2 * CONTENT
     reading, writing = os.pipe()
-    put_out(fake, f"/dev/fd/{writing}")
+    export_to(fake, f"/dev/fd/{writing}")
     os.close(writing)
     with open(reading, "rb") as pipe:
         assert pipe.read() == CONTENT
 
 
-def test_a_device_and_a_named_pipe_are_never_replaced(fake: Served, folder: Path) -> None:
-    pipe = folder / "pipe"
+def test_export_never_replaces_device_or_fifo(fake: Served, output_dir: Path) -> None:
+    pipe = output_dir / "pipe"
     os.mkfifo(pipe)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
-        put_out(fake, pipe, overwrite=True)
+        export_to(fake, pipe, overwrite=True)
         assert reader.read() == CONTENT
-    (folder / "null").symlink_to("/dev/null")
-    for name in ("/dev/null", folder / "null"):
-        assert put_out(fake, name, overwrite=True)["size"] == len(CONTENT)
+    (output_dir / "null").symlink_to("/dev/null")
+    for name in ("/dev/null", output_dir / "null"):
+        assert export_to(fake, name, overwrite=True)["size"] == len(CONTENT)
     assert pipe.is_fifo()
     assert Path("/dev/null").is_char_device()
-    assert (folder / "null").is_symlink()
+    assert (output_dir / "null").is_symlink()
 
 
 @pytest.mark.parametrize("is_tree", [False, True])
-def test_without_room_in_the_store_a_stream_passes_through_a_temporary_file(
-    fake: Served, folder: Path, monkeypatch: pytest.MonkeyPatch, is_tree: bool
+def test_stream_export_uses_temporary_file_when_store_is_full(
+    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch, is_tree: bool
 ) -> None:
     if is_tree:
-        keep_tree(fake, a=CONTENT)
-    monkeypatch.setenv("TMPDIR", str(folder))
-    monkeypatch.setattr(ControlClient, "stream_content", fetch_nothing)
+        store_tree(fake, a=CONTENT)
+    monkeypatch.setenv("TMPDIR", str(output_dir))
+    monkeypatch.setattr(ControlClient, "stream_content", raise_no_space)
     fake.node.is_full = True
     with tempfile.TemporaryFile() as log:
-        size = put_out(fake, f"/dev/fd/{log.fileno()}")["size"]
+        size = export_to(fake, f"/dev/fd/{log.fileno()}")["size"]
         assert os.fstat(log.fileno()).st_size == size
         log.seek(0)
         if is_tree:
@@ -281,38 +280,38 @@ def test_without_room_in_the_store_a_stream_passes_through_a_temporary_file(
                 assert file.read() == CONTENT
         else:
             assert log.read() == CONTENT
-    assert os.listdir(folder) == []
+    assert os.listdir(output_dir) == []
 
 
-def test_a_descriptor_that_is_not_open_is_an_error(fake: Served) -> None:
+def test_export_rejects_closed_descriptor(fake: Served) -> None:
     with pytest.raises(UsageError, match="not open"):
-        put_out(fake, "/dev/fd/999")
+        export_to(fake, "/dev/fd/999")
 
 
-def test_each_entry_of_a_batch_ends_on_its_own(fake: Served, folder: Path) -> None:
+def test_batch_export_entries_fail_independently(fake: Served, output_dir: Path) -> None:
     cache = Cache(fake.home.path, start=False)
     reading, writing = os.pipe()
     tasks: list[tuple[str, str | Path]] = [
-        ("x", folder / "one"),
-        ("x", folder / "none" / "two"),
+        ("x", output_dir / "one"),
+        ("x", output_dir / "none" / "two"),
         ("x", f"/dev/fd/{writing}"),
-        ("none", folder / "three"),
+        ("none", output_dir / "three"),
     ]
-    ended = list(cache.export_files(tasks, overwrite=True))
+    results = list(cache.export_files(tasks, overwrite=True))
     os.close(writing)
-    wanted = ["NoneType", "UsageError", "NoneType", "TaskNotFound"]
-    assert [type(each.error).__name__ for each in ended] == wanted
-    assert [each.path for each in ended] == [Path(path) for _, path in tasks]
-    assert (folder / "one").read_bytes() == CONTENT
+    expected = ["NoneType", "UsageError", "NoneType", "TaskNotFound"]
+    assert [type(result.error).__name__ for result in results] == expected
+    assert [result.path for result in results] == [Path(path) for _, path in tasks]
+    assert (output_dir / "one").read_bytes() == CONTENT
     with open(reading, "rb") as pipe:
         assert pipe.read() == CONTENT
     cache.close()
 
 
-def test_what_the_caller_may_not_do_is_said(
-    fake: Served, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_export_raises_not_permitted_when_target_is_unwritable(
+    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
     with pytest.raises(NotPermitted, match="permission denied"):
-        put_out(fake, folder / "out")
+        export_to(fake, output_dir / "out")
     assert fake.node.requests == []

@@ -1,4 +1,4 @@
-"""Tasks as files for pandas and all others that use fsspec."""
+"""Tests for the fsspec file system."""
 
 from __future__ import annotations
 
@@ -25,26 +25,26 @@ def node() -> Iterator[LocalNode]:
 
 @pytest.fixture
 def files(node: LocalNode) -> Iterator[Any]:
-    """An empty cache as a file system."""
+    """Yield a file system over an empty cache."""
     files = CacheFileSystem(str(node.home), start=False)
     yield files
     for task in node.list_all().tasks:
         node.delete(task.cid, task.tag)
 
 
-def test_what_is_written_can_be_read_on_any_node(files: Any, node: LocalNode) -> None:
+def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNode) -> None:
     with files.open("gossipcache://tables/a.csv?tag=v1", "w") as file:
         file.write("x,y\n1,2\n")
     assert node.read("tables/a.csv", "v1") == b"x,y\n1,2\n"
     with files.open("gossipcache://tables/a.csv?tag=v1") as file:
         assert file.readlines() == [b"x,y\n", b"1,2\n"]
     assert files.cat_file("tables/a.csv?tag=v1", 4, -3) == b"1"
-    assert not files.exists("tables/a.csv"), "the tag belongs to the name"
+    assert not files.exists("tables/a.csv"), "the tag is part of the name"
     with pytest.raises(FileNotFoundError, match=r"(?s)has tag v1.*tag=v1"):
         files.open("tables/a.csv")
 
 
-def test_writing_again_replaces_the_content(files: Any) -> None:
+def test_write_replaces_content_unless_exclusive(files: Any) -> None:
     for content in (b"old", b"new"):
         files.pipe_file("x", content)
     assert files.cat_file("x") == b"new"
@@ -53,7 +53,7 @@ def test_writing_again_replaces_the_content(files: Any) -> None:
     assert files.cat_file("x") == b"new"
 
 
-def test_what_is_replaced_just_now_can_be_opened_and_listed(
+def test_open_and_info_succeed_when_entry_is_replaced_concurrently(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     find = files._resolve
@@ -62,19 +62,19 @@ def test_what_is_replaced_just_now_can_be_opened_and_listed(
         (tmp_path / "a").write_text(text)
         node.import_file(tmp_path, "set", replace=True)
 
-    def find_slowly(whole: str, tag: str) -> Any:
-        found = find(whole, tag)
+    def resolve_then_replace(name: str, tag: str) -> Any:
+        found = find(name, tag)
         write("newest")
         return found
 
     write("old")
-    monkeypatch.setattr(files, "_resolve", find_slowly)
+    monkeypatch.setattr(files, "_resolve", resolve_then_replace)
     assert files.open("set/a").read() == b"newest"
     write("old")
     assert files.info("set/a")["size"] == 6
 
 
-def test_an_open_file_may_be_replaced_until_something_of_it_is_read(files: Any) -> None:
+def test_open_file_tolerates_replace_until_first_read(files: Any) -> None:
     files.pipe_file("x", b"1" * 900_000)
     with files.open("x") as file:
         files.pipe_file("x", b"2" * 1_000_000)
@@ -87,7 +87,7 @@ def test_an_open_file_may_be_replaced_until_something_of_it_is_read(files: Any) 
         assert file.read() == b"4" * 1_000_001
 
 
-def test_an_open_file_never_mixes_old_and_new_content(files: Any, node: LocalNode) -> None:
+def test_open_file_never_mixes_versions(files: Any, node: LocalNode) -> None:
     files.pipe_file("x", b"1" * 4_000_000)
     with node.open("x") as file:
         files.pipe_file("x", b"2" * 4_000_000)
@@ -97,7 +97,7 @@ def test_an_open_file_never_mixes_old_and_new_content(files: Any, node: LocalNod
         assert file.read(3) == b"222"
 
 
-def test_half_a_file_is_not_imported(files: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_write_imports_nothing(files: Any, caplog: pytest.LogCaptureFixture) -> None:
     lines = (f"{1 / rest}\n" for rest in (1, 0))
     with pytest.raises(ZeroDivisionError), files.open("half", "w") as file:
         file.writelines(lines)
@@ -105,7 +105,7 @@ def test_half_a_file_is_not_imported(files: Any, caplog: pytest.LogCaptureFixtur
     assert "not importing 'half'" in caplog.text
 
 
-def test_a_transaction_imports_all_files_at_its_end_or_none(files: Any) -> None:
+def test_transaction_imports_files_only_on_commit(files: Any) -> None:
     with files.transaction:
         files.pipe_file("a", b"1")
         assert not files.exists("a")
@@ -115,7 +115,7 @@ def test_a_transaction_imports_all_files_at_its_end_or_none(files: Any) -> None:
     assert not files.exists("b")
 
 
-def test_names_with_slashes_are_folders(files: Any) -> None:
+def test_slashes_in_names_form_directories(files: Any) -> None:
     for name in ("data/a", "data/sub/b", "data.txt"):
         files.pipe_file(name, b"123")
     assert files.ls("", detail=False) == ["data", "data.txt"]
@@ -130,7 +130,7 @@ def test_names_with_slashes_are_folders(files: Any) -> None:
         files.rm("data")
 
 
-def test_a_folder_is_copied_and_moved_file_by_file(
+def test_directory_is_copied_and_moved_recursively(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
     (tmp_path / "a").write_bytes(b"1")
@@ -142,7 +142,7 @@ def test_a_folder_is_copied_and_moved_file_by_file(
 
 
 @pytest.mark.parametrize("name", ["set?tag=v1/sub/b", "set/sub/b?tag=v1"])
-def test_files_of_an_imported_folder(
+def test_files_in_imported_directory_are_accessible(
     files: Any, node: LocalNode, tmp_path: Path, name: str
 ) -> None:
     (tmp_path / "sub").mkdir()
@@ -158,14 +158,14 @@ def test_files_of_an_imported_folder(
     assert (tmp_path / "copy" / "sub" / "b").read_bytes() == b"23"
 
 
-def test_the_file_cache_of_fsspec_sees_new_content(
+def test_whole_file_cache_detects_replaced_content(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
-    folder, copies = tmp_path / "folder", str(tmp_path / "copies")
-    folder.mkdir()
-    for content in (b"old", b"new"):  # Of one size.
-        (folder / "a").write_bytes(content)
-        node.import_file(folder, "set", replace=True)
+    directory, copies = tmp_path / "directory", str(tmp_path / "copies")
+    directory.mkdir()
+    for content in (b"old", b"new"):  # Same size, so that only the digest differs.
+        (directory / "a").write_bytes(content)
+        node.import_file(directory, "set", replace=True)
         files.pipe_file("single", content)
         cached = WholeFileCacheFileSystem(fs=files, cache_storage=copies, check_files=True)
         assert cached.cat_file("set/a") == cached.cat_file("single") == content
@@ -186,7 +186,7 @@ def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
     assert files.cat_file("x", -4) == b"TAIL"
 
 
-def test_listing_fails_when_schedulers_are_silent(tmp_path: Path) -> None:
+def test_listing_fails_when_schedulers_do_not_respond(tmp_path: Path) -> None:
     with served(Home(tmp_path / "home")) as fake:
         fake.node.tasks["data/a", ""] = b"content"
         fake.node.pending = ("c", "d")

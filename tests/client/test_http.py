@@ -1,4 +1,4 @@
-"""Connections to a node that are used again, against the real control server and bare sockets."""
+"""Tests for HTTP parsing and connection reuse, against the control server and scripted sockets."""
 
 from __future__ import annotations
 
@@ -20,102 +20,106 @@ from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
 from tests.fakes.forked import forked_child
 from tests.fakes.served import served
 
-JSON_ANSWER = b'HTTP/1.1 200 \r\nContent-Length: 14\r\n\r\n{"status":"o"}'
+JSON_RESPONSE = b'HTTP/1.1 200 \r\nContent-Length: 14\r\n\r\n{"status":"o"}'
 
 
 @contextmanager
-def scripted(home: Home, *answers: tuple[bytes, ...]) -> Iterator[list[int]]:
-    """A server that gives the answers of each tuple on one connection, then closes it; yields
-    how many requests each connection has brought so far."""
+def scripted_server(home: Home, *scripts: tuple[bytes, ...]) -> Iterator[list[int]]:
+    """Run a server that sends each tuple of responses on its own connection, then closes it.
+
+    Yields the number of requests received so far on each connection.
+    """
     home.prepare()
-    seen: list[int] = []
+    request_counts: list[int] = []
     listening = socket.socket(socket.AF_UNIX)
     listening.bind(str(home.control_path))
     listening.listen()
 
     def serve() -> None:
-        for scripts in answers:
+        for responses in scripts:
             connection, _ = listening.accept()
-            seen.append(0)
+            request_counts.append(0)
             with connection:
-                for answer in scripts:
+                for response in responses:
                     while not connection.recv(65536).endswith(b"\r\n\r\n"):
                         pass
-                    seen[-1] += 1
-                    connection.sendall(answer)
+                    request_counts[-1] += 1
+                    connection.sendall(response)
 
     thread = threading.Thread(target=serve)
     thread.start()
     try:
-        yield seen
+        yield request_counts
     finally:
         thread.join(10)
         listening.close()
         assert not thread.is_alive()
 
 
-def test_calls_one_after_the_other_share_a_connection(tmp_path: Path) -> None:
+def test_sequential_calls_reuse_connection(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    with scripted(home, (JSON_ANSWER,) * 3) as seen:
+    with scripted_server(home, (JSON_RESPONSE,) * 3) as request_counts:
         client = ControlClient(home)
         for _ in range(3):
             client.call("GET", "/health")
-        assert seen == [3]
+        assert request_counts == [3]
 
 
-def test_a_connection_that_the_node_closed_is_not_used_again(tmp_path: Path) -> None:
+def test_connection_is_not_reused_after_server_closes_it(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    with scripted(home, (JSON_ANSWER,), (JSON_ANSWER,)) as seen:
+    with scripted_server(home, (JSON_RESPONSE,), (JSON_RESPONSE,)) as request_counts:
         client = ControlClient(home)
         client.call("GET", "/health")
         while client.is_connected():
             pass
         client.call("GET", "/health")
-        assert seen == [1, 1]
+        assert request_counts == [1, 1]
 
 
-def test_a_node_that_says_close_is_taken_at_its_word(tmp_path: Path) -> None:
+def test_connection_close_header_is_honored(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    closing = JSON_ANSWER.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
-    with scripted(home, (closing,)):
+    closing = JSON_RESPONSE.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
+    with scripted_server(home, (closing,)):
         client = ControlClient(home)
         client.call("GET", "/health")
         assert not client.is_connected()
 
 
-NOT_READ = b"HTTP/1.1 408 \r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+REQUEST_TIMEOUT_RESPONSE = b"HTTP/1.1 408 \r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 
-def test_a_request_that_crosses_with_the_nodes_close_is_sent_again(tmp_path: Path) -> None:
+def test_request_is_retried_when_it_races_with_idle_close(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     result = b'HTTP/1.1 200 \r\nContent-Length: 14\r\n\r\n{"result": {}}'
-    asks_for_body = b"HTTP/1.1 100 \r\n\r\n"
-    with scripted(
+    continue_response = b"HTTP/1.1 100 \r\n\r\n"
+    with scripted_server(
         home,
-        (JSON_ANSWER, NOT_READ),
-        (JSON_ANSWER, NOT_READ),
-        (asks_for_body, result.replace(b"14", b"15") + b"\n"),
-    ) as seen:
+        (JSON_RESPONSE, REQUEST_TIMEOUT_RESPONSE),
+        (JSON_RESPONSE, REQUEST_TIMEOUT_RESPONSE),
+        (continue_response, result.replace(b"14", b"15") + b"\n"),
+    ) as request_counts:
         client = ControlClient(home)
         client.call("GET", "/health")
         client.call("POST", "/v1/gc")
         once = iter([b"a body ", b"that can be read once only"])
         assert client.upload("/v1/tasks", query={}, parts=once) == {}
-        assert seen == [2, 2, 2]
+        assert request_counts == [2, 2, 2]
 
 
-def test_what_the_node_may_have_done_is_not_asked_for_twice(tmp_path: Path) -> None:
+def test_delete_is_not_retried_when_response_is_lost(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    with scripted(home, (JSON_ANSWER, b""), (JSON_ANSWER, b"")) as seen:
+    with scripted_server(home, (JSON_RESPONSE, b""), (JSON_RESPONSE, b"")) as request_counts:
         client = ControlClient(home)
         client.call("GET", "/health")
         client.call("GET", "/health")
         with pytest.raises(NodeUnreachable):
             client.call("DELETE", "/v1/tasks/x")
-        assert seen == [2, 2]
+        assert request_counts == [2, 2]
 
 
-def test_idle_clients_make_room_for_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connections_are_evicted_at_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 2)
     with served(Home(tmp_path / "home")) as fake:
         clients = [ControlClient(fake.home) for _ in range(5)]
@@ -127,9 +131,7 @@ def test_idle_clients_make_room_for_others(tmp_path: Path, monkeypatch: pytest.M
             client.close()
 
 
-def test_a_call_that_waits_for_a_place_gets_the_first_that_is_free(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_queued_call_gets_first_free_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 60.0)
     with served(Home(tmp_path / "home")) as fake, ThreadPoolExecutor(1) as pool:
@@ -145,7 +147,7 @@ def test_a_call_that_waits_for_a_place_gets_the_first_that_is_free(
         assert waiting[0].result(10) == {"status": "ok"}
 
 
-def test_a_call_is_refused_while_all_places_are_busy(
+def test_call_raises_busy_when_all_slots_are_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
@@ -161,7 +163,7 @@ def test_a_call_is_refused_while_all_places_are_busy(
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"",
         b"SMTP ready\r\n",
@@ -174,31 +176,31 @@ def test_a_call_is_refused_while_all_places_are_busy(
         b"HTTP/1.1 200 \r\n" + b"a: b\r\n" * 101 + b"\r\n",
     ],
 )
-def test_what_is_no_whole_answer_is_an_error(tmp_path: Path, answer: bytes) -> None:
+def test_malformed_response_raises_node_unreachable(tmp_path: Path, response: bytes) -> None:
     home = Home(tmp_path / "home")
-    with scripted(home, (answer,)):
+    with scripted_server(home, (response,)):
         client = ControlClient(home)
         with pytest.raises(NodeUnreachable):
             client.call("GET", "/health")
         assert not client.is_connected()
 
 
-def test_lines_may_be_split_over_chunks_in_any_way(tmp_path: Path) -> None:
+def test_read_line_spans_chunk_boundaries(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     head = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 \r\nTransfer-Encoding: chunked\r\n\r\n"
     body = b'{"result":\n'
     chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"4;x=y\r\n1}\nz\r\n0\r\n\r\n"
-    with scripted(home, (head + chunks,)):
+    with scripted_server(home, (head + chunks,)):
         connection = HttpConnection(home)
         connection.connect(10)
-        answer = connection.send_request("GET", "/", None, {}, 10)
-        assert [answer.read_line() for _ in range(4)] == [body, b"1}\n", b"z", b""]
-        assert answer.is_complete
+        response = connection.send_request("GET", "/", None, {}, 10)
+        assert [response.read_line() for _ in range(4)] == [body, b"1}\n", b"z", b""]
+        assert response.is_complete
         assert connection.reusable
         connection.close()
 
 
-def test_a_broken_body_of_a_request_spoils_the_connection(tmp_path: Path) -> None:
+def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
 
     def parts() -> Iterator[bytes]:
@@ -212,7 +214,7 @@ def test_a_broken_body_of_a_request_spoils_the_connection(tmp_path: Path) -> Non
         assert not client.is_connected()
 
 
-def test_errors_and_long_answers_leave_the_connection_good(tmp_path: Path) -> None:
+def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path) -> None:
     with served(Home(tmp_path / "home")) as fake:
         fake.node.tasks["x", ""] = bytes(3_000_000)
         client = ControlClient(fake.home)
@@ -227,7 +229,7 @@ def test_errors_and_long_answers_leave_the_connection_good(tmp_path: Path) -> No
         client.close()
 
 
-def test_a_node_that_was_started_again_is_found(tmp_path: Path) -> None:
+def test_client_reconnects_after_node_restart(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     client = ControlClient(home)
     for _ in range(2):
@@ -237,7 +239,7 @@ def test_a_node_that_was_started_again_is_found(tmp_path: Path) -> None:
         client.call("GET", "/health")
 
 
-def test_many_threads_share_a_client(tmp_path: Path) -> None:
+def test_client_is_thread_safe(tmp_path: Path) -> None:
     with served(Home(tmp_path / "home")) as fake:
         cids = [f"task {number}" for number in range(200)]
         for cid in cids:
@@ -248,7 +250,7 @@ def test_many_threads_share_a_client(tmp_path: Path) -> None:
             assert list(found) == cids
 
 
-def test_an_aborted_client_gives_no_connection_back(tmp_path: Path) -> None:
+def test_aborted_client_rejects_further_calls(tmp_path: Path) -> None:
     with served(Home(tmp_path / "home")) as fake:
         client = ControlClient(fake.home)
         client.call("GET", "/health")
@@ -257,9 +259,9 @@ def test_an_aborted_client_gives_no_connection_back(tmp_path: Path) -> None:
             client.call("GET", "/health")
 
 
-def test_half_a_head_is_no_answer(tmp_path: Path) -> None:
+def test_truncated_status_line_is_malformed(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    with scripted(home, (b"HTTP/1.1 200",)):
+    with scripted_server(home, (b"HTTP/1.1 200",)):
         connection = HttpConnection(home)
         connection.connect(10)
         with pytest.raises(MalformedResponse):
@@ -267,7 +269,7 @@ def test_half_a_head_is_no_answer(tmp_path: Path) -> None:
         connection.close()
 
 
-def test_a_call_ends_though_a_forked_child_lives(tmp_path: Path) -> None:
+def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -> None:
     with served(Home(tmp_path / "home")) as fake, ExitStack() as children:
         fake.node.tasks["x", ""] = b"data"
         fake.node.hang = True
@@ -282,7 +284,7 @@ def test_a_call_ends_though_a_forked_child_lives(tmp_path: Path) -> None:
         fake.wait_for(fake.node.cancelled)
 
 
-def test_a_forked_child_has_connections_of_its_own(tmp_path: Path) -> None:
+def test_forked_child_opens_own_connections(tmp_path: Path) -> None:
     with served(Home(tmp_path / "home")) as fake:
         client = ControlClient(fake.home)
         client.call("GET", "/health")
@@ -297,10 +299,10 @@ def test_a_forked_child_has_connections_of_its_own(tmp_path: Path) -> None:
         assert client.call("GET", "/health") == {"status": "ok"}
 
 
-def test_the_node_of_the_machine_answers_while_the_user_runs_none(
+def test_client_falls_back_to_system_node_when_user_runs_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def asked(home: Home) -> str:
+    def find_responder(home: Home) -> str:
         client = ControlClient(home)
         try:
             client.call("GET", "/health")
@@ -311,11 +313,11 @@ def test_the_node_of_the_machine_answers_while_the_user_runs_none(
     own = Home(tmp_path / "own", is_default=True)
     with served(Home(tmp_path / "machine")) as fake:
         monkeypatch.setattr("gossipcache.client.http.SYSTEM_SOCKET", fake.home.control_path)
-        assert asked(own) == "machine"
-        assert asked(Home(own.path)) == "none", "the user has named this home"
+        assert find_responder(own) == "machine"
+        assert find_responder(Home(own.path)) == "none", "an explicit home has no fallback"
         with served(own):
-            assert asked(own) == "user"
-        assert asked(own) == "machine"
+            assert find_responder(own) == "user"
+        assert find_responder(own) == "machine"
         with own.lock_node():
-            assert asked(own) == "none", "the node of the user is about to serve"
-    assert asked(own) == "none"
+            assert find_responder(own) == "none", "the user's node is starting"
+    assert find_responder(own) == "none"

@@ -1,4 +1,4 @@
-"""What the caller of an import gives to the node: an open file, or a stream."""
+"""Tests for how the client passes an import source to the node, as a descriptor or a stream."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def fake(tmp_path: Path) -> Iterator[Served]:
         yield running
 
 
-def content(path: str | Path) -> bytes:
+def read_source(path: str | Path) -> bytes:
     return b"".join(ImportSource.from_path(str(path)).open_stream(follow_links=False).parts)
 
 
-def test_ordinary_files_are_opened_for_the_node(tmp_path: Path) -> None:
+def test_regular_files_are_opened_as_descriptors(tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     (tmp_path / "file").write_bytes(b"x" * 5000)
     (tmp_path / "link").symlink_to("file")
@@ -45,28 +45,28 @@ def test_ordinary_files_are_opened_for_the_node(tmp_path: Path) -> None:
     assert ImportSource.from_path(str(tmp_path)).is_directory
 
 
-def test_files_of_the_kernel_are_read_whole() -> None:
+def test_procfs_and_sysfs_files_are_streamed() -> None:
     assert not ImportSource.from_path("/proc/version").is_regular_file
-    assert content("/proc/version") == Path("/proc/version").read_bytes() != b""
+    assert read_source("/proc/version") == Path("/proc/version").read_bytes() != b""
     assert not ImportSource.from_path("/sys/kernel/mm/transparent_hugepage/enabled").is_regular_file
 
 
-def test_a_pipe_is_read_to_its_end(tmp_path: Path) -> None:
+def test_pipe_is_read_until_eof(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.write(writing, b"piped")
     threading.Timer(0.05, os.close, (writing,)).start()
-    assert content(f"/dev/fd/{reading}") == b"piped"
+    assert read_source(f"/dev/fd/{reading}") == b"piped"
     os.close(reading)
 
 
-def test_a_socket_is_refused_by_name(tmp_path: Path) -> None:
+def test_socket_is_rejected(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "socket"))
         with pytest.raises(UsageError, match="is a socket"):
             ImportSource.from_path(str(tmp_path / "socket"))
 
 
-def test_what_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_file_and_broken_symlink_are_distinguished(tmp_path: Path) -> None:
     (tmp_path / "dangling").symlink_to("nothing")
     with pytest.raises(UsageError, match="does not exist"):
         ImportSource.from_path(str(tmp_path / "missing"))
@@ -74,7 +74,7 @@ def test_what_is_not_there_is_named(tmp_path: Path) -> None:
         ImportSource.from_path(str(tmp_path / "dangling"))
 
 
-def test_the_library_imports_all_kinds_of_files(fake: Served, tmp_path: Path) -> None:
+def test_batch_import_handles_mixed_file_types(fake: Served, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"mine")
     (tmp_path / "large").write_bytes(bytes(MAX_BATCHED_FILE_BYTES + 1))
     cache = Cache(fake.home.path)
@@ -85,9 +85,9 @@ def test_the_library_imports_all_kinds_of_files(fake: Served, tmp_path: Path) ->
         (tmp_path / "missing", "four"),
         (tmp_path / "large", "five"),
     ]
-    ended = list(cache.import_files(batch))
-    assert [one.error is None for one in ended] == [True, True, False, True]
-    assert isinstance(ended[2].error, UsageError)
+    results = list(cache.import_files(batch))
+    assert [result.error is None for result in results] == [True, True, False, True]
+    assert isinstance(results[2].error, UsageError)
     assert fake.node.tasks == {
         ("one", ""): b"mine",
         ("two", ""): b"mine",
@@ -96,7 +96,7 @@ def test_the_library_imports_all_kinds_of_files(fake: Served, tmp_path: Path) ->
     }
 
 
-def test_a_pipe_among_many_files_is_opened_once(fake: Served, tmp_path: Path) -> None:
+def test_batch_import_opens_fifo_once(fake: Served, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     writing = subprocess.Popen(["sh", "-c", f"echo content > {tmp_path}/pipe"])
     (imported,) = Cache(fake.home.path).import_files([(tmp_path / "pipe", "x")])
@@ -104,45 +104,45 @@ def test_a_pipe_among_many_files_is_opened_once(fake: Served, tmp_path: Path) ->
     assert writing.wait() == 0
 
 
-def test_a_folder_is_sent_without_what_cannot_be_stored(fake: Served, tmp_path: Path) -> None:
-    folder = tmp_path / "folder"
-    folder.mkdir()
-    (folder / "file").write_bytes(b"mine")
-    os.mkfifo(folder / "pipe")
-    imported = Cache(fake.home.path).import_file(folder, "tree")
-    assert imported.skipped == (str(folder / "pipe"),)
-    times = pack_mtimes([(folder / "file").stat().st_mtime_ns])
-    assert fake.node.requests[-1] == ImportRequest(folder, "tree", is_tree=True, times=times)
+def test_directory_import_skips_special_files(fake: Served, tmp_path: Path) -> None:
+    directory = tmp_path / "directory"
+    directory.mkdir()
+    (directory / "file").write_bytes(b"mine")
+    os.mkfifo(directory / "pipe")
+    imported = Cache(fake.home.path).import_file(directory, "tree")
+    assert imported.skipped == (str(directory / "pipe"),)
+    times = pack_mtimes([(directory / "file").stat().st_mtime_ns])
+    assert fake.node.requests[-1] == ImportRequest(directory, "tree", is_tree=True, times=times)
     assert fake.node.tasks["tree", ""].endswith(b"mine")
 
 
-def test_the_name_of_a_folder_may_be_no_unicode(fake: Served, tmp_path: Path) -> None:
-    folder = tmp_path / os.fsdecode(b"M\xfcller")  # as Latin-1 has it
-    folder.mkdir()
-    Cache(fake.home.path).import_file(folder, "tree")
+def test_directory_name_may_be_invalid_utf8(fake: Served, tmp_path: Path) -> None:
+    directory = tmp_path / os.fsdecode(b"M\xfcller")  # Latin-1
+    directory.mkdir()
+    Cache(fake.home.path).import_file(directory, "tree")
     assert ("tree", "") in fake.node.tasks
 
 
-@pytest.mark.skipif(os.getuid() == 0, reason="root reads everything")
-def test_a_file_that_the_caller_may_not_read_is_refused(tmp_path: Path) -> None:
+@pytest.mark.skipif(os.getuid() == 0, reason="root bypasses file permissions")
+def test_unreadable_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(b"x")
     (tmp_path / "secret").chmod(0)
     with pytest.raises(NotPermitted):
-        content(tmp_path / "secret")
+        read_source(tmp_path / "secret")
 
 
-def test_a_folder_that_cannot_be_listed_fails_alone(
+def test_unlistable_directory_does_not_fail_rest_of_batch(
     fake: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("closed", "open"):
         (tmp_path / name).mkdir()
 
-    def listed(_disk: OsDisk, path: PurePath) -> list[str]:
-        if path.name == "closed":  # Root may list it all the same.
+    def list_dir(_disk: OsDisk, path: PurePath) -> list[str]:
+        if path.name == "closed":  # chmod would not stop root.
             raise PermissionError(errno.EACCES, "Permission denied", str(path))
         return os.listdir(path)
 
-    monkeypatch.setattr(OsDisk, "list_dir", listed)
+    monkeypatch.setattr(OsDisk, "list_dir", list_dir)
     with Cache(fake.home.path) as cache:
         closed, opened = cache.import_files([tmp_path / "closed", tmp_path / "open"])
     assert isinstance(closed.error, NotPermitted)

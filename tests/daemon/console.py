@@ -84,7 +84,7 @@ def test_capture_documentation_screenshots(page: Page) -> None:
     page.set_viewport(*WIDE, dark=True)
     save_doc_image(page, "task")
     page.click("Members")
-    page.wait_for_text("Ring of schedulers")
+    page.wait_for_text("Scheduler ring")
     page.set_viewport(*WIDE)
     save_doc_image(page, "members")
     page.click("Changes")
@@ -184,10 +184,10 @@ def test_token_determines_available_actions(window: Page, tmp_path: Path) -> Non
             window.wait_for_text("Sign in")
             window.fill("token", "wrong")
             window.click("Sign in")
-            window.wait_for_text("This is no token of the gateway")
+            window.wait_for_text("Invalid token")
             window.fill("token", token)
             window.click("Sign in")
-            window.wait_for_text("No tasks yet")
+            window.wait_for_text("No files yet")
             assert (
                 window.evaluate("document.querySelector('.write').checkVisibility()") == may_write
             )
@@ -208,7 +208,7 @@ def test_narrow_screen_shows_either_list_or_details(page: Page) -> None:
 def test_unavailable_task_can_be_deleted(page: Page, nodes: dict[str, Node]) -> None:
     nodes["build-1"].kill()
     page.click("images/base.tar")
-    page.wait_for_text("No copy of 'images/base.tar' can be had")
+    page.wait_for_text("'images/base.tar' is unavailable")
     page.click("Delete…")
     page.click("Delete")
     page.wait_for_text("Deleted images/base.tar")

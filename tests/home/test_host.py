@@ -1,4 +1,4 @@
-"""Which home a host uses when several hosts see the same directory."""
+"""Tests for choosing a home when several hosts share a directory."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SwitchHost = Callable[[str], None]
 
 
 @pytest.fixture(autouse=True)
-def usual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def default_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the default home of a host that shares nothing."""
     monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "my data"))
@@ -59,60 +59,64 @@ def forge_holder(home: Home, **changes: object) -> None:
 
 @pytest.mark.parametrize("kind", ["nfs4", "lustre", "fuse.sshfs"])
 def test_default_home_is_per_host_when_on_network_file_system(
-    usual: Path, switch_host: SwitchHost, kind: str
+    default_home: Path, switch_host: SwitchHost, kind: str
 ) -> None:
-    mount(usual.parent, kind)
+    mount(default_home.parent, kind)
     homes = []
     for name in ("one", "two", "one", "two"):
         switch_host(name)
         homes.append(run_node_once())
-    assert homes == [usual / "host-one", usual / "host-two"] * 2
+    assert homes == [default_home / "host-one", default_home / "host-two"] * 2
 
 
-def test_default_home_is_usual_when_local_disk_is_mounted_below_nfs(usual: Path) -> None:
-    mount(usual.parent.parent, "nfs")
-    mount(usual.parent, "xfs")
-    assert run_node_once() == usual
+def test_default_home_is_not_per_host_when_local_disk_is_mounted_below_nfs(
+    default_home: Path,
+) -> None:
+    mount(default_home.parent.parent, "nfs")
+    mount(default_home.parent, "xfs")
+    assert run_node_once() == default_home
 
 
-def test_default_home_stays_when_moved_to_network_file_system(usual: Path) -> None:
+def test_default_home_stays_when_moved_to_network_file_system(default_home: Path) -> None:
     run_node_once()
-    mount(usual.parent, "nfs")
-    assert resolve_home(None).path == usual
+    mount(default_home.parent, "nfs")
+    assert resolve_home(None).path == default_home
 
 
 def test_default_home_stays_per_host_when_other_host_stops(
-    usual: Path, switch_host: SwitchHost
+    default_home: Path, switch_host: SwitchHost
 ) -> None:
     switch_host("one")
     with resolve_home(None).lock_node():
         switch_host("two")
-        assert run_node_once() == usual / "host-two"
-    assert resolve_home(None).path == usual / "host-two"
+        assert run_node_once() == default_home / "host-two"
+    assert resolve_home(None).path == default_home / "host-two"
     switch_host("one")
-    assert resolve_home(None).path == usual
+    assert resolve_home(None).path == default_home
 
 
 def test_default_home_is_per_host_when_another_host_has_one(
-    usual: Path, switch_host: SwitchHost
+    default_home: Path, switch_host: SwitchHost
 ) -> None:
     switch_host("one")
     with resolve_home(None).lock_node():
         switch_host("two")
         run_node_once()
     switch_host("three")
-    assert run_node_once() == usual / "host-three"
+    assert run_node_once() == default_home / "host-three"
 
 
-def test_default_home_stays_when_host_is_renamed(usual: Path, switch_host: SwitchHost) -> None:
+def test_default_home_stays_when_host_is_renamed(
+    default_home: Path, switch_host: SwitchHost
+) -> None:
     switch_host("old")
     run_node_once()
     switch_host("new")
-    assert run_node_once() == usual
+    assert run_node_once() == default_home
 
 
-def test_running_node_is_local_when_host_is_renamed(usual: Path) -> None:
-    home = Home(usual)
+def test_running_node_is_local_when_host_is_renamed(default_home: Path) -> None:
+    home = Home(default_home)
     with home.lock_node():
         forge_holder(home, host="old")
         home.check_host()
@@ -128,22 +132,24 @@ def test_member_is_refused_when_other_host_took_its_home(switch_host: SwitchHost
             Cache().tasks()
 
 
-def test_unpickled_cache_uses_home_of_its_own_host(usual: Path, switch_host: SwitchHost) -> None:
-    mount(usual.parent, "nfs")
+def test_unpickled_cache_uses_home_of_its_own_host(
+    default_home: Path, switch_host: SwitchHost
+) -> None:
+    mount(default_home.parent, "nfs")
     switch_host("one")
     pickled = pickle.dumps(Cache())
     switch_host("two")
-    assert repr(pickle.loads(pickled)) == repr(Cache(usual / "host-two"))
+    assert repr(pickle.loads(pickled)) == repr(Cache(default_home / "host-two"))
 
 
 def test_store_warning_is_logged_when_on_network_file_system(
-    usual: Path, caplog: pytest.LogCaptureFixture
+    default_home: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    mount(usual.parent, "nfs")
+    mount(default_home.parent, "nfs")
     try:
-        assert main(["--home", str(usual), "node", "start"]) == 0
+        assert main(["--home", str(default_home), "node", "start"]) == 0
     finally:
-        main(["--home", str(usual), "node", "stop"])
+        main(["--home", str(default_home), "node", "stop"])
     assert "network file system" in caplog.text
 
 
@@ -152,13 +158,15 @@ def test_store_warning_is_logged_when_on_network_file_system(
     ["node start", "node restart", "node stop", "node drain", "node status", "cluster init", "ls"],
 )
 def test_command_is_refused_when_host_of_same_name_holds_home(
-    usual: Path, capsys: pytest.CaptureFixture[str], command: str
+    default_home: Path, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
-    home = Home(usual)
+    home = Home(default_home)
     with home.lock_node():
         home.write_running_node(RunningNode(os.getpid(), "background", "ready"))
         forge_holder(home, boot_id="another", pid=2**22 + 1)
-        assert main(["--home", str(usual), "--json", *command.split()]) == HomeInUse.exit_code
+        assert (
+            main(["--home", str(default_home), "--json", *command.split()]) == HomeInUse.exit_code
+        )
     assert json.loads(capsys.readouterr().err.splitlines()[-1])["error"]["code"] == HomeInUse.code
 
 
@@ -172,13 +180,13 @@ def test_command_is_refused_when_host_of_same_name_holds_home(
     ],
 )
 def test_stop_spares_process_when_only_pid_matches(
-    usual: Path, monkeypatch: pytest.MonkeyPatch, difference: dict[str, object]
+    default_home: Path, monkeypatch: pytest.MonkeyPatch, difference: dict[str, object]
 ) -> None:
     monkeypatch.setattr("gossipcache.client.autostart.START_TIMEOUT_S", 0.0)
     monkeypatch.setattr("gossipcache.cli.node.KILL_TIMEOUT_S", 0.1)
-    home = Home(usual)
+    home = Home(default_home)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander, home.lock_node():
         home.write_running_node(RunningNode(bystander.pid, "background"))
         forge_holder(home, **host.identify_process(bystander.pid)._asdict() | difference)
-        assert main(["--home", str(usual), "node", "stop"]) == HomeInUse.exit_code
+        assert main(["--home", str(default_home), "node", "stop"]) == HomeInUse.exit_code
     assert bystander.returncode == 0

@@ -214,7 +214,7 @@ def test_export_error_blames_destination_when_its_disk_is_full() -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
         fill_disk(world, name, free_bytes=SIZE // 2)
-        with pytest.raises(NoSpace, match="do not fit on the disk of the output"):
+        with pytest.raises(NoSpace, match="destination disk"):
             await world.run_on(name, lambda node: node.export(make_export_request("report", "out")))
         assert list_outputs(world, name) == []
 

@@ -1,18 +1,18 @@
-// What a user can do with tasks.
+// Actions on tasks: download, import, replace, push, pin and delete.
 
 import { call, taskPath, token, upload } from "./api.js";
-import { fail, form, tell } from "./dialogs.js";
-import { bytes, counted, h, name } from "./elements.js";
+import { fail, form, notify } from "./dialogs.js";
+import { bytes, formatCount, h, name } from "./elements.js";
 
 function changed() {
   dispatchEvent(new Event("changed"));
 }
 
-function titled(task) {
+function taskTitle(task) {
   return h("strong", {}, name(task.tag ? `${task.cid} tag ${task.tag}` : task.cid));
 }
 
-// The browser saves the content. It sends the token in a form, since a link would show it.
+// Download by submitting a form, because a link would expose the token in its URL.
 export function save(task) {
   const fields = { token: token.get(), cid: task.cid, tag: task.tag };
   const sent = h("form", { method: "post", action: "save", target: "saving", hidden: true },
@@ -20,11 +20,11 @@ export function save(task) {
   document.body.append(sent);
   sent.submit();
   sent.remove();
-  tell("The browser saves ", titled(task), ".");
+  notify("Downloading ", taskTitle(task), ".");
 }
 
 document.querySelector("#saving").addEventListener("load", (event) => {
-  const text = event.target.contentDocument?.body.textContent; // Only an error is shown there.
+  const text = event.target.contentDocument?.body.textContent; // Only error responses load in the frame.
   if (text) fail(JSON.parse(text).error);
 });
 
@@ -33,29 +33,29 @@ export function importFile() {
 }
 
 export function replace(task) {
-  return send({ title: "Replace the content", submit: "Replace", name: task, isNew: false, query: { replace: true, if_digest: task.digest } });
+  return send({ title: "Replace content", submit: "Replace", name: task, isNew: false, query: { replace: true, if_digest: task.digest } });
 }
 
 function send({ title, submit, name: { cid, tag }, isNew = true, query = {} }) {
   const fields = [
     h("label", { class: "file" }, "File", h("input", { type: "file", name: "file", required: true })),
-    h("label", {}, "Name", h("input", { name: "cid", value: cid, readonly: !isNew, placeholder: "the digest of the content", autocomplete: "off", spellcheck: "false" })),
+    h("label", {}, "Name", h("input", { name: "cid", value: cid, readonly: !isNew, placeholder: "defaults to the content's digest", autocomplete: "off", spellcheck: "false" })),
     h("label", {}, "Tag", h("input", { name: "tag", value: tag, readonly: !isNew, placeholder: "none", autocomplete: "off", spellcheck: "false" })),
     h("label", {}, "Copies", h("input", { name: "copies", type: "number", min: 1, max: 1000, value: 2 })),
-    isNew ? h("label", { class: "tick" }, h("input", { type: "checkbox", name: "replace", value: "true" }), "Replace other content with this name") : null,
+    isNew ? h("label", { class: "tick" }, h("input", { type: "checkbox", name: "replace", value: "true" }), "Replace if the name already exists") : null,
   ];
-  const about = isNew ? null : "Every reader gets the old content or the new one. This fails if somebody else replaces the content first.";
-  return form({ title, about, fields, submit, run: async (given, progress, signal) => {
-    const file = given.get("file");
-    const wanted = { ...Object.fromEntries(["cid", "tag", "copies", "replace"].map((field) => [field, given.get(field)])), path: file.name, ...query };
-    const told = await upload(wanted, file, (done) => progress(
+  const about = isNew ? null : "The replacement is atomic. It fails if someone else replaces the content first.";
+  return form({ title, about, fields, submit, run: async (values, progress, signal) => {
+    const file = values.get("file");
+    const wanted = { ...Object.fromEntries(["cid", "tag", "copies", "replace"].map((field) => [field, values.get(field)])), path: file.name, ...query };
+    const result = await upload(wanted, file, (done) => progress(
       h("progress", { max: file.size || 1, value: done }),
-      h("span", {}, done < file.size ? `${bytes(done)} of ${bytes(file.size)}` : "The node makes the copies…"),
+      h("span", {}, done < file.size ? `${bytes(done)} of ${bytes(file.size)}` : "Creating copies…"),
     ), signal).catch((error) => {
-      if (isNew && error.code === "conflict") error.hint = "tick the box to replace it";
+      if (isNew && error.code === "conflict") error.hint = "select the checkbox to replace it";
       throw error;
     });
-    tell(isNew ? "Imported " : "Replaced ", titled(told), `: ${bytes(told.size)}, ${counted(told.copies, "copy", "copies")}.`, ...told.warnings.map((one) => ` ${one}.`));
+    notify(isNew ? "Imported " : "Replaced ", taskTitle(result), `: ${bytes(result.size)}, ${formatCount(result.copies, "copy", "copies")}.`, ...result.warnings.map((one) => ` ${one}.`));
     changed();
   } });
 }
@@ -72,18 +72,18 @@ export async function push(task) {
   ];
   return form({
     title: "Push to other nodes",
-    about: h("span", {}, "Copies ", titled(task), " to:"),
+    about: h("span", {}, "Copy ", taskTitle(task), " to:"),
     fields: [h("fieldset", { class: "choices" }, ...choices.map(([value, text]) => h("label", {}, h("input", { type: "checkbox", name: "to", value }), name(text))))],
     submit: "Push",
-    run: async (given, progress) => {
-      const told = await call("POST", taskPath(task, "push"), {
-        body: { tag: task.tag, to: given.getAll("to") },
+    run: async (values, progress) => {
+      const result = await call("POST", taskPath(task, "push"), {
+        body: { tag: task.tag, to: values.getAll("to") },
         onProgress: (news) => progress(h("progress", { max: news.total_bytes || 1, value: news.done_bytes }),
           h("span", {}, news.waits_for || `${bytes(news.done_bytes)} of ${bytes(news.total_bytes)}`)),
       });
-      const missing = told.copies.filter((one) => one.state === "missing");
-      tell(`${counted(told.copies.length - missing.length, "node has", "nodes have")} `, titled(task), ".");
-      for (const one of missing) fail({ message: `${one.name} did not get the content: ${one.cause}`, hint: "" });
+      const missing = result.copies.filter((one) => one.state === "missing");
+      notify(`${formatCount(result.copies.length - missing.length, "node has", "nodes have")} `, taskTitle(task), ".");
+      for (const one of missing) fail({ message: `${one.name} did not receive a copy: ${one.cause}`, hint: "" });
       changed();
     },
   });
@@ -92,7 +92,7 @@ export async function push(task) {
 export async function pin(task) {
   try {
     await call(task.local.pinned ? "DELETE" : "PUT", taskPath(task, "pin"), { query: { tag: task.tag } });
-    tell(titled(task), task.local.pinned ? " is no longer pinned." : " stays on this node.");
+    notify(taskTitle(task), task.local.pinned ? " is no longer pinned." : " is pinned on this node.");
     changed();
   } catch (error) {
     fail(error);
@@ -102,13 +102,13 @@ export async function pin(task) {
 export function remove(task) {
   return form({
     title: "Delete everywhere?",
-    about: h("span", {}, titled(task), ` is deleted on all nodes: ${counted(task.holders.length, "copy", "copies")}. This cannot be undone.`),
+    about: h("span", {}, taskTitle(task), ` will be deleted from all nodes (${formatCount(task.holders.length, "copy", "copies")}). This cannot be undone.`),
     submit: "Delete",
     isDangerous: true,
     run: async () => {
-      const told = await call("DELETE", taskPath(task), { query: { tag: task.tag, digest: task.digest ?? null } });
-      const late = told.copies.filter((one) => !one.dropped).map((one) => one.name);
-      tell("Deleted ", titled(task), ".", late.length ? ` These nodes drop their copy later: ${late.join(", ")}.` : "");
+      const result = await call("DELETE", taskPath(task), { query: { tag: task.tag, digest: task.digest ?? null } });
+      const late = result.copies.filter((one) => !one.dropped).map((one) => one.name);
+      notify("Deleted ", taskTitle(task), ".", late.length ? ` These nodes will remove their copies later: ${late.join(", ")}.` : "");
       location.hash = "#/tasks";
       changed();
     },

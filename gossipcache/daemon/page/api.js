@@ -1,4 +1,4 @@
-// Calls the node. The paths are those of the control API (docs/reference/control-api.md).
+// A client for the node's control API; see docs/reference/control-api.md.
 
 const TOKEN = "gossipcache-token";
 
@@ -10,14 +10,14 @@ class NodeError extends Error {
   }
 }
 
-// The token stays in this tab, and is gone when the tab closes.
+// sessionStorage limits the token to this tab, and discards it when the tab closes.
 export const token = {
   get: () => sessionStorage.getItem(TOKEN) ?? "",
   set: (text) => sessionStorage.setItem(TOKEN, text),
   forget: () => sessionStorage.removeItem(TOKEN),
 };
 
-const AWAY = { code: "away", message: "the node does not answer", hint: "see that it runs: gossipcache node status" };
+const UNREACHABLE = { code: "away", message: "the node is not responding", hint: "run 'gossipcache node status'" };
 
 function target(path, query) {
   const given = Object.entries(query).filter(([, value]) => value !== "" && value !== false && value !== null);
@@ -28,14 +28,14 @@ function headers() {
   return token.get() ? { Authorization: `Bearer ${token.get()}` } : {};
 }
 
-// The answer in JSON. Of an answer in lines, the last one counts; `onProgress` gets the others.
+// Return the JSON response. In a streamed response the last line is the result, and the others go to `onProgress`.
 export async function call(method, path, { query = {}, body, onProgress } = {}) {
   let text = "";
   try {
-    const answer = await fetch(target(path, query), {
+    const response = await fetch(target(path, query), {
       method, headers: headers(), body: body && JSON.stringify(body), credentials: "omit",
     });
-    const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (;;) {
       const { value, done } = await reader.read();
       if (done) break;
@@ -43,15 +43,15 @@ export async function call(method, path, { query = {}, body, onProgress } = {}) 
       if (onProgress) text = takeProgress(text, onProgress);
     }
   } catch {
-    throw new NodeError(AWAY);
+    throw new NodeError(UNREACHABLE);
   }
   return result(text);
 }
 
-// Sends a file. `onProgress` gets the number of bytes that have left.
+// Upload a file. `onProgress` receives the number of bytes sent so far.
 export function upload(query, file, onProgress, signal) {
   return new Promise((resolve, reject) => {
-    const request = new XMLHttpRequest(); // fetch() does not tell how much has left.
+    const request = new XMLHttpRequest(); // fetch() does not report upload progress.
     request.open("POST", target("tasks", query));
     for (const [name, value] of Object.entries(headers())) request.setRequestHeader(name, value);
     request.setRequestHeader("Content-Type", "application/octet-stream");
@@ -63,8 +63,8 @@ export function upload(query, file, onProgress, signal) {
         reject(error);
       }
     };
-    request.onerror = () => reject(new NodeError(AWAY));
-    request.onabort = () => reject(new NodeError({ code: "interrupted", message: "the import was stopped", hint: "" }));
+    request.onerror = () => reject(new NodeError(UNREACHABLE));
+    request.onabort = () => reject(new NodeError({ code: "interrupted", message: "the import was cancelled", hint: "" }));
     signal.addEventListener("abort", () => request.abort());
     request.send(file);
   });
@@ -88,7 +88,7 @@ function result(text) {
   try {
     value = JSON.parse(lines.at(-1));
   } catch {
-    throw new NodeError({ ...AWAY, message: "the node ended in the middle of its answer" });
+    throw new NodeError({ ...UNREACHABLE, message: "the node's response was truncated" });
   }
   if (value.error) throw new NodeError(value.error);
   return value.result ?? value;

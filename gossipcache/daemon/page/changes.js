@@ -1,7 +1,7 @@
-// The view of who has published, replaced and deleted what.
+// The Changes view: recent imports, replacements and deletions.
 
 import { call } from "./api.js";
-import { age, h, named, node, scrolled, show, silence } from "./elements.js";
+import { age, h, named, node, scrollableTable, show, incompleteWarning } from "./elements.js";
 
 const STATES = { published: "good", replaced: "warn", deleted: "bad" };
 
@@ -10,13 +10,13 @@ let rows, rest;
 export function frame() {
   rows = h("tbody");
   rest = h("div", { class: "rest" });
-  return [scrolled("changes", ["Age", "Node", "Change", "Task", "Content"], rows, rest)];
+  return [scrollableTable("changes", ["Age", "Node", "Change", "File", "Digest"], rows, rest)];
 }
 
 export async function refresh() {
   const { changes, silent } = await call("GET", "changes");
   show(rows, ...changes.map(row));
-  show(rest, silence("changes", silent), changes.length ? null : h("p", { class: "empty" }, "Nobody has published anything yet."));
+  show(rest, incompleteWarning("changes", silent), changes.length ? null : h("p", { class: "empty" }, "No changes yet."));
 }
 
 function row(change) {

@@ -1,26 +1,26 @@
-// Forms in dialogs, and messages.
+// Modal forms and notifications.
 
 import { h, show } from "./elements.js";
 
-const TOLD_MS = 8000;
+const NOTIFICATION_MS = 8000;
 
-// Shows what has happened.
-export function tell(...text) {
-  const message = h("div", { class: "message" }, h("p", {}, ...text), closer());
+// Show a notification that disappears automatically.
+export function notify(...text) {
+  const message = h("div", { class: "message" }, h("p", {}, ...text), closeButton());
   document.querySelector("#messages").append(message);
-  setTimeout(() => message.remove(), TOLD_MS);
+  setTimeout(() => message.remove(), NOTIFICATION_MS);
 }
 
-// Shows an error until the user closes it.
+// Show an error until the user dismisses it.
 export function fail(error) {
   const messages = document.querySelector("#messages");
-  const message = h("div", { class: "message error" }, h("p", {}, ...described(error)), closer());
+  const message = h("div", { class: "message error" }, h("p", {}, ...renderError(error)), closeButton());
   const isShown = [...messages.children].some((one) => one.isEqualNode(message));
   if (!isShown) messages.append(message);
 }
 
-// An error in sentences.
-export function described(error) {
+// Render an error's message and hint as sentences.
+export function renderError(error) {
   return [h("strong", {}, sentence(error.message)), h("span", {}, error.hint ? ` ${sentence(error.hint)}` : "")];
 }
 
@@ -28,13 +28,13 @@ export function sentence(text) {
   return `${text[0].toUpperCase()}${text.slice(1)}.`;
 }
 
-function closer() {
+function closeButton() {
   return h("button", { class: "quiet", "aria-label": "Close", onclick: (event) => event.target.parentElement.remove() }, "×");
 }
 
-// Asks by a dialog. `run` gets the FormData, a function that shows progress, and a signal that is
-// set if the user stops the work. Its errors are shown in the dialog, which then stays open.
-// Returns when the dialog has closed.
+// Show a modal form. On submit, `run` receives the FormData, a progress callback and an AbortSignal
+// that fires if the user cancels. If `run` throws, the dialog stays open and shows the error.
+// The returned promise resolves when the dialog closes.
 export function form({ title, about, problem, fields = [], submit, isDangerous = false, mayCancel = true, run }) {
   const stopping = new AbortController();
   const trouble = h("p", { class: "error", role: "alert" }, problem ?? "");
@@ -49,15 +49,15 @@ export function form({ title, about, problem, fields = [], submit, isDangerous =
   async function begin(event) {
     event.preventDefault();
     trouble.replaceChildren();
-    const given = new FormData(body);
+    const values = new FormData(body);
     send.disabled = true;
     try {
-      await run(given, (...news) => show(progress, ...news), stopping.signal);
+      await run(values, (...news) => show(progress, ...news), stopping.signal);
       dialog.close();
     } catch (error) {
       if (!error.code) throw error;
       show(progress);
-      trouble.replaceChildren(...described(error));
+      trouble.replaceChildren(...renderError(error));
     } finally {
       send.disabled = false;
     }

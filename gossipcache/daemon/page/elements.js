@@ -1,9 +1,9 @@
-// Builds the page. Names come from strangers, so all text becomes text nodes, never HTML.
+// DOM helpers. Names are untrusted, so all text is inserted as text nodes, never as HTML.
 
 const SVG = "http://www.w3.org/2000/svg";
 const SVG_TAGS = new Set(["svg", "path", "circle", "title"]);
 
-// An element. Attributes that are null or false are left out; `on…` adds a listener.
+// Create an element. Null and false attributes are omitted; `on…` adds a listener.
 export function h(tag, attributes = {}, ...children) {
   const element = SVG_TAGS.has(tag) ? document.createElementNS(SVG, tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
@@ -16,9 +16,9 @@ export function h(tag, attributes = {}, ...children) {
   return element;
 }
 
-// Makes the children of `parent` equal to `fresh`. Elements that stay keep their focus, and rows
-// are told apart by `data-key`. Listeners of `fresh` are lost if an old element stays, so live
-// parts use links and `data-do`.
+// Reconcile the children of `parent` with `fresh`, matching rows by `data-key`. Existing elements
+// are reused to preserve focus. That discards the listeners in `fresh`, so content that is refreshed
+// uses links and `data-do` instead.
 export function show(parent, ...fresh) {
   const keyed = new Map();
   for (const child of parent.children) if (child.dataset.key) keyed.set(child.dataset.key, child);
@@ -50,7 +50,7 @@ function update(old, next) {
   show(old, ...next.childNodes);
 }
 
-// Words for numbers
+// Formatting
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
@@ -63,7 +63,7 @@ export function bytes(count) {
   return `${unit && count < 100 ? count.toFixed(1) : Math.round(count)} ${UNITS[unit]}`;
 }
 
-export function counted(count, one, more = `${one}s`) {
+export function formatCount(count, one, more = `${one}s`) {
   return `${count.toLocaleString("en")} ${count === 1 ? one : more}`;
 }
 
@@ -78,25 +78,25 @@ export function duration(seconds) {
   return "";
 }
 
-// The age of a time in seconds since 1970. The exact time is in the tooltip.
+// Render the age of a Unix timestamp, with the exact time as a tooltip.
 export function age(at, after = "") {
   const exact = new Date(at * 1000);
   return h("time", { datetime: exact.toISOString(), title: exact.toLocaleString() },
     duration(Date.now() / 1000 - at) + after);
 }
 
-// A node. Its id is in the tooltip.
+// Render a node's name, with its id as a tooltip.
 export function node({ node: id, name: called }) {
   return name(called === id ? id.slice(0, 12) : called, { title: id });
 }
 
-// A name that somebody has chosen. Characters that would hide or reorder others are written out.
+// Render an untrusted name, escaping control characters that could hide or reorder text.
 export function name(text, attributes = {}) {
   const shown = text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (one) => `\\u{${one.codePointAt(0).toString(16)}}`);
   return h("bdi", { title: shown, ...attributes }, shown);
 }
 
-// The name of a task with its tag, as a link to it.
+// Render a link to a task, followed by its tag.
 export function named({ cid, tag }, attributes = {}) {
   return h("div", { class: "named" }, h("a", { href: address({ cid, tag }), ...attributes }, name(cid)),
     tag ? name(tag, { class: "tag" }) : null);
@@ -106,15 +106,15 @@ export function address({ cid, tag }) {
   return `#/tasks?${new URLSearchParams({ cid, tag })}`;
 }
 
-// A table that scrolls, with `rest` below its rows.
-export function scrolled(kind, titles, rows, rest = null) {
+// Render a scrollable table, with `rest` below its rows.
+export function scrollableTable(kind, titles, rows, rest = null) {
   return h("div", { class: "scroll" }, h("table", { class: kind },
     h("thead", {}, h("tr", {}, ...titles.map((title) => h("th", { scope: "col" }, title)))), rows), rest);
 }
 
-// A note if schedulers do not answer, so that some of `what` can be missing.
-export function silence(what, silent) {
+// Render a warning that the list of `what` may be incomplete, if any scheduler did not respond.
+export function incompleteWarning(what, silent) {
   if (!silent.length) return null;
-  return h("p", { class: "note" }, `Some ${what} can be missing, since these schedulers do not answer: `,
+  return h("p", { class: "note" }, `Some ${what} may be missing because these schedulers are not responding: `,
     ...silent.flatMap((one, at) => [at ? ", " : "", node(one)]));
 }

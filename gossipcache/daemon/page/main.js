@@ -1,16 +1,16 @@
-// Signs in, shows the view that the address names, and keeps it up to date.
+// The entry point: sign in, route by URL fragment, and refresh the current view periodically.
 
 import { call, token } from "./api.js";
 import * as changes from "./changes.js";
-import { counted, h, node, show } from "./elements.js";
+import { formatCount, h, node, show } from "./elements.js";
 import * as members from "./members.js";
 import { fail, form } from "./dialogs.js";
 import * as tasks from "./tasks.js";
 import * as transfers from "./transfers.js";
 
 const VIEWS = { tasks, transfers, changes, members };
-const AGAIN_MS = 2000;
-const LOAD_SHARE = 20; // A view that takes long to load is loaded more rarely: a twentieth of the time.
+const REFRESH_INTERVAL_MS = 2000;
+const REFRESH_BACKOFF_FACTOR = 20; // Refresh slow views less often, so that loading takes at most 1/20 of the time.
 
 const main = document.querySelector("#main");
 let wake = () => {};
@@ -24,26 +24,26 @@ async function signIn(problem) {
   token.forget();
   await form({
     title: "Sign in",
-    about: "Give a token of this gateway. It stays in this tab, and is gone when the tab closes.",
+    about: "Enter an access token for this gateway. It is stored only until you close this tab.",
     problem,
     fields: [h("label", {}, "Token", h("input", { name: "token", type: "password", required: true, autocomplete: "current-password" }))],
     submit: "Sign in",
     mayCancel: false,
-    run: async (given) => {
-      token.set(given.get("token").trim());
-      await findRight();
+    run: async (values) => {
+      token.set(values.get("token").trim());
+      await loadPermission();
     },
   });
 }
 
-async function findRight() {
+async function loadPermission() {
   try {
     const { right } = await call("GET", "right");
-    document.documentElement.dataset.right = right; // By this the style hides what needs another token.
+    document.documentElement.dataset.right = right; // The stylesheet hides actions that this token does not permit.
   } catch (error) {
     if (error.code === "token") {
       token.forget();
-      Object.assign(error, { message: "this is no token of the gateway", hint: "the file that --gateway-tokens names has them" });
+      Object.assign(error, { message: "invalid token", hint: "use a token from the --gateway-tokens file" });
     }
     throw error;
   }
@@ -59,13 +59,13 @@ async function showHealth() {
   document.title = `${status.name} · gossipcache`;
   show(document.querySelector("#health"),
     h("span", { class: `dot ${state}` }),
-    h("span", {}, away.length ? `${alive} of ${counted(alive + away.length, "node")} alive` : `${counted(alive, "node")} alive`),
+    h("span", {}, away.length ? `${alive} of ${formatCount(alive + away.length, "node")} alive` : `${formatCount(alive, "node")} alive`),
     h("span", { class: "here" }, "on ", node({ node: status.id, name: status.name })));
   show(document.querySelector("#notes"),
     ...problems.map((one) => h("p", { class: "note" }, h("strong", {}, one.message), one.hint && ` ${one.hint}`)));
 }
 
-function showAway(error) {
+function showUnreachable(error) {
   show(document.querySelector("#health"), h("span", { class: "dot bad" }), h("span", {}, error.message));
 }
 
@@ -86,10 +86,10 @@ async function run() {
       await Promise.all([showHealth(), view.refresh(query)]);
     } catch (error) {
       if (error.code === "token") await signIn("The token is no longer valid.");
-      else if (error.code === "away") showAway(error);
+      else if (error.code === "away") showUnreachable(error);
       else fail(error);
     }
-    const pause = Math.max(AGAIN_MS, LOAD_SHARE * (performance.now() - begun));
+    const pause = Math.max(REFRESH_INTERVAL_MS, REFRESH_BACKOFF_FACTOR * (performance.now() - begun));
     await Promise.race([changed, new Promise((resolve) => setTimeout(resolve, pause))]);
     if (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
   }
@@ -111,7 +111,7 @@ addEventListener("keydown", (event) => {
 });
 
 try {
-  await findRight();
+  await loadPermission();
 } catch (error) {
   if (error.code === "token") await signIn();
   else fail(error);

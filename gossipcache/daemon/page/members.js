@@ -1,7 +1,7 @@
-// The view of the nodes: zones, the ring of the schedulers, and a list.
+// The Members view: zones, the scheduler ring and a table of nodes.
 
 import { call } from "./api.js";
-import { counted, h, name, scrolled, show } from "./elements.js";
+import { formatCount, h, name, scrollableTable, show } from "./elements.js";
 
 const COLOURS = 8; // See `.part-0` and so on in console.css.
 const STATES = { alive: "good", suspect: "warn", dead: "bad", left: "off" };
@@ -11,7 +11,7 @@ let overview, rows;
 export function frame() {
   overview = h("div", { class: "cards" });
   rows = h("tbody");
-  return [overview, scrolled("members", ["Node", "State", "Zone", "Role", "Records", "Address"], rows)];
+  return [overview, scrollableTable("members", ["Node", "State", "Zone", "Role", "Records", "Address"], rows)];
 }
 
 export async function refresh() {
@@ -39,12 +39,12 @@ function zones(members) {
   const lines = [...found].map(([zone, all]) => {
     const alive = all.filter((one) => one.state === "alive").length;
     return h("li", { "data-key": `zone ${zone}` }, h("span", { class: `dot ${alive === all.length ? "good" : "warn"}` }),
-      zone ? name(zone) : "no zone", h("span", { class: "number" }, alive === all.length ? counted(alive, "node") : `${alive} of ${all.length} alive`));
+      zone ? name(zone) : "no zone", h("span", { class: "number" }, alive === all.length ? formatCount(alive, "node") : `${alive} of ${all.length} alive`));
   });
   return h("section", { "data-key": "zones" }, h("h2", {}, "Zones"), h("ul", {}, ...lines));
 }
 
-// The ring as a circle. Each scheduler owns several arcs, which are drawn as one.
+// Draw the ring as a donut chart, merging each scheduler's arcs into one.
 function drawn(shares) {
   let from = 0;
   const arcs = shares.map((one) => {
@@ -57,7 +57,7 @@ function drawn(shares) {
   const lines = shares.slice(0, COLOURS).map((one) => h("li", { "data-key": one.id },
     h("span", { class: `dot part-${one.colour}` }), name(one.name), h("span", { class: "number" }, percent(one.share))));
   const more = shares.length > COLOURS ? h("li", { class: "faint" }, `and ${shares.length - COLOURS} more`) : null;
-  return h("section", { class: "ring", "data-key": "ring" }, h("h2", {}, "Ring of schedulers"),
+  return h("section", { class: "ring", "data-key": "ring" }, h("h2", {}, "Scheduler ring"),
     h("div", {}, h("svg", { viewBox: "0 0 42 42", "aria-hidden": "true" }, ...arcs), h("ul", {}, ...lines, more)));
 }
 

@@ -1,9 +1,9 @@
-// One task: what it is, which nodes have it, and its versions.
+// The details panel for one task: its metadata, copies and versions.
 
 import { call, taskPath } from "./api.js";
-import { age, bytes, counted, h, name, node, show } from "./elements.js";
+import { age, bytes, formatCount, h, name, node, show } from "./elements.js";
 import * as actions from "./actions.js";
-import { described, sentence } from "./dialogs.js";
+import { renderError, sentence } from "./dialogs.js";
 
 const ACTIONS = {
   save: { title: "Download", run: actions.save },
@@ -13,9 +13,9 @@ const ACTIONS = {
   remove: { title: "Delete…", run: actions.remove, needsWrite: true },
 };
 
-let shown = null; // The last answer, for the actions.
+let shown = null; // The latest response, which the action buttons operate on.
 
-// Draws `task` into `panel`, or hides the panel if it is null.
+// Render `task` in `panel`, or hide the panel if `task` is null.
 export async function draw(panel, task) {
   panel.hidden = task === null;
   if (task === null) return;
@@ -24,14 +24,14 @@ export async function draw(panel, task) {
     panel.dataset.task = key;
     panel.onclick = act;
     shown = null;
-    panel.replaceChildren(...title(task), h("p", { class: "faint" }, "Asking the cluster…"));
+    panel.replaceChildren(...title(task), h("p", { class: "faint" }, "Loading…"));
     panel.scrollTop = 0;
   }
   const query = { tag: task.tag };
   const [found, past] = await Promise.allSettled([
     call("GET", taskPath(task), { query }), call("GET", taskPath(task, "history"), { query }),
   ]);
-  if (panel.dataset.task !== key) return; // Another task was chosen meanwhile.
+  if (panel.dataset.task !== key) return; // The selection changed while we were waiting.
   shown = found.value ?? (past.value ? { ...task, holders: [] } : null);
   show(panel, ...title(task), ...(found.value ? about(shown) : missing(found.reason)),
     ...(past.value ? versions(past.value.versions) : []));
@@ -48,8 +48,8 @@ function title(task) {
 }
 
 function missing(error) {
-  const isLost = error.code === "unreachable"; // The content can be gone for ever, and its name can go too.
-  return [h("p", { class: "error" }, ...described(error)),
+  const isLost = error.code === "unreachable"; // The content may be lost for good, so allow deleting the entry.
+  return [h("p", { class: "error" }, ...renderError(error)),
     isLost ? h("div", { class: "actions" }, button("remove")) : null];
 }
 
@@ -64,8 +64,8 @@ function button(key, task) {
 function about(task) {
   const called = (id) => node({ node: id, name: task.names[id] ?? id });
   const facts = {
-    Size: `${bytes(task.size)} in ${counted(task.pieces, "piece")}`,
-    Kind: task.kind === "tree" ? "folder" : "file",
+    Size: `${bytes(task.size)} in ${formatCount(task.pieces, "piece")}`,
+    Kind: task.kind === "tree" ? "directory" : "file",
     Digest: h("code", {}, task.digest),
     "Published by": called(task.publisher),
     Record: h("span", {}, ...[task.owner, ...task.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
@@ -77,13 +77,13 @@ function about(task) {
     h("dl", {}, ...Object.entries(facts).flatMap(([term, fact]) => [h("dt", {}, term), h("dd", {}, fact)])),
     h("h3", {}, `Copies (${task.holders.filter((one) => one.complete).length})`),
     task.holders.length ? h("ul", { class: "holding" }, ...task.holders.map((one) => holder(one, task)))
-      : h("p", { class: "error" }, "No node that can be reached has this content."),
+      : h("p", { class: "error" }, "No reachable node has a copy."),
   ];
 }
 
 function holder(one, task) {
   const state = one.reachable ? (one.complete ? "good" : "warn") : "bad";
-  const said = !one.reachable ? "cannot be reached" : one.complete ? "complete" : `${Math.floor((100 * one.pieces) / task.pieces)} %`;
+  const said = !one.reachable ? "unreachable" : one.complete ? "complete" : `${Math.floor((100 * one.pieces) / task.pieces)} %`;
   return h("li", { "data-key": one.node }, h("span", { class: `dot ${state}` }), name(one.name, { title: `${one.node} at ${one.address}` }),
     one.complete ? null : h("progress", { max: task.pieces, value: one.pieces }), h("span", { class: "number" }, said));
 }

@@ -1,15 +1,15 @@
-// The view of all tasks, with one of them beside the list.
+// The Files view: a table of all tasks, with a details panel for the selected one.
 
 import { call } from "./api.js";
-import { address, age, bytes, counted, h, named, node, show, silence } from "./elements.js";
+import { address, age, bytes, formatCount, h, named, node, show, incompleteWarning } from "./elements.js";
 import { importFile } from "./actions.js";
 import { draw as drawTask } from "./task.js";
 
-const MOST = 20000; // So many tasks are kept here. Beyond that, the node searches by the first letters.
-const STEP = 200; // So many rows are drawn, and more on request.
+const MAX_TASKS = 20000; // Beyond this many tasks, search falls back to a prefix query on the node.
+const PAGE_ROWS = 200; // Rows rendered initially, and added by each "Show more".
 
 const COLUMNS = {
-  name: { title: "Task", compare: (a, b) => compareText(a.cid, b.cid) || compareText(a.tag, b.tag) },
+  name: { title: "Name", compare: (a, b) => compareText(a.cid, b.cid) || compareText(a.tag, b.tag) },
   size: { title: "Size", compare: (a, b) => b.size - a.size },
   copies: { title: "Copies", compare: (a, b) => a.copies - b.copies },
   publisher: { title: "Publisher", compare: (a, b) => compareText(a.publisher.name, b.publisher.name) },
@@ -18,21 +18,21 @@ const COLUMNS = {
 
 let search, summary, head, rows, rest, panel;
 let tasks = [];
-let isWhole = true;
+let isComplete = true;
 let silent = [];
 let order = "name";
 let isReversed = false;
-let drawn = STEP;
+let drawn = PAGE_ROWS;
 let chosen = null;
 
 export function frame() {
-  search = h("input", { type: "search", placeholder: "Search tasks  /", "aria-label": "Search tasks", autocomplete: "off",
+  search = h("input", { type: "search", placeholder: "Search files  /", "aria-label": "Search files", autocomplete: "off",
     spellcheck: "false", oninput: onSearch });
   summary = h("span", { class: "summary", role: "status" });
   head = h("tr");
   rows = h("tbody");
   rest = h("div", { class: "rest" });
-  panel = h("aside", { "aria-label": "The chosen task", hidden: true });
+  panel = h("aside", { "aria-label": "File details", hidden: true });
   const table = h("table", { class: "tasks", onkeydown: onKey }, h("thead", { onclick: onSort }, head), rows);
   return [h("div", { class: "columns" },
     h("section", { class: "list" },
@@ -48,10 +48,10 @@ export async function refresh(query) {
 }
 
 async function load() {
-  const prefix = isWhole ? "" : search.value.trim();
+  const prefix = isComplete ? "" : search.value.trim();
   const found = [];
   let page = { next: ["", ""] };
-  for (let after = {}; page.next && found.length < MOST; after = { after_cid: page.next[0], after_tag: page.next[1] }) {
+  for (let after = {}; page.next && found.length < MAX_TASKS; after = { after_cid: page.next[0], after_tag: page.next[1] }) {
     page = await call("GET", "tasks", { query: { all: true, prefix, ...after } });
     found.push(...page.tasks);
     if (found.length > tasks.length) {
@@ -61,15 +61,15 @@ async function load() {
     if (!page.next) break;
   }
   tasks = found;
-  isWhole = !prefix && !page.next;
+  isComplete = !prefix && !page.next;
   silent = page.silent;
   draw();
 }
 
 function onSearch() {
-  drawn = STEP;
+  drawn = PAGE_ROWS;
   draw();
-  if (!isWhole) dispatchEvent(new Event("changed"));
+  if (!isComplete) dispatchEvent(new Event("changed"));
 }
 
 function onSort(event) {
@@ -80,7 +80,7 @@ function onSort(event) {
   draw();
 }
 
-// The arrow keys go through the list, and Escape closes the chosen task.
+// The arrow keys move between rows, and Escape closes the details panel.
 function onKey(event) {
   const step = { ArrowDown: "nextElementSibling", ArrowUp: "previousElementSibling" }[event.key];
   const link = event.target.closest("tbody a") && event.target.closest("tr")[step]?.querySelector("a");
@@ -101,12 +101,12 @@ function close() {
 
 function draw() {
   const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
-  const found = words.length ? tasks.filter((task) => fits(task, words)) : [...tasks];
+  const found = words.length ? tasks.filter((task) => matchesSearch(task, words)) : [...tasks];
   const { compare } = COLUMNS[order];
   found.sort(isReversed ? (a, b) => compare(b, a) : compare);
   const size = found.reduce((sum, task) => sum + task.size, 0);
-  const count = words.length && isWhole ? `${found.length.toLocaleString("en")} of ${counted(tasks.length, "task")}` : counted(found.length, "task");
-  show(summary, `${count}${isWhole ? "" : " and more"} · ${bytes(size)}`);
+  const count = words.length && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(tasks.length, "file")}` : formatCount(found.length, "file");
+  show(summary, `${count}${isComplete ? "" : " and more"} · ${bytes(size)}`);
   show(head, ...Object.entries(COLUMNS).map(([column, { title }]) => h("th", {
     scope: "col", class: column, "aria-sort": column === order ? (isReversed ? "descending" : "ascending") : null,
   }, h("button", { "data-do": column }, title))));
@@ -115,19 +115,19 @@ function draw() {
 }
 
 function notes(found) {
-  const told = [silence("tasks", silent)];
-  if (!found.length) told.push(search.value ? h("p", { class: "empty" }, "No task has such a name.") : empty());
+  const elements = [incompleteWarning("files", silent)];
+  if (!found.length) elements.push(search.value ? h("p", { class: "empty" }, "No matching files.") : empty());
   if (found.length > drawn) {
-    told.push(h("button", { class: "more", "data-key": "more", onclick: () => { drawn += STEP; draw(); } },
+    elements.push(h("button", { class: "more", "data-key": "more", onclick: () => { drawn += PAGE_ROWS; draw(); } },
       `Show more (${(found.length - drawn).toLocaleString("en")} left)`));
   }
-  if (!isWhole) told.push(h("p", { class: "note" }, `The list has ${tasks.length.toLocaleString("en")} tasks, and there are more. To find others, type how their names begin.`));
-  return told;
+  if (!isComplete) elements.push(h("p", { class: "note" }, `Only the first ${tasks.length.toLocaleString("en")} files are listed. To find others, type the start of a name.`));
+  return elements;
 }
 
 function empty() {
-  return h("div", { class: "empty" }, h("h2", {}, "No tasks yet"),
-    h("p", {}, "What any node imports appears here, and every node can export it:"), h("pre", {}, "gossipcache import FILE"));
+  return h("div", { class: "empty" }, h("h2", {}, "No files yet"),
+    h("p", {}, "Files imported on any node appear here. To add one, run:"), h("pre", {}, "gossipcache import FILE"));
 }
 
 function row(task) {
@@ -141,7 +141,7 @@ function row(task) {
     h("td", { class: "age number" }, age(task.created_at)));
 }
 
-function fits(task, words) {
+function matchesSearch(task, words) {
   const text = `${task.cid} ${task.tag} ${task.publisher.name}`.toLowerCase();
   return words.every((word) => text.includes(word));
 }

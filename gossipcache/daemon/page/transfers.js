@@ -1,19 +1,19 @@
-// The view of what nodes fetch now, and from whom.
+// The Transfers view: downloads in progress and their sources.
 
 import { call } from "./api.js";
-import { bytes, counted, duration, h, named, node, scrolled, show, silence } from "./elements.js";
+import { bytes, formatCount, duration, h, named, node, scrollableTable, show, incompleteWarning } from "./elements.js";
 
-const RATE_MS = 30000; // A rate is measured over this long.
+const RATE_WINDOW_MS = 30000; // The window over which rates are averaged.
 
 let summary, rows, rest;
-const measured = new Map(); // By transfer: the bytes at some earlier times.
+const measured = new Map(); // Recent progress samples for each transfer.
 
 export function frame() {
   summary = h("p", { class: "summary", role: "status" });
   rows = h("tbody");
   rest = h("div", { class: "rest" });
   measured.clear();
-  return [summary, scrolled("transfers", ["Task", "To", "From", "Progress", "Rate", "Left"], rows, rest)];
+  return [summary, scrollableTable("transfers", ["File", "To", "From", "Progress", "Rate", "Time left"], rows, rest)];
 }
 
 export async function refresh() {
@@ -21,10 +21,10 @@ export async function refresh() {
   const drawn = transfers.map(row);
   const keys = new Set(drawn.map((one) => one.dataset.key));
   for (const key of measured.keys()) if (!keys.has(key)) measured.delete(key);
-  show(summary, counted(transfers.length, "transfer"));
+  show(summary, formatCount(transfers.length, "transfer"));
   show(rows, ...drawn);
-  show(rest, silence("transfers", silent), transfers.length ? null
-    : h("p", { class: "empty" }, "No node fetches anything now. Small tasks arrive too quickly to be seen here."));
+  show(rest, incompleteWarning("transfers", silent), transfers.length ? null
+    : h("p", { class: "empty" }, "No transfers in progress. Small files finish too quickly to appear here."));
 }
 
 function row(transfer) {
@@ -35,7 +35,7 @@ function row(transfer) {
   return h("tr", { "data-key": key },
     h("th", { scope: "row" }, named(transfer)),
     h("td", {}, node(transfer.node)),
-    h("td", {}, ...(transfer.sources.length ? transfer.sources.flatMap((one, at) => [at ? ", " : "", node(one)]) : [h("span", { class: "few" }, "nobody yet")])),
+    h("td", {}, ...(transfer.sources.length ? transfer.sources.flatMap((one, at) => [at ? ", " : "", node(one)]) : [h("span", { class: "few" }, "no source yet")])),
     h("td", {}, h("progress", { max: transfer.pieces, value: transfer.pieces_present }), h("span", { class: "number" }, ` ${Math.floor(share * 100)} % of ${bytes(transfer.size)}`)),
     h("td", { class: "number" }, rate ? `${bytes(rate)}/s` : ""),
     h("td", { class: "number" }, rate ? duration((transfer.size - done) / rate) : ""));
@@ -43,7 +43,7 @@ function row(transfer) {
 
 function rateOf(key, done) {
   const now = performance.now();
-  const past = (measured.get(key) ?? []).filter((one) => one.at > now - RATE_MS);
+  const past = (measured.get(key) ?? []).filter((one) => one.at > now - RATE_WINDOW_MS);
   measured.set(key, [...past, { at: now, done }]);
   return past.length ? (1000 * (done - past[0].done)) / (now - past[0].at) : 0;
 }

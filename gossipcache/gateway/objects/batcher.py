@@ -40,8 +40,8 @@ class Small:
         """Does the work, until cancelled."""
         async with trio.open_nursery() as nursery:
             for _ in range(ROUNDS_AT_ONCE):
-                nursery.start_soon(self._writes.run, self._node.metrics, "writing small content")
-                nursery.start_soon(self._reads.run, self._node.metrics, "reading small content")
+                nursery.start_soon(self._writes.run, self._node.metrics, "batched write")
+                nursery.start_soon(self._reads.run, self._node.metrics, "batched read")
 
     async def write(self, request: ImportRequest, data: bytes) -> ImportResult:
         """As `Node.import_file`."""
@@ -80,7 +80,7 @@ class _Asked(Generic[Q, R]):
     done: trio.Event = field(default_factory=trio.Event)
     answers: list[R] = field(default_factory=list)
     failure: GossipcacheError = field(
-        default_factory=lambda: GossipcacheError("the request was not worked on", "send it again")
+        default_factory=lambda: GossipcacheError("the request was not processed", "try again")
     )
     """Why there is no answer."""
 

@@ -138,8 +138,8 @@ class Contents:
     async def put_small(
         self, data: bytes, digest: str | None = None, needed_by: Needers = None
     ) -> Content:
-        """Puts content of at most `MAX_BATCHED_FILE_BYTES` into the cache, together with all other small
-        content that comes while an earlier round is being written."""
+        """Puts content of at most `MAX_BATCHED_FILE_BYTES` into the cache, together with all other
+        small content that comes while an earlier round is being written."""
         request = self._request(digest, needed_by)
         return await self._received(request, await self._small.write(request, data))
 
@@ -181,7 +181,7 @@ class Contents:
         if len(self._uploads) >= MAX_UPLOADS:
             oldest = min(self._uploads.values(), key=lambda upload: upload.used_at)
             if trio.current_time() < oldest.used_at + REPLACED_IDLE_S:
-                raise Busy(f"{MAX_UPLOADS} uploads are open")
+                raise Busy(f"cannot start an upload: {MAX_UPLOADS} are already in progress")
             self.drop_upload(oldest)
         upload = Upload(self._node.services.env.entropy(16).hex(), needed_by)
         self._uploads[upload.id] = upload
@@ -193,7 +193,7 @@ class Contents:
     def upload(self, upload_id: str) -> Upload:
         """The open upload with this id. Raises `TaskNotFound`."""
         if upload_id not in self._uploads:
-            raise TaskNotFound("there is no such upload; it may have ended", "begin a new one")
+            raise TaskNotFound("no such upload; it may have expired", "start a new upload")
         return self._uploads[upload_id]
 
     def drop_upload(self, upload: Upload) -> None:
@@ -224,7 +224,9 @@ class Contents:
         if digest in (None, outcome.digest):
             return await self._received(self._request(digest, upload.needed_by), outcome)
         # The content stays until room is needed: others may have put the same at this moment.
-        raise IntegrityError(f"the content is {outcome.digest}, not {digest}", "send it again")
+        raise IntegrityError(
+            f"digest mismatch: expected {digest}, found {outcome.digest}", "upload it again"
+        )
 
     # Out of the cache
 
@@ -302,7 +304,7 @@ class Upload:
         self.used_at = trio.current_time()
         self.scope = trio.CancelScope(deadline=self.used_at + UPLOAD_IDLE_S)
         self.outcome: ImportResult | GossipcacheError = Interrupted(
-            "the upload has ended before all had come", "begin a new one"
+            "the upload ended before all data was received", "start a new upload"
         )
         self.held = bytearray()
         """The bytes that have come and that the store does not have yet. It gets only large
@@ -314,10 +316,13 @@ class Upload:
 
     async def write(self, parts: AsyncIterator[Buffer], start: str = "") -> None:
         """Adds content. If it breaks off, what has come so far stays. `start`: where the content
-        begins, if the client says so. Raises `PreconditionFailed` if something else has come there."""
+        begins, if the client says so. Raises `PreconditionFailed` if something else has come
+        there."""
         async with self._writing:  # An earlier request may still go on, though its client has gone.
             if start not in ("", str(self.size)):
-                raise PreconditionFailed(f"the upload goes on at {self.size}", "send what follows")
+                raise PreconditionFailed(
+                    f"invalid upload offset: expected {self.size}", "resume from that offset"
+                )
             async for part in parts:
                 self.used_at = trio.current_time()
                 self.scope.deadline = self.used_at + UPLOAD_IDLE_S

@@ -81,10 +81,10 @@ class Room:
             for _ in range(MAX_REFERRERS):  # So many other nodes can be faster.
                 found = await services.records.read_many([task_id])
                 if not found:
-                    raise Busy("too few schedulers answer", "try again")
+                    raise Busy("too few schedulers responded", "try again")
                 record = found[task_id]
                 if record is None or record.manifest is None:
-                    raise TaskNotFound(f"{digest} is not here any more", "send it again")
+                    raise TaskNotFound(f"{digest} is no longer in the cache", "upload it again")
                 known = record.manifest
                 renewed = renew_manifest(
                     known, known.manifest.expires_at, 1, services.identity, needed_by=(needer,)
@@ -94,7 +94,7 @@ class Room:
                 with suppress(Conflict):
                     await services.records.renew(renewed, WRITE_S)
                     return
-        raise Busy("too many names get the same content at once", "try again")
+        raise Busy("too many concurrent writes of the same content", "try again")
 
     async def expect_name(self, digest: str, needed_by: tuple[bytes, ...] = ()) -> None:
         """Keeps content that is here already for as long as new content. For a client that has
@@ -224,7 +224,7 @@ class Room:
         task_id = derive_task_id(digest, "")
         record = (await self._node.services.records.read_many([task_id])).get(task_id)
         if record is None or record.manifest is None:
-            raise TaskNotFound(f"there is no {digest}")
+            raise TaskNotFound(f"cannot find {digest}")
         if await self.is_needed(record, unnamed_s=-math.inf):
             return False
         await self._delete(record)

@@ -179,7 +179,7 @@ class Names:
         """The same. Raises `TaskNotFound` if there is nothing."""
         found = await self.find(cid, tag)
         if found is None:
-            raise TaskNotFound(f"there is no {cid.partition('/')[2]!r} {tag}".rstrip())
+            raise TaskNotFound(f"cannot find {cid.partition('/')[2]!r} {tag}".rstrip())
         return found.value
 
     async def put(
@@ -214,7 +214,7 @@ class Names:
         """Whether the cid of any name begins with `prefix`. Reads no value. Raises `Busy`."""
         page = await self._node.list_cluster(prefix)
         if page.silent and not page.tasks:
-            raise Busy("too few schedulers answer, so names could be missing")
+            raise Busy("cannot list all names: too few schedulers responded")
         return bool(page.tasks)
 
     async def entries(
@@ -234,7 +234,7 @@ class Names:
         while True:
             page = await self._node.list_cluster(prefix, place)
             if page.silent:
-                raise Busy("too few schedulers answer, so names could be missing")
+                raise Busy("cannot list all names: too few schedulers responded")
             rows: list[ClusterTask | str] = []
             for task in page.tasks:
                 if group and task.cid.startswith(group):
@@ -275,7 +275,7 @@ def _value(data: bytes, cid: str) -> Value:
         return decode_json(data, Value)
     except msgspec.DecodeError as error:
         raise Conflict(
-            f"{cid!r} was not written by a gateway", f"run `gossipcache export {cid}` to read it"
+            f"{cid!r} was not written by a gateway", f"run 'gossipcache export {cid}' to read it"
         ) from error
 
 

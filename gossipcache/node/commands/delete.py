@@ -137,7 +137,7 @@ async def _drop_remote_copies(
 ) -> dict[NodeId, str]:
     """Ask each holder to drop its copy. Return the cause for each one that did not confirm."""
     message = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
-    failures = dict.fromkeys(holders, "does not answer")
+    failures = dict.fromkeys(holders, "is not responding")
 
     async def request_drop(holder: NodeId) -> None:
         while services.membership.is_alive(holder):
@@ -160,7 +160,7 @@ async def _drop_remote_copies(
 
 
 def _describe_failure(error: GossipcacheError) -> str:
-    return "cannot be reached" if isinstance(error, NodeUnreachable) else error.message
+    return "is unreachable" if isinstance(error, NodeUnreachable) else error.message
 
 
 async def handle_drop(
@@ -256,7 +256,7 @@ async def _restore_lost_tombstones(services: NodeContext) -> None:
 async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> DeleteResult:
     stored = find_local(services, request.task)
     if stored is None:
-        raise not_found_error(request.task, "this node has nothing of it", LIST_FILES_HINT)
+        raise not_found_error(request.task, "it is not cached on this node", LIST_FILES_HINT)
     check_local_owner(services, stored.signed, "drop", request.user)
     if (
         stored.complete

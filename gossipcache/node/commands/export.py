@@ -46,7 +46,7 @@ from gossipcache.transfer.store.blobs import PackedContent
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.scrub import check_pieces, matching_tree, rotten
 
-NOT_KEPT = "the content was not kept in this node's cache, since the store is full"
+NOT_KEPT = "the content was not cached on this node because the cache is full"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +97,11 @@ async def provide(
         )
         result = _result(services, manifest, outcome, opened)
         return Provided(content, result)
-    cause = f" (it waited for {meter.waits_for})" if meter.waits_for else ""
+    cause = f" while waiting for {meter.waits_for}" if meter.waits_for else ""
     has_pieces = services.store.find(derive_task_id(request.task.cid, request.task.tag)) is not None
     raise TimedOut(
-        f"the export of {request.task.cid!r} took over {request.timeout_s:g} s{cause}",
-        "run it again: it resumes with the pieces it has" if has_pieces else None,
+        f"cannot export {request.task.cid!r}: timed out after {request.timeout_s:g} s{cause}",
+        "try again to resume the download" if has_pieces else None,
     )
 
 
@@ -141,7 +141,7 @@ async def _provide(
         else:
             return stored.signed, DownloadResult({}, stored.size), opened
     if request.local:
-        raise not_found_error(request.task, "it is not complete on this node", OMIT_LOCAL_HINT)
+        raise not_found_error(request.task, "it is not fully cached on this node", OMIT_LOCAL_HINT)
     timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
     signed, small = await find_one(services, request.task, timeout_s)
     try:
@@ -149,7 +149,7 @@ async def _provide(
             return signed, *await _keep_small(services, small)
         return signed, *await _fetch(services, request, signed, room, meter)
     except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
-        meter.set_waits_for("a program on this machine that reads the earlier content")
+        meter.set_waits_for("a local program that is reading the previous version")
         waited = await services.downloads.wait_for_conflicting(signed)
         meter.set_waits_for("")
         if not (waited or await is_replaced(services, signed)):
@@ -207,8 +207,9 @@ async def _past_store(
         await services.env.workers.run(lambda: room.allocate(size))
     except NoSpace as error:
         raise NoSpace(
-            f"{format_size(size)} do not fit on the disk of the output, or into this node's store",
-            "free space there, or name an output on another disk",
+            f"cannot export {format_size(size)}: not enough space in the cache or on the"
+            " destination disk",
+            "free up space, or export to another disk",
         ) from error
     on_progress = partial(note_progress, services, meter)
     return await services.downloads.download_uncached(
@@ -266,7 +267,7 @@ async def _forget_bad_pieces(services: NodeContext, task_id: TaskId) -> None:
 def _verify_small(manifest: Manifest, data: bytes) -> bytes:
     """Return `data` if it matches `manifest`. Raises `IntegrityError`."""
     if matching_tree(manifest, data) is None:
-        raise rotten(f"task {manifest.cid!r}")
+        raise rotten(repr(manifest.cid))
     return data
 
 

@@ -173,12 +173,12 @@ async def import_file(
         return result
     if result is not None:
         raise TimedOut(
-            f"{format_task_name(result.cid, result.tag)} is imported, but {request.copies} nodes do not"
-            f" have all of it after {request.timeout_s:g} s",
-            "the copies are made all the same: see `gossipcache stat`",
+            f"imported {format_task_name(result.cid, result.tag)}, but timed out after"
+            f" {request.timeout_s:g} s waiting for {request.copies} copies",
+            "replication continues in the background; check it with 'gossipcache stat NAME'",
         )
     raise TimedOut(
-        f"the import of {request.path or 'the stream'} took over {request.timeout_s:g} s"
+        f"cannot import {request.path or 'the stream'}: timed out after {request.timeout_s:g} s"
     )
 
 
@@ -219,8 +219,8 @@ async def with_copies(
 def _shortage(services: NodeContext, made: Spread, wanted: int) -> str:
     """Why there are fewer copies than wanted."""
     return (
-        f"only {len(made.holders)} of {wanted} copies can be made now"
-        f" ({why_no_more(services, made)}); the rest follows when other nodes can take it"
+        f"only {len(made.holders)} of {wanted} copies were created"
+        f" ({why_no_more(services, made)}); the rest will be added when more nodes are available"
     )
 
 
@@ -313,7 +313,8 @@ def named(services: NodeContext, request: ImportRequest, ingested: IngestResult)
     cid = request.cid if request.cid is not None else ingested.digest
     if is_digest_cid(cid) and cid != ingested.digest:
         raise IntegrityError(
-            f"the content is {ingested.digest}, not {cid}", "leave out -i to name it by its digest"
+            f"digest mismatch: expected {cid}, found {ingested.digest}",
+            "omit -i to name the file after its digest",
         )
     return Content(request, cid, ingested, services.records.clock.latest())
 
@@ -458,10 +459,10 @@ async def _replace_false(
                 )
             failure = "".join(f"; {error}" for error in failures.values())
     raise IntegrityError(
-        f"{content.cid!r} has the digest of this content, but not its bytes"
-        f" ({services.name_of(standing.publisher)} made a false statement{failure})",
-        "on a scheduler, run `gossipcache cluster revoke` for that node and delete the task; then"
-        " import again",
+        f"cannot import {content.cid!r}: the existing entry has the same digest but different data"
+        f" ({services.name_of(standing.publisher)} published a forged manifest{failure})",
+        "on a scheduler, run 'gossipcache cluster revoke NODE' and delete the entry, then import it"
+        " again",
     )
 
 
@@ -524,13 +525,13 @@ def _check_condition(
     if standing is None:
         if wanted in ("", "none", "any"):
             return
-        raise Conflict(f"{name} has no content now, and not {wanted}")
+        raise Conflict(f"cannot replace {name}: expected {wanted}, but it does not exist")
     if found == digest and wanted in ("", "any"):
         return
     if wanted not in ("any", found):
         who = services.name_of(standing.publisher)
-        hint = None if wanted else "use --replace to put this content in its place"
-        raise Conflict(f"{name} has other content already: {found}, by {who}", hint)
+        hint = None if wanted else "use --replace to replace it"
+        raise Conflict(f"{name} already exists with content {found}, published by {who}", hint)
     if found != digest:
         check_write_permission(services, standing, "replace", request.user)
 
@@ -586,7 +587,7 @@ async def _adopt(
                 store.mark_published(content.task_id)
             return
         if not is_staged and tree.root != ingested.tree.root:
-            raise NotReady(f"{content.cid!r} was imported elsewhere at the same moment")
+            raise NotReady(f"{content.cid!r} was imported concurrently on another node")
         store.adopt(
             staging,
             signed,

@@ -382,7 +382,7 @@ async def _find_manifest(
     if stored is not None and running is not None and running.hash == stored.manifest_name:
         return running, False
     if local:
-        raise not_found_error(query, "it is not complete on this node", OMIT_LOCAL_HINT)
+        raise not_found_error(query, "it is not fully cached on this node", OMIT_LOCAL_HINT)
     lookup_timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or LOOKUP_TIMEOUT_S)
     signed, small = await find_one(services, query, lookup_timeout_s)
     return signed, small is not None and bool(await keep(services, {signed.task_id: small}))

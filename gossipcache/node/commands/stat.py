@@ -89,7 +89,7 @@ async def stat(
     if local:
         stored = await find_current(services, query, local=True)
         if stored is None or not stored.complete:
-            raise not_found_error(query, "it is not complete on this node", OMIT_LOCAL_HINT)
+            raise not_found_error(query, "it is not fully cached on this node", OMIT_LOCAL_HINT)
         result = build_stat_result(services, stored.signed, stored, ())
         return replace(result, cid=query.cid, tag=query.tag, task_id=task_id.hex())
     deadline = trio.current_time() + timeout_s

@@ -98,8 +98,9 @@ async def why_absent(services: NodeContext, query: TaskQuery) -> GossipcacheErro
     """The error for a task without a record."""
     if _is_cut_off(services):
         return NodeUnreachable(
-            f"this node sees no other member, and does not know {format_task_name(query.cid, query.tag)}",
-            "start the other nodes, or give this one --join HOST:PORT; see `gossipcache members`",
+            f"cannot look up {format_task_name(query.cid, query.tag)}: no other member is online",
+            "run 'gossipcache members', then start the other nodes or restart this one with"
+            " --join HOST:PORT",
         )
     known = await ask_replicas(services, query.cid, query.tag)
     tags = set(known.tags) | {
@@ -112,40 +113,40 @@ async def why_absent(services: NodeContext, query: TaskQuery) -> GossipcacheErro
         at = format_time(known.expired_at, services.env.wall_time())
         return not_found_error(query, f"it expired at {at}", "import it again")
     if tags == {""}:
-        return not_found_error(query, f"{query.cid} has no tag", "leave out the tag")
+        return not_found_error(query, f"{query.cid} has no tag", "omit the tag")
     if named := sorted(tags - {""}):
         what = "tag" if len(named) == 1 else "tags"
         # Users copy this, and another node names the tag.
-        hint = f"name the tag: -t {shlex.quote(named[0])}"
+        hint = f"specify -t {shlex.quote(named[0])}"
         return not_found_error(query, f"{query.cid} has {what} {', '.join(named)}", hint)
     name = f"{query.cid}:{query.tag}"  # As Docker writes it. Here the colon belongs to the cid.
     if query.tag and "" in (await ask_replicas(services, name, "")).tags:
-        return not_found_error(query, f"there is {name}, without a tag", f"write {name} and no tag")
+        return not_found_error(query, f"{name} exists without a tag", f"use {name} as the name")
     advice = _advice(query.cid)
     if advice is None and not services.cluster.requires_admission and _is_alone(services):
         return not_found_error(
             query,
-            "this node is alone and does not have it",
-            "run `gossipcache cluster init` on the machine that has it, and here the line that it"
-            " prints; docs/how-to/system-wide-node.md tells how all users of one machine share a node",
+            "it is not on this standalone node",
+            "run 'gossipcache cluster init' on the machine that has it, then run the printed join"
+            " command here; to share a node between users, see docs/how-to/system-wide-node.md",
         )
-    return not_found_error(query, "nobody in the cluster knows it", advice)
+    return not_found_error(query, "no such file in the cluster", advice)
 
 
 def _advice(cid: str) -> str | None:
     """The next step if the user probably took something else for a cid."""
     kind, _, digits = cid.rpartition(":")
     if _DIGEST.fullmatch(cid):
-        return f"write the kind of the digest too: sha256:{cid}"
+        return f"include the algorithm: sha256:{cid}"
     if kind in ("sha256", "tree"):
         is_whole = _DIGEST.fullmatch(digits) is not None
-        return None if is_whole else "copy the whole digest: 64 digits, in small letters"
+        return None if is_whole else "use the full digest of 64 lowercase hex digits"
     if set(cid) & set("*?["):
-        return "name a single task; `gossipcache ls --all` shows the names"
+        return "wildcards are not supported; run 'gossipcache ls --all' to list the names"
     if cid.startswith(("/", "./", "../")):
-        return "name the task, not a path; `gossipcache ls --all` shows the names"
+        return "specify a name, not a path; run 'gossipcache ls --all' to list the names"
     if found := _NAME_AND_TAG.fullmatch(cid):
-        return f"if {found[2]} is the tag, write {found[1]} -t {found[2]}"
+        return f"if {found[2]} is the tag, use {found[1]} -t {found[2]}"
     return None
 
 
@@ -222,7 +223,7 @@ async def judge(
     """
     if await is_replaced(services, signed):
         name = format_task_name(signed.manifest.cid, signed.manifest.tag)
-        return StallVerdict("", TaskNotFound(f"{name} has other content now", "run it again"))
+        return StallVerdict("", TaskNotFound(f"{name} was replaced", "try again"))
     try:
         holders = await services.announcer.find_holders(signed.task_id, ASK_HOLDERS_S)
     except (NodeUnreachable, TimedOut):
@@ -230,7 +231,7 @@ async def judge(
     known = () if holders is None else holders.online
     lost = await lost_copies(services, signed, known, faults)
     if holders is None and not lost:
-        lost = [LostCopy("its schedulers", "do not tell who holds it")]
+        lost = [LostCopy("its schedulers", "did not report any copies")]
     limit_s = services.config.transfer.no_progress_timeout_s
     # Partial holders that together have all pieces will give them.
     is_shared = holders is None or (
@@ -239,7 +240,7 @@ async def judge(
     may_be_new = not lost and waited_s < ANNOUNCED_S
     is_lasting = all(copy.lasts_s >= limit_s for copy in lost)
     is_hopeless = is_lasting and not (is_shared or may_be_new)
-    waits_for = "; ".join(f"{copy.where} ({copy.why})" for copy in lost) or "a node that has it"
+    waits_for = "; ".join(f"{copy.where} ({copy.why})" for copy in lost) or "a node with a copy"
     is_at_end = is_over or (is_hopeless and is_settled(services))
     return StallVerdict(
         waits_for,
@@ -276,7 +277,7 @@ async def lost_copies(
             nursery.start_soon(look, node)
     lost += [found[node] for node in nodes[:MAX_NAMED]]
     if more := len(nodes) - len(found):
-        lost.append(LostCopy(f"{more} more", "do not give it either"))
+        lost.append(LostCopy(f"{more} more", "did not serve it either"))
     if all(copy.is_partial or copy.is_damaged for copy in lost):
         offline = await offline_copies(services, signed.manifest.cid, signed.manifest.tag)
         publisher = signed.publisher
@@ -339,18 +340,18 @@ async def _withheld(
         return LostCopy(where, _CAUSES["unreachable"])
     except GossipcacheError:
         return LostCopy(where, _CAUSES["silent"])
-    return LostCopy(where, "has given nothing yet")
+    return LostCopy(where, "has not sent any data yet")
 
 
 _CAUSES: dict[FaultCause, str] = {
-    "unreachable": "cannot be reached",
-    "silent": "does not answer",
-    "broken": "breaks off the connection",
-    "hostile": "breaks the protocol",
+    "unreachable": "is unreachable",
+    "silent": "is not responding",
+    "broken": "dropped the connection",
+    "hostile": "violated the protocol",
     "missing": "no longer has it",
-    "damaged": "its copy is damaged",
-    "unreadable": "its disk cannot be read",
-    "busy": "serves too many others",
+    "damaged": "its copy is corrupt",
+    "unreadable": "cannot read its disk",
+    "busy": "is busy with other uploads",
 }
 
 
@@ -359,7 +360,7 @@ def unavailable(cid: str, tag: str, lost: Sequence[LostCopy]) -> GossipcacheErro
     name = format_task_name(cid, tag)
     if not lost:
         return NodeUnreachable(
-            f"no copy of {name} can be had (no member holds one)",
+            f"{name} is unavailable: no member has a copy",
             "start the node that had it, or import it again",
         )
     causes = "; ".join(
@@ -368,16 +369,16 @@ def unavailable(cid: str, tag: str, lost: Sequence[LostCopy]) -> GossipcacheErro
     )
     if all(copy.is_damaged for copy in lost):
         return IntegrityError(
-            f"all copies of {name} are damaged ({causes})", "import the right file again"
+            f"all copies of {name} are corrupt ({causes})", "import the original file again"
         )
     if len(lost) == 1 and lost[0].is_offline:
         return NodeUnreachable(
-            f"no copy of {name} can be had (its only copy is on {lost[0].where}, {lost[0].why})",
+            f"{name} is unavailable: its only copy is on {lost[0].where}, {lost[0].why}",
             "start that node, or import it again",
         )
     return NodeUnreachable(
-        f"no copy of {name} can be had ({causes})",
-        "run `gossipcache doctor` here and on the nodes named",
+        f"{name} is unavailable: {causes}",
+        "run 'gossipcache doctor' on this node and on those listed",
     )
 
 

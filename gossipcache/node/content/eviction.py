@@ -391,7 +391,7 @@ async def drop_needless(services: NodeContext, need_bytes: int = 0) -> None:
         is_useless = newest is not None and newest.complete
         is_over = is_full or stored.is_expired(services.records.clock.confirmed())
         if is_useless or (is_over and task_id not in services.followed_tasks):
-            with log_errors(services.metrics, "removing replaced content"):
+            with log_errors(services.metrics, "removing superseded content"):
                 await drop_earlier(services, task_id)
 
 
@@ -477,7 +477,8 @@ async def shown_copies(services: NodeContext, task_id: TaskId, count: int) -> li
 async def handle_show_copy(
     services: NodeContext, _peer: Peer, question: StorageProofRequest
 ) -> StorageProofResponse:
-    """Answers `StorageProofRequest`. Raises `TaskNotFound` if this node has not all of the content."""
+    """Answers `StorageProofRequest`. Raises `TaskNotFound` if this node has not all of the
+    content."""
     parts = await services.env.workers.run(lambda: _parts(services.store, question))
     return StorageProofResponse(digest=_digest(question, services.node_id, parts))
 
@@ -486,7 +487,7 @@ def _parts(store: Store, question: StorageProofRequest) -> bytes:
     task_id = TaskId(question.task_id)
     stored = store.find(task_id)
     if stored is None or not stored.complete or stored.manifest_name != question.manifest_name:
-        raise TaskNotFound("no complete copy is here")
+        raise TaskNotFound("this node has no complete copy")
     found = bytearray()
     try:
         with store.using(task_id), closing(store.open_complete(stored.signed)) as file:

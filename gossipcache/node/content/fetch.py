@@ -130,9 +130,9 @@ async def find_manifest(
     if not matches_query(query, record.manifest):
         found = record.manifest
         raise TaskNotFound(
-            f"{query.cid!r} stands with other content than the one pinned: "
-            f"{found.manifest.digest}, by {found.publisher.hex()}",
-            "leave out --digest and --publisher to take what is there",
+            f"digest or publisher mismatch for {query.cid!r}: "
+            f"found {found.manifest.digest}, published by {found.publisher.hex()}",
+            "omit --digest and --publisher to accept the current content",
         )
     return record.manifest
 

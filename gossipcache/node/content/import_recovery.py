@@ -88,7 +88,7 @@ def _sign_for_cluster(services: NodeContext, foreign: list[StoredTask]) -> list[
     taken = []
     for stored in foreign:
         manifest = stored.signed.manifest
-        with log_errors(services.metrics, "taking a task along into the cluster"):
+        with log_errors(services.metrics, "task migration"):
             is_own = stored.signed.publisher == services.identity.node_id
             if stored.complete and (is_own or manifest.cluster_id == LOOPBACK_CLUSTER.cluster_id):
                 ours = msgspec.structs.replace(
@@ -112,7 +112,7 @@ async def publish_taken(services: NodeContext, taken: list[SignedManifest]) -> N
     for task_id, record in (await services.records.read_many(list(left))).items():
         mine, standing = left[task_id], None if record is None else record.manifest
         if standing is not None and standing.manifest.digest != mine.digest:
-            with log_errors(services.metrics, "renaming a task that came along"):
+            with log_errors(services.metrics, "renaming a migrated task"):
                 signed = sign_manifest(_renamed(mine), services.identity)
                 rename = partial(services.store.rename, task_id, signed)
                 await services.env.workers.run(rename)
@@ -159,7 +159,7 @@ async def settle_unpublished(services: NodeContext) -> None:
 async def settle_all(services: NodeContext) -> None:
     """Tries once to finish each interrupted import."""
     for task_id in list(services.interrupted_imports):
-        with log_errors(services.metrics, "ending an interrupted import"):
+        with log_errors(services.metrics, "import recovery"):
             async with services.publish_lock(_place_of(services, task_id)):
                 await _settle(services, task_id)
 

@@ -100,7 +100,7 @@ async def pin(
     `NotPermitted` if `user` (see `ImportRequest`) has not published it here."""
     stored = find_local(services, query)
     if stored is None:
-        raise not_found_error(query, "this node has nothing of it", LIST_FILES_HINT)
+        raise not_found_error(query, "it is not cached on this node", LIST_FILES_HINT)
     check_local_owner(services, stored.signed, "pin" if pinned else "unpin", user)
     change = services.store.pin if pinned else services.store.unpin
     await services.env.workers.run(lambda: change(stored.signed.task_id))
@@ -167,7 +167,7 @@ async def _verify_one(services: NodeContext, task_id: TaskId) -> tuple[int, ...]
 def _required(services: NodeContext, query: TaskQuery) -> StoredTask:
     stored = services.store.find(derive_task_id(query.cid, query.tag))
     if stored is None:
-        raise not_found_error(query, "this node has nothing of it", LIST_FILES_HINT)
+        raise not_found_error(query, "it is not cached on this node", LIST_FILES_HINT)
     return stored
 
 
@@ -190,7 +190,7 @@ async def keep_in_order(services: NodeContext) -> None:
     while True:
         # If holders ask for permission to drop their copies at the same moment, none may get it.
         await trio.sleep(services.config.store.gc_interval_s * services.env.rng.uniform(0.8, 1.2))
-        with log_errors(services.metrics, "making room in the store"):
+        with log_errors(services.metrics, "garbage collection"):
             await gc(services, dry_run=False)
         await services.env.workers.run(services.store.tidy)
         if trio.current_time() >= compacted_at + COMPACTION_INTERVAL_S:

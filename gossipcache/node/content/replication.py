@@ -87,7 +87,7 @@ async def bring(
             except GossipcacheError as error:
                 failures[node] = error
             return
-        failures[node] = TimedOut(f"its copy is not complete after {timeout_s:.3g} s")
+        failures[node] = TimedOut(f"its copy is still incomplete after {timeout_s:.3g} s")
 
     async with trio.open_nursery() as nursery:
         for node in nodes:
@@ -123,7 +123,7 @@ async def _await_copy(
         if state.done_bytes > done_bytes:
             done_bytes, grown_at = state.done_bytes, answered_at
         elif answered_at >= grown_at + STANDSTILL_S:
-            raise TimedOut(f"its copy did not grow for {STANDSTILL_S:g} s")
+            raise TimedOut(f"its download made no progress for {STANDSTILL_S:g} s")
 
 
 async def spread(
@@ -180,7 +180,7 @@ def why_no_more(services: NodeContext, made: Spread) -> str:
     if causes:
         return "; ".join(causes[:MAX_CAUSES])
     count = len(made.holders)
-    return f"the cluster has {count} live nodes" if count > 1 else "no other node is alive"
+    return f"the cluster has {count} live nodes" if count > 1 else "no other node is online"
 
 
 def next_places(

@@ -73,7 +73,7 @@ class _Delivery:
     turn_s: float = TURN_S
     ended: trio.Event = field(default_factory=trio.Event)
     failure: GossipcacheError | None = field(
-        default_factory=lambda: Interrupted("the node has stopped fetching the copy")
+        default_factory=lambda: Interrupted("the node stopped downloading the copy")
     )
     """Why the copy is not complete, once `ended` is set."""
 
@@ -107,7 +107,7 @@ class Deliveries:
         async with trio.open_nursery() as nursery:
             for _ in range(FETCHES_AT_ONCE):
                 metrics = self._services.metrics
-                nursery.start_soon(supervise, metrics, "fetching copies", self._fetch_copies)
+                nursery.start_soon(supervise, metrics, "replication worker", self._fetch_copies)
 
     async def _on_keep_copy(self, peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
         services = self._services
@@ -134,7 +134,7 @@ class Deliveries:
         stored = services.store.find(asked.task_id)
         source = None
         if record is None or standing is None:
-            raise NotPermitted("the record replicas know no such task")
+            raise NotPermitted("the record replicas have no such entry")
         if standing.hash != asked.hash:
             self._check_doubt(asked, standing, stored)
             source, standing = asker, asked
@@ -147,7 +147,7 @@ class Deliveries:
         self._check_room(standing)
         if asked.hash not in self._all:
             if len(self._waiting.get(asker, ())) >= MAX_WAITING:
-                raise Busy("this node fetches many copies already")
+                raise Busy("too many copies are queued on this node")
             meter = ProgressTracker("copy", standing.manifest.size)
             is_new = stored is None or not stored.complete or stored.manifest_name != asked.hash
             delivery = _Delivery(asker, standing, meter, is_new, source)
@@ -163,12 +163,12 @@ class Deliveries:
         is_newer = asked.manifest.generation > standing.manifest.generation
         is_judge = "scheduler" in self._services.config.roles
         if is_proven or not (is_newer and is_judge and is_digest_cid(asked.manifest.cid)):
-            raise NotPermitted("the record replicas know no such task")
+            raise NotPermitted("the record replicas have no such entry")
 
     def _check_room(self, signed: SignedManifest) -> None:
         if self._exceeds_share(signed):
             name = self._services.name_of(signed.publisher)
-            raise NoSpace(f"the store is full, and has enough content of {name}")
+            raise NoSpace(f"the cache is full, and {name} has used up its quota")
         if (refused := self._refusal(signed.manifest.size)) is not None:
             raise NoSpace(refused.message)
 
@@ -275,7 +275,7 @@ class Deliveries:
             await make_room(self._services, size, is_wanted=delivery.is_wanted)
             if store.excess_bytes(size) > 0:
                 until = trio.current_time() + FULL_S
-                self._refused = _Refused(size, "the store is full", until)
+                self._refused = _Refused(size, "the cache is full", until)
 
     async def _fetch(self, delivery: _Delivery) -> None:
         size = delivery.signed.manifest.size

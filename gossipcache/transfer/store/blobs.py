@@ -184,7 +184,7 @@ class ContentFiles:
             return msgspec.msgpack.decode(raw, type=tuple[SealedManifest, ...])
         except (OSError, msgspec.DecodeError) as error:
             raise IntegrityError(
-                f"{path} cannot be read: {error}", "run `gossipcache verify`"
+                f"cannot read {path}: {error}", "run 'gossipcache verify'"
             ) from error
 
     def seal(self, number: int, sealed: Iterable[SealedManifest]) -> None:
@@ -377,19 +377,19 @@ class Budget:
         excess_bytes = self.excess_bytes(size_bytes)
         if excess_bytes > 0:
             can_fit = size_bytes <= self.quota_bytes
-            delete = "delete what nobody needs (see `gossipcache ls`), or " if can_fit else ""
+            delete = "delete unused files (see 'gossipcache ls'), or " if can_fit else ""
             full = NoSpace(
-                f"{format_size(size_bytes)} do not fit into the store: {format_size(excess_bytes)}"
-                f" more than its quota of {format_size(self.quota_bytes)}",
-                f"{delete}run `gossipcache node restart --quota SIZE`",
+                f"cannot store {format_size(size_bytes)}: the cache would exceed its quota of"
+                f" {format_size(self.quota_bytes)} by {format_size(excess_bytes)}",
+                f"{delete}run 'gossipcache node restart --quota SIZE'",
             )
             full.required_bytes = size_bytes
             raise full
         free_bytes = self.free_bytes()
         if size_bytes > free_bytes:
             full = NoSpace(
-                f"{format_size(size_bytes)} do not fit on the disk of {self._root},"
-                f" which has {format_size(free_bytes)} free"
+                f"cannot store {format_size(size_bytes)}: only {format_size(free_bytes)} is free"
+                f" on the disk of {self._root}"
             )
             full.required_bytes = size_bytes
             raise full
@@ -530,7 +530,7 @@ class Packing:
         """
         manifest = signed.manifest
         if len(data) != manifest.size or tree.root != manifest.root:
-            raise IntegrityError("the manifest does not fit the content")
+            raise IntegrityError("the manifest does not match the content")
         pack = self._pack()
         task = replace(
             new_task(signed, pack.write(data), self._wall_time()),

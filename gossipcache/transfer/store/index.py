@@ -434,7 +434,7 @@ class Catalogue:
         """The same. Raises `TaskNotFound`."""
         found = self._tasks.get(task_id)
         if found is None:
-            raise TaskNotFound(f"task {task_id.hex()} is not in this node's store")
+            raise TaskNotFound(f"entry {task_id.hex()} is not cached on this node")
         return found
 
     def user_of(self, task_id: TaskId, generation: int) -> int | None:

@@ -99,8 +99,8 @@ def _format(disk: Disk, root: PurePath) -> StoreFormat:
             found = msgspec.json.decode(file.read_at(0, _MAX_FORMAT_BYTES), type=StoreFormat)
     except msgspec.DecodeError as error:
         raise IntegrityError(
-            f"{path} is damaged: {error}",
-            f'write {{"format": {FORMAT_VERSION}}} into it, or move the store away',
+            f"{path} is corrupt: {error}",
+            f'replace its content with {{"format": {FORMAT_VERSION}}}, or move the store aside',
         ) from error
     except OSError as error:
         if error.errno != errno.EIO:
@@ -108,8 +108,8 @@ def _format(disk: Disk, root: PurePath) -> StoreFormat:
         return StoreFormat(FORMAT_VERSION)  # a failing disk; the journal has a version too
     if found.format != FORMAT_VERSION:
         raise UnsupportedVersion(
-            f"the store {root} has format {found.format}, "
-            f"this program knows format {FORMAT_VERSION}"
+            f"cannot open the store {root}: it has format {found.format}, "
+            f"but this version supports only format {FORMAT_VERSION}"
         )
     return found
 

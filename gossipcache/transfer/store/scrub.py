@@ -98,8 +98,8 @@ def check_is_damage(error: IntegrityError | OSError) -> None:
 def rotten(what: str) -> IntegrityError:
     """The error for `what`, which was verified earlier and is damaged now."""
     return IntegrityError(
-        f"{what} has rotted on the disk",
-        "run `gossipcache verify`, which gets it again from another holder",
+        f"{what} is corrupt on disk",
+        "run 'gossipcache verify' to repair it from another node",
     )
 
 
@@ -108,8 +108,8 @@ def read_piece(file: DiskFile, manifest: Manifest, tree: DigestTree, index: int)
     piece = file.read_at(index * manifest.piece_size, manifest.piece_length(index))
     if not tree.verify_piece(index, piece):
         raise IntegrityError(
-            f"piece {index} of {manifest.cid!r} is damaged in this node's store",
-            "run `gossipcache verify`, then try again",
+            f"piece {index} of {manifest.cid!r} is corrupt in this node's cache",
+            "run 'gossipcache verify', then try again",
         )
     return piece
 
@@ -144,7 +144,7 @@ def _check_tree(file: DiskFile, manifest: Manifest, buffer: memoryview) -> None:
         for chunk in read_chunks(file, offset, entry.size, buffer):
             state.update(chunk)
         if state.digest() != entry.digest:
-            raise IntegrityError(f"a file in the tree is not what the listing says: {entry.path!r}")
+            raise IntegrityError(f"{entry.path!r} does not match the directory listing")
         offset += entry.size
 
 

@@ -60,7 +60,7 @@ from gossipcache.transfer.store.scrub import (
     tree_of,
 )
 
-_VERIFY = "run `gossipcache verify`"
+_VERIFY = "run 'gossipcache verify'"
 # The audit log, because other loggers collapse repeated events into one line.
 _audit_log = logging.getLogger("gossipcache.audit")
 
@@ -166,12 +166,12 @@ class Store(Catalogue):
                     with closing(self.files.open(task, "read")) as file:
                         tree = matching_tree(manifest, file.read_at(0, task.size))
                 except OSError as error:
-                    raise IntegrityError(f"task {task_id.hex()} cannot be read", _VERIFY) from error
+                    raise IntegrityError(f"cannot read entry {task_id.hex()}", _VERIFY) from error
             else:
                 sealed = self.files.sealed(task.place.file)
                 tree = DigestTree(b"".join(one.digests for one in sealed))
         if tree is None or tree.root != manifest.root:
-            raise IntegrityError(f"the piece digests of {task_id.hex()} are damaged", _VERIFY)
+            raise IntegrityError(f"the piece digests of {task_id.hex()} are corrupt", _VERIFY)
         return tree
 
     def open_data(self, signed: SignedManifest) -> DiskFile:
@@ -190,7 +190,7 @@ class Store(Catalogue):
                 task = self.update(task_id, _distrusted)
             if task.suspect:
                 raise IntegrityError(
-                    f"the content of task {task_id.hex()} was changed from outside", _VERIFY
+                    f"entry {task_id.hex()} was modified by another program", _VERIFY
                 )
             is_writable = not (task.complete or task.packed or task.linked)
             return self.files.open(task, "write" if is_writable else "read")
@@ -252,7 +252,7 @@ class Store(Catalogue):
             return
         stamp = self._disk.stat(staging.data)
         if stamp is None or stamp.size != signed.manifest.size or tree.root != signed.manifest.root:
-            raise IntegrityError("the manifest does not fit the content that was staged")
+            raise IntegrityError("the manifest does not match the staged content")
         task = replace(
             new_task(signed, Place(staging.number), self._wall_time()),
             finished=True,
@@ -271,7 +271,7 @@ class Store(Catalogue):
             self._check_generation(signed, keep_complete=True)
             task = self.find(signed.task_id)
             if task is None or not task.complete or not same_pieces(task.signed, signed):
-                raise TaskNotFound(f"task {signed.task_id.hex()} was removed during its import")
+                raise TaskNotFound(f"entry {signed.task_id.hex()} was removed during its import")
             self._take_manifest(task, signed, tree)
             self.update(
                 signed.task_id,
@@ -346,15 +346,15 @@ class Store(Catalogue):
     def _check_generation(self, signed: SignedManifest, *, keep_complete: bool) -> None:
         generation = signed.manifest.generation
         if self.dead_generation(signed.task_id) >= generation:
-            raise TaskNotFound(f"generation {generation} of this task was deleted")
+            raise TaskNotFound(f"generation {generation} of this entry was deleted")
         task = self.find(signed.task_id)
         if task is None or same_pieces(task.signed, signed):
             return
         complete_stays = keep_complete or task.generation == generation
         if task.generation > generation or (task.complete and complete_stays):
             raise Conflict(
-                f"this node has generation {task.generation} of the task with other content",
-                "delete it first, or use another cid or tag",
+                f"this node has different content for the entry (generation {task.generation})",
+                "delete it first, or use a different name or tag",
             )
 
     def _take_manifest(self, task: StoredTask, signed: SignedManifest, tree: DigestTree) -> None:
@@ -385,7 +385,7 @@ class Store(Catalogue):
         `Conflict` if the new name is taken."""
         with self._changing:
             if self.find(signed.task_id) is not None:
-                raise Conflict(f"{signed.manifest.cid!r} has other content on this node")
+                raise Conflict(f"{signed.manifest.cid!r} has different content on this node")
             self._rename(task_id, signed, published=True)
 
     def take_place(self, coming: StoredTask, signed: SignedManifest, user: int | None) -> None:
@@ -468,7 +468,7 @@ class Store(Catalogue):
         """
         manifest, task_id = signed.manifest, signed.task_id
         if tree.root != manifest.root or tree.piece_count != manifest.piece_count:
-            raise IntegrityError("a digest tree that is not the manifest's")
+            raise IntegrityError("the digest tree does not match the manifest")
         with self._changing:
             self._check_generation(signed, keep_complete=False)
             task = self.find(task_id)
@@ -535,7 +535,7 @@ class Store(Catalogue):
             self.files.sync([staging.number])
             with self._changing:
                 if self.require(task.task_id).place != task.place:
-                    raise TaskNotFound(f"task {task.task_id.hex()} was replaced")
+                    raise TaskNotFound(f"entry {task.task_id.hex()} was replaced")
                 self.update(
                     task.task_id,
                     lambda now: replace(
@@ -606,7 +606,7 @@ class Store(Catalogue):
             return replace(now, written=written, digest_checked=checked)
 
         if not self.update(task_id, accepted, sync=False).complete:
-            raise IntegrityError(f"task {task_id.hex()} changed while it was checked")
+            raise IntegrityError(f"entry {task_id.hex()} changed during verification")
 
     def settle(self, task_id: TaskId, *, manifest_name: bytes | None = None) -> None:
         """Makes an accepted task durable. Raises `NoSpace`, `OSError`; then the task is partial
@@ -663,7 +663,7 @@ class Store(Catalogue):
     def _require_named(self, task_id: TaskId, manifest_name: bytes | None) -> StoredTask:
         task = self.require(task_id)
         if not _is_named(task, manifest_name):
-            raise TaskNotFound(f"task {task_id.hex()} was replaced by another generation")
+            raise TaskNotFound(f"entry {task_id.hex()} was replaced by another generation")
         return task
 
     # Verifying
@@ -704,7 +704,7 @@ class Store(Catalogue):
             bad = self._bad_pieces(task, pieces, before, progress)
             after = self.files.stamp(task)
             if task.linked is not None and not (before and after and _same_bytes(before, after)):
-                raise IntegrityError(f"the linked file of task {task_id.hex()} is being written to")
+                raise IntegrityError(f"the linked file of entry {task_id.hex()} is being modified")
             self.update(task_id, lambda now: self._verified(now, task, bad, after))
         if not bad:
             with suppress(NoSpace, OSError):  # `begin` tries it again.
@@ -796,7 +796,7 @@ class Store(Catalogue):
         with self._changing:
             task, stamp = self._require_content(signed), file.stat()
             if task.packed:
-                raise OSError(errno.EXDEV, "the file also has other tasks")
+                raise OSError(errno.EXDEV, "the file is shared with other entries")
             current = self.files.stamp(task)
             if current is None or current.file_id != stamp.file_id:
                 raise TaskNotFound(f"cannot link {signed.manifest.cid!r}: its file was replaced")
@@ -996,7 +996,7 @@ def _with_manifest(task: StoredTask, signed: SignedManifest) -> StoredTask:
 def _check_pieces(task: StoredTask, signed: SignedManifest) -> None:
     """Raises `Conflict` if the task cannot get the name in `signed`."""
     if not same_pieces(task.signed, signed):
-        raise Conflict(f"{signed.manifest.cid!r} has other pieces on this node")
+        raise Conflict(f"{signed.manifest.cid!r} has different pieces on this node")
 
 
 def _same_whole(one: SignedManifest, other: SignedManifest) -> bool:

@@ -260,7 +260,7 @@ def test_local_delete_of_last_copy_requires_force() -> None:
         await world.run_on(
             "n1", lambda node: node.delete(make_delete_request("report", local=True, force=True))
         )
-        with pytest.raises(NodeUnreachable, match="no member holds one"):
+        with pytest.raises(NodeUnreachable, match="no member has a copy"):
             await world.run_on("n2", lambda node: node.stat(query("report")))
 
     run_in_cluster(test)

@@ -89,7 +89,7 @@ def test_drained_copy_does_not_count_for_last_copy_check() -> None:
 def test_drain_fails_and_lists_tasks_when_no_other_node_is_alive() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(NoSpace, match=r"'report' \(no other node is alive\)"):
+        with pytest.raises(NoSpace, match=r"'report' \(no other node is online\)"):
             await world.run_on("n0", drain)
         await world.start(world.add_machine().name)
         await world.wait_converged(2)

@@ -70,11 +70,11 @@ def test_export_of_missing_task_raises_not_found_and_writes_nothing() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].put_file("other", b"")
         began_at = trio.current_time()
-        with pytest.raises(TaskNotFound, match="nobody in the cluster knows it"):
+        with pytest.raises(TaskNotFound, match="no such file"):
             await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
         assert trio.current_time() - began_at < 1.0, "no replica is new, so none is asked again"
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(TaskNotFound, match="not complete on this node") as caught:
+        with pytest.raises(TaskNotFound, match="not fully cached") as caught:
             await world.run_on(
                 "n1", lambda node: node.export(make_export_request("report", "out", local=True))
             )
@@ -220,7 +220,7 @@ def test_pinned_digest_and_publisher_must_match() -> None:
             query("report", digest=f"blake3:{'0' * 64}"),
             query("report", publisher="00"),
         ):
-            with pytest.raises(TaskNotFound, match="other content than the one pinned"):
+            with pytest.raises(TaskNotFound, match="mismatch"):
                 await world.run_on("n2", lambda node, wrong=wrong: node.stat(wrong))  # type: ignore[misc]
 
     run_in_cluster(test)

@@ -108,7 +108,7 @@ def test_follower_reports_full_store_and_retries() -> None:
         await world.expect_eventually(
             "it fails", lambda: get_follow_state(world, small).cause != "", within_s=5
         )
-        assert "do not fit into the store" in get_follow_state(world, small).cause
+        assert "quota" in get_follow_state(world, small).cause
         await world.delete(small, "own")
         await wait_for(world, moved.digest, small, within_s=70.0)
 

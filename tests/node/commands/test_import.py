@@ -81,7 +81,7 @@ def test_import_stores_nothing_when_digest_cid_does_not_match(digits: str) -> No
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"content")
         wrong = f"sha256:{digits}"
-        with pytest.raises(IntegrityError, match=f"not {wrong}"):
+        with pytest.raises(IntegrityError, match=f"expected {wrong}"):
             await world.run_on(
                 "n0", lambda node: node.import_file(make_import_request(path, wrong))
             )
@@ -107,7 +107,7 @@ def test_import_of_different_content_raises_conflict() -> None:
     async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].put_file("other", b"something else")
-        with pytest.raises(Conflict, match=r"other content already: .*, by n0"):
+        with pytest.raises(Conflict, match=r"already exists .* by n0"):
             await world.run_on(
                 "n1", lambda node: node.import_file(make_import_request(path, "report"))
             )
@@ -590,7 +590,7 @@ def test_import_detects_record_with_forged_digest(monkeypatch: pytest.MonkeyPatc
                 "n0", lambda node: node.import_file(make_import_request(path, "model"))
             )
         mine = world.machines["n1"].put_file("right", right)
-        with pytest.raises(IntegrityError, match="made a false statement"):
+        with pytest.raises(IntegrityError, match="forged manifest"):
             await world.run_on(
                 "n1", lambda node: node.import_file(make_import_request(mine, "model"))
             )

@@ -97,7 +97,7 @@ def test_push_reports_cause_for_full_and_dead_targets() -> None:
         assert get_copy_states(result) == {"n1": "complete", "n2": "missing", full.name: "missing"}
         causes = {copy.name: copy.cause for copy in result.copies}
         assert causes["n2"].endswith(": Connection refused")
-        assert causes[full.name] == "the store is full"
+        assert causes[full.name] == "the cache is full"
 
     run_in_cluster(test)
 

@@ -192,7 +192,7 @@ def test_concurrent_replacements_converge_on_one_version() -> None:
 def test_replace_enforces_if_digest() -> None:
     async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(1), replace=False, if_digest="none")
-        with pytest.raises(Conflict, match="other content"):
+        with pytest.raises(Conflict, match="already exists"):
             await move(world, "n1", content(2), replace=False)
         with pytest.raises(Conflict):
             await move(world, "n1", content(2), if_digest="none")
@@ -322,6 +322,6 @@ def test_partial_reader_continues_after_replace() -> None:
             await move(world, "n1", content(1))
             await world.run_on("n2", export)
         assert read(world, "n2", "out") == content(1)
-        assert "a program on this machine that reads the earlier content" in told
+        assert "a local program that is reading the previous version" in told
 
     run_in_cluster(test)

@@ -67,10 +67,10 @@ async def failed_export(world: SimCluster, name: str) -> Failure:
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
-        (StreamsBlocked(node="n0", for_s=FOR_EVER_S), "n0 10.0.0.1:7100 cannot be reached"),
+        (StreamsBlocked(node="n0", for_s=FOR_EVER_S), "n0 10.0.0.1:7100 is unreachable"),
         (Pause(node="n0", for_s=FOR_EVER_S), "n0 10.0.0.1:7100"),
         (Kill(node="n0"), "its only copy is on n0 10.0.0.1:7100, offline since"),
-        (ReadError(node="n0", count=10**6, for_s=FOR_EVER_S), "its disk cannot be read"),
+        (ReadError(node="n0", count=10**6, for_s=FOR_EVER_S), "cannot read its disk"),
     ],
     ids=["a firewall", "a frozen holder", "a dead holder", "a bad disk"],
 )
@@ -93,7 +93,7 @@ def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
         world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
         for name in ("n1", "n0"):
             failed = await failed_export(world, name)
-            assert "damaged" in failed.text
+            assert "corrupt" in failed.text
             assert (failed.code, failed.after_s < 10.0) == (6, True)
         stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
         assert stat.code == 6
@@ -106,7 +106,7 @@ def test_export_timeout_names_offline_holder() -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
         await world.wait_converged(2)
-        with pytest.raises(TimedOut, match=r"waited for n0 10.0.0.1:7100 \(offline since"):
+        with pytest.raises(TimedOut, match=r"waiting for n0 10.0.0.1:7100 \(offline since"):
             await world.export("n1", "report", timeout_s=5.0)
 
     run_in_cluster(test)
@@ -213,7 +213,7 @@ def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
         started = trio.current_time()
         lost = await availability.lost_copies(services, stored.signed, holders)
         assert trio.current_time() - started < 3.1
-        assert [copy.why for copy in lost[:16]] == ["does not answer"] * 16
+        assert [copy.why for copy in lost[:16]] == ["is not responding"] * 16
         assert [copy.where for copy in lost[16:]] == ["83 more"]
 
     run_in_cluster(test)
@@ -235,12 +235,11 @@ def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
         await trio.sleep(31.0)
         assert await why("model") == "cannot find 'model': model has tag v1"
         assert (
-            await why("short", "v1")
-            == "cannot find 'short' (tag v1): nobody in the cluster knows it"
+            await why("short", "v1") == "cannot find 'short' (tag v1): no such file in the cluster"
         )
         assert "it expired at 08:" in await why("short")
         assert "it was deleted by n2 at 08:" in await why("gone")
-        assert await why("other") == "cannot find 'other': nobody in the cluster knows it"
+        assert await why("other") == "cannot find 'other': no such file in the cluster"
 
     run_in_cluster(test)
 
@@ -251,7 +250,7 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
         absent = await world.run_on(
             "n0", lambda node: availability.why_absent(node.services, query("model"))
         )
-        assert "nobody in the cluster knows it" in str(absent)
+        assert "no such file in the cluster" in str(absent)
 
     run_in_cluster(test)
 
@@ -280,7 +279,7 @@ def test_stat_reports_isolation() -> None:
         await FaultInjector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
         await trio.sleep(60.0)
         stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
-        assert "this node sees no other member" in stat.text
+        assert "no other member" in stat.text
         assert stat.code == 4
 
     run_in_cluster(test)

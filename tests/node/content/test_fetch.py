@@ -421,7 +421,7 @@ def test_fetch_fails_fast_when_content_was_replaced() -> None:
         request = make_import_request(path, "name", replace=True)
         await world.run_on("n0", partial(SimNode.import_file, request=request))
         started = trio.current_time()
-        with pytest.raises(TaskNotFound, match="'name' has other content now"):
+        with pytest.raises(TaskNotFound, match="'name' was replaced"):
             await fetch(world.node("n1").services, old.signed)
         assert trio.current_time() - started < 3.0
 

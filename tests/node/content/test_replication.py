@@ -71,8 +71,8 @@ def test_import_warns_when_cluster_has_too_few_nodes(no_wait: bool) -> None:
         result = await world.import_content("n0", "report", SIZE, copies=4, no_wait=no_wait)
         assert result.copies == (1 if no_wait else 2)
         assert result.warnings == (
-            "only 2 of 4 copies can be made now (the cluster has 2 live nodes); the rest follows"
-            " when other nodes can take it",
+            "only 2 of 4 copies were created (the cluster has 2 live nodes); the rest will be added"
+            " when more nodes are available",
         )
         await world.start(world.add_machine().name)
         await world.expect_eventually(
@@ -144,7 +144,7 @@ def test_full_target_is_offered_only_smaller_copies_during_backoff() -> None:
 
 def test_replication_timeout_reports_that_import_succeeded() -> None:
     async def test(world: SimCluster) -> None:
-        with pytest.raises(TimedOut, match="'report' is imported, but 2 nodes do not have all"):
+        with pytest.raises(TimedOut, match=r"imported 'report', but .* 2 copies"):
             await world.import_content("n0", "report", LONG, copies=2, timeout_s=3)
         await world.expect_eventually("two hold it", lambda: _holders(world) == 2, within_s=10)
 

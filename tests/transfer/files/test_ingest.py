@@ -195,7 +195,7 @@ def test_modified_linked_file_is_not_served(shop: Shop) -> None:
     shop.keep_linked(path)
     with closing(shop.disk.open(path, "write")) as file:
         file.write_at(0, b"edited")
-    with pytest.raises(IntegrityError, match="changed from outside"):
+    with pytest.raises(IntegrityError, match="modified by another program"):
         shop.store.open_data(shop.manifest())
     assert not shop.store.require(TASK).complete
     assert shop.store.require(TASK).have.count == 0

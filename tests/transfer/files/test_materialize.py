@@ -120,7 +120,7 @@ def test_listing_with_wrong_file_digest_is_detected(os_shop: Shop, tree_path: Pa
     lie = manifest_of(dataclasses.replace(ingested, tree=tree), cid="a lie")
     os_shop.store.begin(lie, tree)
     os_shop.download(bytes(content), lie, list(range(lie.manifest.piece_count)))
-    with pytest.raises(IntegrityError, match="is not what the listing says"):
+    with pytest.raises(IntegrityError, match="does not match the directory listing"):
         os_shop.store.finish(lie.task_id, check_digest=True)
 
 

@@ -335,7 +335,7 @@ def test_a_file_that_was_changed_is_not_accepted(shop: Shop) -> None:
         file.truncate(1)
     with pytest.raises(IntegrityError):
         shop.store.open_data(shop.manifest())
-    with pytest.raises(IntegrityError, match="changed while it was checked"):
+    with pytest.raises(IntegrityError, match="changed during verification"):
         shop.store.accept(TASK)
 
 

@@ -21,14 +21,14 @@ PROGRAMS = re.findall(
 *STEPS, TESTS = PROGRAMS
 
 
-def run(folder: Path, *arguments: str) -> str:
+def run(directory: Path, *arguments: str) -> str:
     environment = os.environ | {
-        "GOSSIPCACHE_HOME": str(folder / "home"),
+        "GOSSIPCACHE_HOME": str(directory / "home"),
         "PYTHONPATH": str(ROOT),
     }
     done = subprocess.run(
         [sys.executable, *arguments],
-        cwd=folder, env=environment, capture_output=True, text=True, timeout=120, check=False,
+        cwd=directory, env=environment, capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -64,13 +64,13 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("method", [name for name in vars(Cache) if not name.startswith("_")])
 def test_docstring_describes_every_argument(method: str) -> None:
-    explained = f"{inspect.getdoc(Cache)}\n{inspect.getdoc(getattr(Cache, method))}"
+    docstrings = f"{inspect.getdoc(Cache)}\n{inspect.getdoc(getattr(Cache, method))}"
     if method == "import_bytes":  # Its docstring refers to `import_file`.
-        explained += str(inspect.getdoc(Cache.import_file))
+        docstrings += str(inspect.getdoc(Cache.import_file))
     if method == "export_files":
-        explained += str(inspect.getdoc(Cache.export))
+        docstrings += str(inspect.getdoc(Cache.export))
     for name in list(inspect.signature(getattr(Cache, method)).parameters)[1:]:
-        assert re.search(rf"^ *{name}: \S", explained, re.MULTILINE), name
+        assert re.search(rf"^ *{name}: \S", docstrings, re.MULTILINE), name
 
 
 def test_async_cache_has_same_methods_as_cache() -> None:
