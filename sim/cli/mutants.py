@@ -18,10 +18,10 @@ from sim.cli.options import (
     parse_seed_range,
     seeds_option,
 )
-from sim.mutation.campaign import Hunt, hunt_all, innocent
+from sim.mutation.campaign import MutantResult, run_controls, run_mutants
 from sim.mutation.mutant import Mutant
 from sim.mutation.registry import MUTANTS
-from sim.mutation.worker import Outcome, Shrinkage
+from sim.mutation.worker import RunOutcome, ShrinkStats
 from sim.runner.discovery import find_scenario
 
 
@@ -56,23 +56,23 @@ def mutants(
         chosen, wanted = _chosen(names), parse_seed_range(seeds)
         for name in scenarios:
             find_scenario(name)
-    hunts: list[Hunt] = []
-    for hunt in hunt_all(chosen, wanted, jobs, scenarios=scenarios, shrink_s=shrink_s):
-        hunts.append(hunt)
-        _show(hunt)
-    control = innocent(hunts, jobs)
+    results: list[MutantResult] = []
+    for result in run_mutants(chosen, wanted, jobs, scenarios=scenarios, shrink_s=shrink_s):
+        results.append(result)
+        _show(result)
+    control = run_controls(results, jobs)
     broken = [one for one in control if one.violation is not None]
     for one in broken:
         click.echo(f"without any mutant {one.scenario} seed {one.seed}: {one.violation}", err=True)
-    found = sum(hunt.found is not None for hunt in hunts)
+    found = sum(result.found is not None for result in results)
     if as_json:
-        click.echo(json.dumps(_plain(hunts, control)))
+        click.echo(json.dumps(_plain(results, control)))
     else:
-        click.echo("\n".join(_table(hunts)))
-        click.echo(f"\n{found} of {len(hunts)} mutants found")
+        click.echo("\n".join(_table(results)))
+        click.echo(f"\n{found} of {len(results)} mutants found")
         click.echo(f"{len(control)} runs without mutants, {len(broken)} failed")
-        _show_shrinkage(hunts)
-    sys.exit(1 if broken or found < len(hunts) else 0)
+        _show_shrinkage(results)
+    sys.exit(1 if broken or found < len(results) else 0)
 
 
 def _chosen(names: tuple[str, ...]) -> list[Mutant]:
@@ -82,37 +82,40 @@ def _chosen(names: tuple[str, ...]) -> list[Mutant]:
     return [MUTANTS[name] for name in names or MUTANTS]
 
 
-def _show(hunt: Hunt) -> None:
-    found = hunt.found
+def _show(result: MutantResult) -> None:
+    found = result.found
     where = "NOT FOUND" if found is None else f"{found.scenario}: {found.violation}"
-    click.echo(f"{hunt.mutant.name:38} {hunt.seeds:3} seeds {hunt.cpu_s:6.1f} s  {where}", err=True)
-    if found is not None and (less := found.shrinkage) is not None:
+    name = result.mutant.name
+    click.echo(f"{name:38} {result.seeds:3} seeds {result.cpu_s:6.1f} s  {where}", err=True)
+    if found is not None and (stats := found.shrinkage) is not None:
         click.echo(
-            f"{'':38} {less.before} faults → {less.after} in {less.runs} runs, {less.cpu_s:.1f} s",
+            f"{'':38} {stats.before} faults → {stats.after} in {stats.runs} runs, {stats.cpu_s:.1f} s",
             err=True,
         )
 
 
-def _table(hunts: list[Hunt]) -> Iterator[str]:
+def _table(results: list[MutantResult]) -> Iterator[str]:
     """Yield the lines of the Markdown table for `sim/RESULTS.md`."""
     yield "| mutant | what it breaks | found by | with the words | seeds | CPU s |"
     yield "|---|---|---|---|---|---|"
-    for hunt in hunts:
+    for result in results:
         scenario, words = "**not found**", ""
-        if hunt.found is not None and hunt.found.violation is not None:
-            scenario, words = hunt.found.scenario, hunt.found.violation.replace("|", "/")
-        mutant = hunt.mutant
+        if result.found is not None and result.found.violation is not None:
+            scenario, words = result.found.scenario, result.found.violation.replace("|", "/")
+        mutant = result.mutant
         yield (
             f"| {mutant.name} | {mutant.breaks} | {scenario} | {words} "
-            f"| {hunt.seeds} | {hunt.cpu_s} |"
+            f"| {result.seeds} | {result.cpu_s} |"
         )
 
 
-def _show_shrinkage(hunts: list[Hunt]) -> None:
-    shrunk = [hunt.found.shrinkage for hunt in hunts if hunt.found and hunt.found.shrinkage]
+def _show_shrinkage(results: list[MutantResult]) -> None:
+    shrunk = [
+        result.found.shrinkage for result in results if result.found and result.found.shrinkage
+    ]
     if shrunk:
         before, after, runs, cpu_s = (
-            median(getattr(less, field.name) for less in shrunk) for field in fields(Shrinkage)
+            median(getattr(stats, field.name) for stats in shrunk) for field in fields(ShrinkStats)
         )
         click.echo(
             f"{len(shrunk)} failures made smaller, medians: {before:g} faults → {after:g} in "
@@ -120,20 +123,22 @@ def _show_shrinkage(hunts: list[Hunt]) -> None:
         )
 
 
-def _plain(hunts: list[Hunt], control: list[Outcome]) -> dict[str, object]:
+def _plain(results: list[MutantResult], control: list[RunOutcome]) -> dict[str, object]:
     return {
         "mutants": [
             {
-                "name": hunt.mutant.name,
-                "breaks": hunt.mutant.breaks,
-                "found": hunt.found is not None,
-                "scenario": hunt.found and hunt.found.scenario,
-                "violation": hunt.found and hunt.found.violation,
-                "seeds": hunt.seeds,
-                "cpu_s": hunt.cpu_s,
-                "shrinkage": hunt.found and hunt.found.shrinkage and asdict(hunt.found.shrinkage),
+                "name": result.mutant.name,
+                "breaks": result.mutant.breaks,
+                "found": result.found is not None,
+                "scenario": result.found and result.found.scenario,
+                "violation": result.found and result.found.violation,
+                "seeds": result.seeds,
+                "cpu_s": result.cpu_s,
+                "shrinkage": result.found
+                and result.found.shrinkage
+                and asdict(result.found.shrinkage),
             }
-            for hunt in hunts
+            for result in results
         ],
         "runs_without": len(control),
         "failed_without": sum(one.violation is not None for one in control),

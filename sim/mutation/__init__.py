@@ -1,1 +1,4 @@
-"""Bugs planted in the production code one by one, to see that the simulator finds each."""
+"""Mutation testing: inject bugs into the production code and check that scenarios detect them.
+
+Start with `mutant`, which defines a bug as a source patch, then `campaign`.
+"""

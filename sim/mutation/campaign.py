@@ -1,5 +1,8 @@
-"""The hunt: mutant by mutant, seed by seed, until a scenario reports a violation; then the tree
-without mutants plays the same runs, so that no mutant counts as found by a broken scenario."""
+"""Run each mutant against its scenarios until one reports a violation.
+
+The same runs are then repeated on unmodified code, so that a scenario that always fails does not
+count as detecting a mutant.
+"""
 
 from __future__ import annotations
 
@@ -8,57 +11,60 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from sim.mutation.mutant import Mutant
-from sim.mutation.worker import Outcome, Played, play_apart, play_without
+from sim.mutation.worker import RunOutcome, RunSpec, run_with_mutant, run_without_mutant
 
 
 @dataclass(frozen=True, slots=True)
-class Hunt:
-    """What was played to find one mutant."""
+class MutantResult:
+    """The outcomes of all runs with one mutant."""
 
     mutant: Mutant
-    played: tuple[Outcome, ...]
+    outcomes: tuple[RunOutcome, ...]
 
     @property
-    def found(self) -> Outcome | None:
-        """The run that found it."""
-        last = self.played[-1] if self.played else None
+    def found(self) -> RunOutcome | None:
+        """The run that detected the mutant, if any."""
+        last = self.outcomes[-1] if self.outcomes else None
         return last if last is not None and last.violation is not None else None
 
     @property
     def seeds(self) -> int:
-        """How many seeds were tried."""
-        return len({outcome.seed for outcome in self.played})
+        """The number of seeds tried."""
+        return len({outcome.seed for outcome in self.outcomes})
 
     @property
     def cpu_s(self) -> float:
-        """Processor time of all its runs."""
-        return round(sum(outcome.cpu_s for outcome in self.played), 1)
+        """The total CPU time of the runs."""
+        return round(sum(outcome.cpu_s for outcome in self.outcomes), 1)
 
 
-def hunt_all(
+def run_mutants(
     mutants: Iterable[Mutant],
     seeds: Sequence[int],
     jobs: int,
     *,
     scenarios: Sequence[str] = (),
     shrink_s: float = 0.0,
-) -> Iterator[Hunt]:
-    """Hunts each, `jobs` at a time, in the order given; in `scenarios` instead of its own, if
-    there are any. What finds it is made smaller for `shrink_s` of processor time."""
+) -> Iterator[MutantResult]:
+    """Test `jobs` mutants at a time and yield the results in input order.
 
-    def hunt(mutant: Mutant) -> Hunt:
+    If given, `scenarios` replaces each mutant's own list. Each failing run is shrunk for up to
+    `shrink_s` seconds of CPU time.
+    """
+
+    def run_mutant(mutant: Mutant) -> MutantResult:
         names = scenarios or mutant.scenarios
         runs = [(scenario, seed) for seed in seeds for scenario in names]
-        return Hunt(mutant, tuple(play_apart(mutant.name, runs, shrink_s)))
+        return MutantResult(mutant, tuple(run_with_mutant(mutant.name, runs, shrink_s)))
 
     with ThreadPoolExecutor(jobs) as pool:
-        yield from pool.map(hunt, mutants)
+        yield from pool.map(run_mutant, mutants)
 
 
-def innocent(hunts: Iterable[Hunt], jobs: int) -> list[Outcome]:
-    """The runs of `hunts` once more, without any mutant."""
-    runs: set[Played] = {(one.scenario, one.seed) for hunt in hunts for one in hunt.played}
+def run_controls(results: Iterable[MutantResult], jobs: int) -> list[RunOutcome]:
+    """Repeat the runs in `results` on unmodified code."""
+    runs: set[RunSpec] = {(run.scenario, run.seed) for result in results for run in result.outcomes}
     ordered = sorted(runs)
     parts = [part for start in range(jobs) if (part := ordered[start::jobs])]
     with ThreadPoolExecutor(jobs) as pool:
-        return [outcome for played in pool.map(play_without, parts) for outcome in played]
+        return [outcome for outcomes in pool.map(run_without_mutant, parts) for outcome in outcomes]

@@ -1,4 +1,4 @@
-"""Bugs in who is held for alive, and what of."""
+"""Mutants of failure detection and membership state."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sim.mutation.mutant import Mutant
 MEMBERSHIP = (
     Mutant(
         name="refuted-without-raising",
-        breaks="a node that was called dead by mistake never comes back",
+        breaks="a node that was falsely declared dead never rejoins",
         module="gossipcache.dht.membership.state",
         old="        incarnation = me.incarnation + 1\n        if self._max_foreign_incarnation",
         new="        incarnation = me.incarnation\n        if self._max_foreign_incarnation",
@@ -15,7 +15,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="dead-not-retried",
-        breaks="two halves of a cluster never meet again once the seeds are gone",
+        breaks="a partitioned cluster never merges again once the seeds are gone",
         module="gossipcache.dht.membership.anti_entropy",
         old="        dead = self._table.choose_dead_scheduler()",
         new="        dead = None",
@@ -23,7 +23,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="suspicion-never-expires",
-        breaks="a silent member stays suspect for ever",
+        breaks="an unresponsive member stays suspect forever",
         module="gossipcache.dht.membership.swim",
         old="                self.state.on_suspicion_timeout(NodeId(node), now)",
         new="                pass",
@@ -31,7 +31,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="old-accusation-counts",
-        breaks="a member that has refuted is killed by rumours about its earlier incarnation",
+        breaks="stale accusations kill a member that has already refuted them",
         module="gossipcache.dht.membership.state",
         old="current.incarnation != accusation.incarnation",
         new="current.incarnation < accusation.incarnation",
@@ -39,7 +39,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="single-accuser-kills",
-        breaks="one lying member declares any other dead",
+        breaks="one malicious member can declare any other member dead",
         module="gossipcache.dht.membership.suspicion",
         old="DEATH_QUORUM = 2",
         new="DEATH_QUORUM = 1",
@@ -47,7 +47,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="dead-forgotten-at-once",
-        breaks="a member that died is not tried again, and its old record brings it back",
+        breaks="a dead member is never retried, and its stale record resurrects it",
         module="gossipcache.dht.membership.state",
         old='with_state("dead"))\n        self._timers.set(("forget", node), now + ',
         new='with_state("dead"))\n        self._timers.set(("forget", node), now + 0 * ',
@@ -55,7 +55,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="older-record-replaces-newer",
-        breaks="late rumours set a member back to what it was before",
+        breaks="delayed gossip reverts a member to an older incarnation",
         module="gossipcache.dht.membership.state",
         old="elif member.incarnation > current.incarnation:",
         new="elif member.incarnation != current.incarnation:",
@@ -63,7 +63,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="record-not-verified",
-        breaks="any member re-addresses any other by a record that it made up",
+        breaks="any member can change another's address with a forged record",
         module="gossipcache.dht.membership.member",
         old="        self.verify(signed, MEMBER_DOMAIN)\n",
         new="",
@@ -71,7 +71,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="accusation-not-verified",
-        breaks="one member accuses in the names of others, and so kills whom it likes",
+        breaks="a member can kill any other by forging accusations from third parties",
         module="gossipcache.dht.membership.member",
         old="            self.verify(Signed(payload, accuser_key, accusation.signature), "
         "ACCUSATION_DOMAIN)\n",
@@ -80,18 +80,19 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="first-address-kept",
-        breaks="a node that moved to another address is not reached any more",
+        breaks="a node becomes unreachable after changing its address",
         module="gossipcache.dht.membership.state",
         old="        self._store_member(member)\n        if rebroadcast:\n"
         "            self.queue.add_record(node, member.record)",
         new="        from dataclasses import replace\n"
-        "        self._store_member(replace(member, address=current.address))\n        if rebroadcast:\n"
+        "        self._store_member(replace(member, address=current.address))\n"
+        "        if rebroadcast:\n"
         "            self.queue.add_record(node, member.record)",
         scenarios=("moved-node",),
     ),
     Mutant(
         name="goodbye-not-heard",
-        breaks="a node that left in order is missed as if it had crashed",
+        breaks="a graceful leave is treated as a crash",
         module="gossipcache.dht.membership.member",
         old='state="left" if payload.phase == "left" else "alive"',
         new='state="alive"',
@@ -99,7 +100,7 @@ MEMBERSHIP = (
     ),
     Mutant(
         name="earlier-life-not-outbid",
-        breaks="a node whose clock went back is not believed any more after a restart",
+        breaks="a node cannot rejoin after restarting with its clock set back",
         module="gossipcache.dht.membership.state",
         old="            if member.incarnation >= self.me.incarnation:\n",
         new="            if False:\n",

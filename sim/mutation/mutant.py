@@ -1,7 +1,7 @@
-"""A bug as data, and how it is planted: the import system compiles one module from its source
-with a small patch. No file changes.
+"""Define a bug as a source patch and apply it at import time, without modifying any file.
 
-Nothing here imports the code under test, so that a process can plant before it loads any.
+This module must not import the code under test, because a mutant has to be installed before its
+target module is loaded.
 """
 
 from __future__ import annotations
@@ -19,43 +19,49 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 class MutantError(Exception):
-    """A patch that does not fit the code any more, or comes too late."""
+    """A mutant does not match the source, or its target module is already imported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mutant:
-    """One bug: `old`, which stands exactly once in the source of `module`, becomes `new`."""
+    """A bug, defined by replacing the only occurrence of `old` in `module` with `new`."""
 
     name: str
     breaks: str
-    """What a user or an operator would report."""
+    """The symptom that a user or operator would report."""
     module: str
     old: str
     new: str
     scenarios: tuple[str, ...]
-    """Those that should find it, the likeliest first."""
+    """The scenarios expected to detect the bug, most likely first."""
 
     @property
     def path(self) -> Path:
-        """The source of its module."""
+        """The path of the target module's source file."""
         return (ROOT / self.module.replace(".", "/")).with_suffix(".py")
 
-    def patched(self, source: str) -> str:
-        """`source` with the bug. Raises `MutantError` unless `old` stands in it once."""
+    def apply(self, source: str) -> str:
+        """Return `source` with the patch applied.
+
+        Raises `MutantError` unless `old` occurs exactly once.
+        """
         found = source.count(self.old)
         if found != 1:
-            raise MutantError(f"{self.name}: its text stands {found} times in {self.module}")
+            raise MutantError(f"cannot apply {self.name}: found {found} matches in {self.module}")
         return source.replace(self.old, self.new)
 
 
-def plant(mutant: Mutant) -> None:
-    """Has this process import the patched module. Raises `MutantError` if it has one already."""
+def install_mutant(mutant: Mutant) -> None:
+    """Install an import hook that applies `mutant` in this process.
+
+    Raises `MutantError` if the target module is already imported.
+    """
     if mutant.module in sys.modules:
-        raise MutantError(f"{mutant.module} is loaded already")
-    sys.meta_path.insert(0, _Finder(mutant))
+        raise MutantError(f"cannot mutate {mutant.module}: module is already imported")
+    sys.meta_path.insert(0, _MutantFinder(mutant))
 
 
-class _Finder(MetaPathFinder):
+class _MutantFinder(MetaPathFinder):
     def __init__(self, mutant: Mutant) -> None:
         self._mutant = mutant
 
@@ -66,18 +72,18 @@ class _Finder(MetaPathFinder):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None or spec.origin is None:
-            raise MutantError(f"{self._mutant.name}: there is no module {fullname}")
-        spec.loader = _Loader(self._mutant, spec.origin)
+            raise MutantError(f"cannot apply {self._mutant.name}: module {fullname} not found")
+        spec.loader = _MutantLoader(self._mutant, spec.origin)
         return spec
 
 
-class _Loader(SourceFileLoader):
+class _MutantLoader(SourceFileLoader):
     def __init__(self, mutant: Mutant, path: str) -> None:
         super().__init__(mutant.module, path)
         self._mutant = mutant
 
     def get_code(self, fullname: str) -> CodeType:
-        # Not the inherited one, which would take, or leave behind, a compiled file.
+        # The inherited implementation would read or write a cached .pyc file.
         path = self.get_filename(fullname)
-        source = self._mutant.patched(decode_source(self.get_data(path)))
+        source = self._mutant.apply(decode_source(self.get_data(path)))
         return compile(source, path, "exec", dont_inherit=True)

@@ -1,4 +1,4 @@
-"""Bugs in what a task is: writing, reading and copying its record."""
+"""Mutants of record storage and conditional writes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sim.mutation.mutant import Mutant
 RECORDS = (
     Mutant(
         name="commit-without-sync",
-        breaks="a record that was acknowledged is gone when its replicas lose power",
+        breaks="an acknowledged record is lost when its replicas lose power",
         module="gossipcache.dht.records.wal",
         old="journal.write(changes)",
         new="journal.write(changes, sync=False)",
@@ -15,7 +15,7 @@ RECORDS = (
     ),
     Mutant(
         name="conflict-not-seen",
-        breaks="two nodes import different content under one name, and both are told it stands",
+        breaks="two conflicting imports under the same name both succeed",
         module="gossipcache.dht.records.mutations",
         old="        if not condition:\n",
         new="        if condition is None:\n",

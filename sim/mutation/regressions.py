@@ -1,13 +1,13 @@
-"""Bugs that others had in the field: remedies taken out that scenarios named after them show."""
+"""Mutants that reintroduce bugs reported in other systems, for the regression scenarios."""
 
 from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-FIELD = (
+REGRESSIONS = (
     Mutant(
         name="news-never-ends",
-        breaks="goodbyes go round and round, and processors are busy with gossip",
+        breaks="leave messages are rebroadcast forever and waste CPU",
         module="gossipcache.dht.membership.broadcast",
         old="            if entry.transmits < max_transmits:",
         new="            if True:",
@@ -15,7 +15,7 @@ FIELD = (
     ),
     Mutant(
         name="refutes-without-limit",
-        breaks="one who accuses another again and again makes it flood the cluster",
+        breaks="repeated accusations make a member flood the cluster with refutations",
         module="gossipcache.dht.membership.state",
         old="        if now >= self._next_refutation_at:",
         new="        if True:",
@@ -23,7 +23,7 @@ FIELD = (
     ),
     Mutant(
         name="called-seed-never-serves",
-        breaks="a seed that others called before it found another keeps no records, for good",
+        breaks="a seed that is contacted before it reaches another seed never stores records",
         module="gossipcache.dht.membership.anti_entropy",
         old="        if is_joining:",
         new="        if False:",
@@ -31,7 +31,7 @@ FIELD = (
     ),
     Mutant(
         name="first-seed-only",
-        breaks="a newcomer whose first seed is gone stays alone",
+        breaks="a new node never joins if its first seed is down",
         module="gossipcache.dht.membership.anti_entropy",
         old="        for seed in missing:",
         new="        for seed in missing[:1]:",
@@ -39,7 +39,7 @@ FIELD = (
     ),
     Mutant(
         name="deaf-not-noticed",
-        breaks="a node that is cut off from everybody shows the others as alive for many minutes",
+        breaks="an isolated node lists the other members as alive for many minutes",
         module="gossipcache.dht.membership.swim",
         old="now - self._last_received_at",
         new="False and now - self._last_received_at",
@@ -47,10 +47,11 @@ FIELD = (
     ),
     Mutant(
         name="dead-in-the-digest",
-        breaks="nodes that remember other dead send each other their whole views for ever",
+        breaks="nodes that remember different dead members run full syncs forever",
         module="gossipcache.dht.membership.table",
         old="        elif old.is_live:\n            self._digest -= old.digest_term",
-        new="        elif old.is_live and member.is_live:\n            self._digest -= old.digest_term",
+        new="        elif old.is_live and member.is_live:\n"
+        "            self._digest -= old.digest_term",
         scenarios=("ringpop-143-perpetual-full-sync",),
     ),
 )

@@ -1,4 +1,4 @@
-"""Bugs in who keeps a task's record."""
+"""Mutants of record placement on the hash ring."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sim.mutation.mutant import Mutant
 RING = (
     Mutant(
         name="suspects-off-the-ring",
-        breaks="records move to and fro each time a member is slow",
+        breaks="records are rebalanced every time a member is briefly slow",
         module="gossipcache.dht.membership.member",
         old='return self.is_live and self.phase == "active"',
         new='return self.state == "alive" and self.phase == "active"',
@@ -15,7 +15,7 @@ RING = (
     ),
     Mutant(
         name="replicas-not-distinct",
-        breaks="the three copies of a record stand on two nodes",
+        breaks="the three replicas of a record are placed on only two nodes",
         module="gossipcache.dht.ring",
         old="            if owners[index] not in found:\n",
         new="            if True:\n",

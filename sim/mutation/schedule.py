@@ -1,4 +1,4 @@
-"""Bugs in the lists of copies, and in the choice of parents."""
+"""Mutants of holder tracking and parent selection."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sim.mutation.mutant import Mutant
 SCHEDULE = (
     Mutant(
         name="lost-holder-kept",
-        breaks="children are sent for hours to a node that lost its disk",
+        breaks="children are directed to a wiped node long after it lost its disk",
         module="gossipcache.schedule.holder_index",
         old="lease.expires_at = now + LEASE_TTL_S",
         new="lease.expires_at = now + 3600.0",
@@ -23,7 +23,7 @@ SCHEDULE = (
     ),
     Mutant(
         name="relayed-announcement-accepted",
-        breaks="a member replays the announcements of another",
+        breaks="a member can replay another member's announcements",
         module="gossipcache.schedule.signing",
         old="if request.signed.signer != sender:",
         new="if False:",
@@ -31,7 +31,7 @@ SCHEDULE = (
     ),
     Mutant(
         name="not-announced-to-new-replicas",
-        breaks="nobody holds a task any more when its replicas have died",
+        breaks="a task has no known holders after its replicas die",
         module="gossipcache.schedule.announcer",
         old="        self._sweep = deque(dict.fromkeys([*self._sweep, *self._local_tasks]))\n",
         new="",
@@ -39,7 +39,7 @@ SCHEDULE = (
     ),
     Mutant(
         name="record-not-restored",
-        breaks="a task is lost with its replicas, though nodes hold all of it",
+        breaks="a task is lost with its replicas, even though complete copies exist",
         module="gossipcache.schedule.holder_index",
         old="                    unknown.append(task_id)\n",
         new="                    pass\n",
@@ -47,7 +47,7 @@ SCHEDULE = (
     ),
     Mutant(
         name="session-dies-with-its-owner",
-        breaks="a download that outlives its scheduler finds no further parents",
+        breaks="a download finds no new parents after its scheduler dies",
         module="gossipcache.schedule.session",
         old="if best is not None and best != self._replica:\n"
         "                self._in_flight = self._build_registration(best)\n"
@@ -63,7 +63,7 @@ SCHEDULE = (
     ),
     Mutant(
         name="deletion-not-told-to-returning-holder",
-        breaks="a node that was away keeps and shows what was deleted meanwhile",
+        breaks="a node keeps and lists tasks that were deleted while it was offline",
         module="gossipcache.schedule.announcer",
         old="            *(DropDeletedTask(proof) for task_id, proof in proofs.items() "
         "if task_id in sent_ids),\n",
@@ -72,7 +72,7 @@ SCHEDULE = (
     ),
     Mutant(
         name="both-copies-released",
-        breaks="the last two holders of a task drop it at the same moment",
+        breaks="the last two holders of a task evict it concurrently",
         module="gossipcache.schedule.holder_index",
         old=" and (task_id, node_id) not in self._eviction_grants\n",
         new="\n",
@@ -80,7 +80,7 @@ SCHEDULE = (
     ),
     Mutant(
         name="zones-ignored",
-        breaks="a file crosses the links between zones as often as there are children",
+        breaks="a file crosses zone boundaries once per child",
         module="gossipcache.schedule.assignments",
         old=" if self._cluster.zone_of(parent) == zone\n",
         new="\n",

@@ -1,4 +1,4 @@
-"""Bugs in what a disk must bring back, and in what leaves it."""
+"""Mutants of store durability, integrity checking and eviction."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sim.mutation.mutant import Mutant
 STORE = (
     Mutant(
         name="bitmap-before-data",
-        breaks="after a power loss a node takes pieces for there that are zeros",
+        breaks="after a power loss, zero-filled pieces are treated as present",
         module="gossipcache.transfer.store.store",
         old="        self._sync(task_id)\n\n        def marked",
         new="        def marked",
@@ -15,7 +15,7 @@ STORE = (
     ),
     Mutant(
         name="settled-before-sync",
-        breaks="after a power loss a node takes a copy for whole that is zeros",
+        breaks="after a power loss, a zero-filled copy is treated as complete",
         module="gossipcache.transfer.store.store",
         old="            self._sync(task_id)\n        except",
         new="            pass\n        except",
@@ -23,7 +23,7 @@ STORE = (
     ),
     Mutant(
         name="import-before-sync",
-        breaks="an import is acknowledged whose bytes a power loss takes back",
+        breaks="an acknowledged import is lost in a power failure",
         module="gossipcache.transfer.store.blobs",
         old="        self._disk.sync_all("
         "[*paths, *map(_manifests, paths), self.folder, *others])\n",
@@ -32,7 +32,7 @@ STORE = (
     ),
     Mutant(
         name="unpublished-shown",
-        breaks="an import that died half-way is shown as a task",
+        breaks="an interrupted import is listed as a task",
         module="gossipcache.transfer.store.index",
         old="if unpublished or task.published]",
         new="]",
@@ -40,7 +40,7 @@ STORE = (
     ),
     Mutant(
         name="last-copy-evicted",
-        breaks="a full disk throws away the only copy there is",
+        breaks="eviction deletes the last copy of a task",
         module="gossipcache.node.content.eviction",
         old="        if await may_drop(services, proposal.task_id, others=others):",
         new="        if True:",
@@ -48,7 +48,7 @@ STORE = (
     ),
     Mutant(
         name="rot-served",
-        breaks="a rotten copy is exported as it is",
+        breaks="a corrupt copy is exported without being detected",
         module="gossipcache.transfer.store.scrub",
         old="            if _digest(file, manifest, index, buffer) != tree.digest_at(index):",
         new="            if False:",
@@ -56,9 +56,10 @@ STORE = (
     ),
     Mutant(
         name="torn-entry-believed",
-        breaks="a node does not start any more after a power loss",
+        breaks="a node fails to start after a power loss",
         module="gossipcache.system.journal",
-        old="    if _checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:\n        return None\n",
+        old="    if _checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:\n"
+        "        return None\n",
         new="",
         scenarios=("rotten-index",),
     ),

@@ -1,4 +1,4 @@
-"""Bugs in downloads."""
+"""Mutants of downloads and exports."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sim.mutation.mutant import Mutant
 TRANSFER = (
     Mutant(
         name="piece-not-verified",
-        breaks="a lying parent's bytes are stored and exported",
+        breaks="corrupt data from a malicious parent is stored and exported",
         module="gossipcache.transfer.download.writer",
         old="if not self._tree.verify_piece(index, data):",
         new="if False:",
@@ -15,7 +15,7 @@ TRANSFER = (
     ),
     Mutant(
         name="wrong-piece-counted",
-        breaks="a piece that was thrown away counts as there",
+        breaks="a discarded piece is counted as present",
         module="gossipcache.transfer.download.core",
         old="        if valid:\n            self._picker.mark_present",
         new="        if True:\n            self._picker.mark_present",
@@ -31,7 +31,7 @@ TRANSFER = (
     ),
     Mutant(
         name="stalled-parent-waited-for",
-        breaks="an export stands still for seconds because one of its parents hangs",
+        breaks="an export stalls for seconds when one of its parents hangs",
         module="gossipcache.transfer.download.core",
         old="        if self._picker.untried or not self._is_store_ready:",
         new="        if True:",
@@ -39,7 +39,7 @@ TRANSFER = (
     ),
     Mutant(
         name="who-waits-is-told-nothing",
-        breaks="a swarm that is large loses the one parent that has the task",
+        breaks="children in a large swarm drop the only parent that has the task",
         module="gossipcache.transfer.limits",
         old="                if notify is not None:\n",
         new="                if False:\n",
@@ -47,7 +47,7 @@ TRANSFER = (
     ),
     Mutant(
         name="promises-believed-for-ever",
-        breaks="a parent that promises every piece and gives none keeps its place",
+        breaks="a parent that queues every request but serves none is never dropped",
         module="gossipcache.transfer.download.core",
         old="PARENT_QUEUE_TIMEOUT_S = 240.0\n",
         new="PARENT_QUEUE_TIMEOUT_S = 1e9\n",
@@ -71,7 +71,7 @@ TRANSFER = (
     ),
     Mutant(
         name="new-holder-not-announced",
-        breaks="whoever fetched a task never becomes a parent of others",
+        breaks="a node that downloaded a task is never chosen as a parent",
         module="gossipcache.node.wiring",
         old="                lambda task_id: announce(self.services, task_id),\n",
         new="                lambda _task_id: None,\n",

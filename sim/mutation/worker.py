@@ -1,7 +1,7 @@
-"""Runs of the simulator in a process of their own, in which one mutant is planted, or none.
+"""Run scenarios in a subprocess, with or without a mutant.
 
-Such a process reads its work as JSON from stdin and writes each run's outcome as a line of
-JSON: `python -m sim.mutation.worker`.
+The subprocess, `python -m sim.mutation.worker`, reads its job as JSON from stdin and writes one
+line of JSON per run.
 """
 
 from __future__ import annotations
@@ -18,104 +18,108 @@ from typing import Any
 
 import msgspec
 
-from sim.mutation.mutant import plant
+from sim.mutation.mutant import install_mutant
 from sim.mutation.registry import MUTANTS
 
-LIMIT_S = 300.0
-"""Of processor time for one mutant: its bug may be a loop without an end."""
-Played = tuple[str, int]
-"""A scenario and a seed."""
+CPU_LIMIT_S = 300.0
+"""The CPU time limit per mutant, because a mutant may cause an infinite loop."""
+RunSpec = tuple[str, int]
+"""A scenario name and a seed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Shrinkage:
-    """How much smaller the schedule of a failing run became."""
+class ShrinkStats:
+    """The result of shrinking a failing run's fault schedule."""
 
     before: int
-    """Faults until the violation."""
+    """The number of faults injected before the violation in the original run."""
     after: int
     runs: int
     cpu_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """How one run went."""
+class RunOutcome:
+    """The result of one run."""
 
     scenario: str
     seed: int
     violation: str | None
-    """The first that was reported, after its instant."""
+    """The first violation reported, without its timestamp."""
     cpu_s: float
-    shrinkage: Shrinkage | None = None
+    shrinkage: ShrinkStats | None = None
 
 
-def play_apart(mutant: str, runs: Sequence[Played], shrink_s: float = 0.0) -> list[Outcome]:
-    """Plays `runs` with a mutant in another process, up to the first violation, and makes what
-    failed smaller for `shrink_s` of processor time."""
-    limit_s = LIMIT_S + shrink_s
-    return _play_apart({"mutant": mutant, "runs": runs, "limit_s": limit_s, "shrink_s": shrink_s})
+def run_with_mutant(
+    mutant: str, runs: Sequence[RunSpec], shrink_s: float = 0.0
+) -> list[RunOutcome]:
+    """Execute `runs` with `mutant` in a subprocess, stopping at the first violation.
+
+    The failing run is then shrunk for up to `shrink_s` seconds of CPU time.
+    """
+    limit_s = CPU_LIMIT_S + shrink_s
+    return _run_worker({"mutant": mutant, "runs": runs, "limit_s": limit_s, "shrink_s": shrink_s})
 
 
-def play_without(runs: Sequence[Played]) -> list[Outcome]:
-    """Plays all of `runs` in another process without any mutant."""
-    return _play_apart(
-        {"mutant": None, "runs": runs, "limit_s": len(runs) * LIMIT_S, "shrink_s": 0}
+def run_without_mutant(runs: Sequence[RunSpec]) -> list[RunOutcome]:
+    """Execute all of `runs` in a subprocess, on unmodified code."""
+    return _run_worker(
+        {"mutant": None, "runs": runs, "limit_s": len(runs) * CPU_LIMIT_S, "shrink_s": 0}
     )
 
 
-def _play_apart(work: dict[str, Any]) -> list[Outcome]:
+def _run_worker(job: dict[str, Any]) -> list[RunOutcome]:
     command = [sys.executable, "-m", "sim.mutation.worker"]
     done = subprocess.run(
-        command, input=json.dumps(work), capture_output=True, text=True, check=False
+        command, input=json.dumps(job), capture_output=True, text=True, check=False
     )
     if done.returncode not in (0, -signal.SIGXCPU):
-        raise RuntimeError(f"the runs with {work['mutant']} ended: {done.stderr[-2000:]}")
-    return [msgspec.json.decode(line, type=Outcome) for line in done.stdout.splitlines()]
+        raise RuntimeError(f"the worker for mutant {job['mutant']} failed: {done.stderr[-2000:]}")
+    return [msgspec.json.decode(line, type=RunOutcome) for line in done.stdout.splitlines()]
 
 
 def main() -> None:
-    """The other process."""
-    work: dict[str, Any] = json.load(sys.stdin)
-    _, most = resource.getrlimit(resource.RLIMIT_CPU)
-    resource.setrlimit(resource.RLIMIT_CPU, (int(work["limit_s"]), most))
-    if work["mutant"] is not None:
-        plant(MUTANTS[work["mutant"]])
-    for scenario, seed in work["runs"]:
-        outcome = _play(scenario, seed, work["shrink_s"])
+    """Run the job read from stdin. This is the entry point of the subprocess."""
+    job: dict[str, Any] = json.load(sys.stdin)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_CPU)
+    resource.setrlimit(resource.RLIMIT_CPU, (int(job["limit_s"]), hard_limit))
+    if job["mutant"] is not None:
+        install_mutant(MUTANTS[job["mutant"]])
+    for scenario, seed in job["runs"]:
+        outcome = _run_scenario(scenario, seed, job["shrink_s"])
         print(json.dumps(asdict(outcome)), flush=True)
-        if outcome.violation is not None and work["mutant"]:
+        if outcome.violation is not None and job["mutant"]:
             return
 
 
-def _play(scenario: str, seed: int, shrink_s: float) -> Outcome:
+def _run_scenario(scenario: str, seed: int, shrink_s: float) -> RunOutcome:
     from sim.harness.registry import StopCondition, run_scenario
-    from sim.runner.discovery import find_scenario  # with them comes the code with the bug
+    from sim.runner.discovery import find_scenario  # Imported late, after the mutant is installed.
 
     started = time.process_time()
     try:
-        wrong = run_scenario(
+        violations = run_scenario(
             find_scenario(scenario), seed, stop=StopCondition(on_violation=lambda _: True)
         ).violations
     except Exception as error:
-        wrong = [f"{type(error).__name__}: {error}"]
-    violation = wrong[0].split(" s: ", 1)[-1] if wrong else None
+        violations = [f"{type(error).__name__}: {error}"]
+    violation = violations[0].split(" s: ", 1)[-1] if violations else None
     cpu_s = round(time.process_time() - started, 3)
     shrinkage = _shrink(scenario, seed, shrink_s) if violation and shrink_s else None
-    return Outcome(scenario, seed, violation, cpu_s, shrinkage)
+    return RunOutcome(scenario, seed, violation, cpu_s, shrinkage)
 
 
-def _shrink(scenario: str, seed: int, seconds: float) -> Shrinkage | None:
+def _shrink(scenario: str, seed: int, seconds: float) -> ShrinkStats | None:
     from sim.runner.discovery import find_scenario
     from sim.runner.recording import Recording
     from sim.runner.shrinking.search import ShrinkBudget, shrink_recording
 
-    given = Recording(scenario=scenario, seed=seed, nodes=find_scenario(scenario).nodes)
-    # Processor time, which does not hang on what else the machine does.
-    found = shrink_recording(given, ShrinkBudget(seconds), clock=time.process_time)
+    recording = Recording(scenario=scenario, seed=seed, nodes=find_scenario(scenario).nodes)
+    # Use CPU time, so that the budget does not depend on system load.
+    found = shrink_recording(recording, ShrinkBudget(seconds), clock=time.process_time)
     if found is None:
         return None
-    return Shrinkage(found.before, found.after, found.runs, found.seconds)
+    return ShrinkStats(found.before, found.after, found.runs, found.seconds)
 
 
 if __name__ == "__main__":

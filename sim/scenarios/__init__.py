@@ -1,1 +1,5 @@
-"""The scenarios, one module a theme. `sim.harness.registry` finds them by itself."""
+"""Simulation scenarios, with one module per topic.
+
+`sim.runner.discovery` imports every module in this package. Start with `crashes` for short
+examples.
+"""

@@ -1,7 +1,7 @@
-"""One file for everybody: a seed, and all others that fetch it at once.
+"""Broadcast one file from a seed to all other nodes.
 
-A piece is small, and each of its bytes takes as long as many. So a gigabyte takes the time that it
-takes, but not the memory.
+Pieces are small but weighted: each byte takes `PIECE_WEIGHT` times as long to send. This simulates
+the timing of a 1 GiB transfer without using that much memory.
 """
 
 from __future__ import annotations
@@ -25,249 +25,251 @@ from sim.network.fabric import LinkProfile
 CID = "broadcast"
 SCHEDULERS = 9
 PIECE_BYTES = 1024
-WEIGHT = 4096
-"""A piece takes as long as 4 MiB."""
+PIECE_WEIGHT = 4096
+"""Scale factor that makes one piece take as long to send as 4 MiB."""
 PIECES = 256
-PIECES_AT_ONCE = 16
-"""For how many pieces of 4 MiB a node has buffers."""
-RATE_BYTES_S = 125e6
-"""Of every link, up and down: a gigabit a second."""
-GIGABIT = LinkProfile(host_bytes_per_s=RATE_BYTES_S, piece_weight=WEIGHT)
-SLOW_BYTES_S = RATE_BYTES_S / 10
-SLOW_SHARE = 0.1
-CRASH_SHARE = 0.2
-GATEWAY_CRASH_SHARE = 0.1
+BUFFERED_PIECES = 16
+"""The number of 4 MiB pieces that fit in a download's buffers."""
+LINK_BYTES_PER_S = 125e6
+"""The default upload and download rate of each link: 1 Gbit/s."""
+GIGABIT = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
+SLOW_BYTES_PER_S = LINK_BYTES_PER_S / 10
+SLOW_FRACTION = 0.1
+CRASH_FRACTION = 0.2
+RELAY_CRASH_FRACTION = 0.1
 ZONES = ("a", "b", "c", "d", "e")
 MAX_COPIES_INTO_ZONE = 1.2
-CROWD_RATE_BYTES_S = 1e9
-"""What one of several processes on a machine takes in; the seed, which only sends, gives more."""
+CROWD_BYTES_PER_S = 1e9
+"""The receive rate of one process on a shared host. The seed only sends, so it is faster."""
 CROWD_PIECES = 128
 CROWD_STAGGER_S = 0.06
-MAX_COPIES_OF_CROWD = 1.5
-MAX_REPEATED_PERCENT = 1.0
-SETTLE_S = 3.0
-LIMIT_S = 300.0
+MAX_CROWD_SEED_COPIES = 1.5
+MAX_WASTED_PERCENT = 1.0
+WARMUP_S = 3.0
+EXPORT_TIMEOUT_S = 300.0
 SEED = "n0"
 
 
-def bound_s(pieces: int, nodes: int, rate_bytes_s: float = RATE_BYTES_S) -> float:
-    """The shortest time in which one seed reaches `nodes` others over equal links, each sending
-    one piece while it receives another (Mundinger, Weber and Weiss, 2008)."""
-    turns = pieces + math.ceil(math.log2(nodes)) - 1
-    return turns * PIECE_BYTES * WEIGHT / rate_bytes_s
+def min_broadcast_time_s(pieces: int, nodes: int, bytes_per_s: float = LINK_BYTES_PER_S) -> float:
+    """Return the minimum time for one seed to reach `nodes` others over identical links.
+
+    Assumes that each node sends one piece while receiving another (Mundinger, Weber and Weiss,
+    2008).
+    """
+    rounds = pieces + math.ceil(math.log2(nodes)) - 1
+    return rounds * PIECE_BYTES * PIECE_WEIGHT / bytes_per_s
 
 
 @scenario("broadcast", nodes=1000, light=True, profile=GIGABIT)
-async def broadcast(stage: ScenarioContext) -> None:
-    """One seed brings 1 GiB to all others over equal links of a gigabit a second."""
-    await _Broadcast(stage).play()
+async def broadcast(ctx: ScenarioContext) -> None:
+    """Broadcast 1 GiB from one seed to all other nodes over 1 Gbit/s links."""
+    await _Broadcast(ctx).run()
 
 
 @scenario("broadcast-slow", nodes=1000, light=True, profile=GIGABIT)
-async def broadcast_slow(stage: ScenarioContext) -> None:
-    """The same while every tenth node has a tenth of the rate, up and down.
+async def broadcast_slow(ctx: ScenarioContext) -> None:
+    """Broadcast 1 GiB while 10% of the nodes have a tenth of the bandwidth.
 
     A slow node needs at least ten times as long as the others. It must not delay them, and should
-    need little more time than its own link does.
+    finish close to the limit set by its own link.
     """
-    names = [f"n{number}" for number in range(1, stage.nodes)]
-    chosen = stage.cluster.streams.get("scenario").sample(names, round(SLOW_SHARE * stage.nodes))
-    played = _Broadcast(stage, rates=dict.fromkeys(chosen, SLOW_BYTES_S))
-    await played.play()
-    played.measure_apart(chosen)
+    names = [f"n{number}" for number in range(1, ctx.nodes)]
+    chosen = ctx.cluster.streams.get("scenario").sample(names, round(SLOW_FRACTION * ctx.nodes))
+    trial = _Broadcast(ctx, rates=dict.fromkeys(chosen, SLOW_BYTES_PER_S))
+    await trial.run()
+    trial.record_slow_node_metrics(chosen)
 
 
 @scenario("broadcast-crashes", nodes=1000, light=True, profile=GIGABIT)
-async def broadcast_crashes(stage: ScenarioContext) -> None:
-    """The same while every fifth node, but not the seed, is killed at some time during it."""
-    played = _Broadcast(stage)
-    await played.play(during=played.deaths(CRASH_SHARE))
+async def broadcast_crashes(ctx: ScenarioContext) -> None:
+    """Broadcast 1 GiB while killing 20% of the nodes at random times, sparing the seed."""
+    trial = _Broadcast(ctx)
+    await trial.run(during=trial.make_killer(CRASH_FRACTION))
 
 
 @scenario("broadcast-zones", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_zones(stage: ScenarioContext) -> None:
-    """The same to five zones: what crosses into each of the four that the seed is not in."""
-    played = _Broadcast(stage, zones=ZONES)
-    await played.play()
-    played.measure_borders()
+async def broadcast_zones(ctx: ScenarioContext) -> None:
+    """Broadcast 1 GiB to five zones and measure the cross-zone traffic."""
+    trial = _Broadcast(ctx, zones=ZONES)
+    await trial.run()
+    trial.check_cross_zone_traffic()
 
 
 @scenario("broadcast-zones-crashes", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_zones_crashes(stage: ScenarioContext) -> None:
-    """The same while every tenth node is killed at some time during it: each fetches a share from
-    other zones, which others then take over."""
-    played = _Broadcast(stage, zones=ZONES)
-    await played.play(during=played.deaths(GATEWAY_CRASH_SHARE))
-    played.measure_borders()
+async def broadcast_zones_crashes(ctx: ScenarioContext) -> None:
+    """Broadcast 1 GiB to five zones while killing 10% of the nodes at random times.
+
+    Other nodes must take over the stripes that the killed zone relays were fetching.
+    """
+    trial = _Broadcast(ctx, zones=ZONES)
+    await trial.run(during=trial.make_killer(RELAY_CRASH_FRACTION))
+    trial.check_cross_zone_traffic()
 
 
 @scenario("broadcast-zone-dies", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_zone_dies(stage: ScenarioContext) -> None:
-    """The same while all nodes of a zone without the seed are killed when half of the time is
-    over."""
-    played = _Broadcast(stage, zones=ZONES)
-    await played.play(during=played.lose_zone)
-    played.measure_borders()
+async def broadcast_zone_dies(ctx: ScenarioContext) -> None:
+    """Broadcast 1 GiB to five zones and kill one entire zone halfway through."""
+    trial = _Broadcast(ctx, zones=ZONES)
+    await trial.run(during=trial.kill_zone)
+    trial.check_cross_zone_traffic()
 
 
 @scenario("broadcast-crowd", nodes=9, light=True, profile=GIGABIT)
-async def broadcast_crowd(stage: ScenarioContext) -> None:
-    """A few nodes begin one after the other, as programs start, and the seed's link is the widest:
-    it is the fastest parent, and yet sends little more than one copy."""
-    rates = {f"n{number}": CROWD_RATE_BYTES_S for number in range(stage.nodes)}
+async def broadcast_crowd(ctx: ScenarioContext) -> None:
+    """Stagger the downloads and check that a fast seed still uploads only about one copy."""
+    rates = {f"n{number}": CROWD_BYTES_PER_S for number in range(ctx.nodes)}
     rates[SEED] *= 8
-    played = _Broadcast(stage, rates=rates, pieces=CROWD_PIECES)
-    await played.play(stagger_s=CROWD_STAGGER_S)
-    copies = played.copies_of(SEED)
-    if copies > MAX_COPIES_OF_CROWD:
-        stage.cluster.report_violation(f"the seed sent {copies:.2f} copies")
+    trial = _Broadcast(ctx, rates=rates, pieces=CROWD_PIECES)
+    await trial.run(stagger_s=CROWD_STAGGER_S)
+    copies = trial.count_copies_sent(SEED)
+    if copies > MAX_CROWD_SEED_COPIES:
+        ctx.cluster.report_violation(f"the seed uploaded {copies:.2f} copies")
 
 
 @scenario("broadcast-owner-dies", nodes=100, light=True, profile=GIGABIT)
-async def broadcast_owner_dies(stage: ScenarioContext) -> None:
-    """The owner of the task dies amid it: the next replica goes on, and nobody begins anew or
-    fetches a piece twice."""
-    played = _Broadcast(stage)
-    await played.play(during=played.lose_owner)
-    repeated = stage.cluster.metrics["wasted %"]
-    if repeated > MAX_REPEATED_PERCENT:
-        stage.cluster.report_violation(f"{repeated:.2f} % of all was fetched twice")
+async def broadcast_owner_dies(ctx: ScenarioContext) -> None:
+    """Kill the owner mid-broadcast and check that no download restarts or refetches pieces."""
+    trial = _Broadcast(ctx)
+    await trial.run(during=trial.kill_owner)
+    wasted = ctx.cluster.metrics["wasted %"]
+    if wasted > MAX_WASTED_PERCENT:
+        ctx.cluster.report_violation(f"{wasted:.2f}% of the data was fetched twice")
 
 
 class _Broadcast:
     def __init__(
         self,
-        stage: ScenarioContext,
+        ctx: ScenarioContext,
         *,
         rates: Mapping[str, float] | None = None,
         zones: Sequence[str] = ("",),
         pieces: int = PIECES,
     ) -> None:
-        """`rates`: of the links that have others than `RATE_BYTES_S`."""
-        self._stage = stage
-        self._world = stage.cluster
+        """Configure a broadcast. `rates` overrides `LINK_BYTES_PER_S` for individual nodes."""
+        self._ctx = ctx
+        self._cluster = ctx.cluster
         self._rates = rates or {}
         self._zones = zones
         self._size = pieces * PIECE_BYTES
-        self._children = [f"n{number}" for number in range(1, stage.nodes)]
-        fastest = max(self._rates.get(name, RATE_BYTES_S) for name in self._children)
-        self._bound_s = bound_s(pieces, len(self._children), fastest)
-        self._began = 0.0
-        self._took: dict[str, float] = {}
+        self._children = [f"n{number}" for number in range(1, ctx.nodes)]
+        fastest = max(self._rates.get(name, LINK_BYTES_PER_S) for name in self._children)
+        self._bound_s = min_broadcast_time_s(pieces, len(self._children), fastest)
+        self._started_at = 0.0
+        self._durations_s: dict[str, float] = {}
         self._results: dict[str, ExportResult] = {}
 
-    async def play(
+    async def run(
         self,
         stagger_s: float = 0.0,
         during: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
-        """All fetch at once, or one after the other. `during`: what else happens then."""
-        world = self._world
-        await world.add_converged_nodes(
-            self._stage.nodes,
-            schedulers=min(SCHEDULERS, self._stage.nodes),
+        """Run `during` alongside the downloads, which start `stagger_s` seconds apart."""
+        cluster = self._cluster
+        await cluster.add_converged_nodes(
+            self._ctx.nodes,
+            schedulers=min(SCHEDULERS, self._ctx.nodes),
             zones=self._zones,
             transfer=TransferConfig(piece_size_bytes=PIECE_BYTES),
         )
-        set_rates(world, self._rates)
-        await trio.sleep(SETTLE_S)
-        await world.import_content(SEED, CID, self._size)
-        await trio.sleep(SETTLE_S)
-        self._began = world.clock.now
-        with mock.patch.object(runner, "MAX_BUFFERS_PER_DOWNLOAD", PIECES_AT_ONCE):
+        set_link_rates(cluster, self._rates)
+        await trio.sleep(WARMUP_S)
+        await cluster.import_content(SEED, CID, self._size)
+        await trio.sleep(WARMUP_S)
+        self._started_at = cluster.clock.now
+        with mock.patch.object(runner, "MAX_BUFFERS_PER_DOWNLOAD", BUFFERED_PIECES):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(during)
                 for name in self._children:
                     nursery.start_soon(self._fetch, name)
                     await trio.sleep(stagger_s)
-        self._measure()
+        self._record_metrics()
 
     async def _fetch(self, name: str) -> None:
         try:
-            result = await self._world.export(name, CID, timeout_s=LIMIT_S)
+            result = await self._cluster.export(name, CID, timeout_s=EXPORT_TIMEOUT_S)
         except NodeKilled:
             return
         self._results[name] = result
-        self._took[name] = self._world.clock.now - self._began
+        self._durations_s[name] = self._cluster.clock.now - self._started_at
 
-    def deaths(self, share: float) -> Callable[[], Awaitable[None]]:
-        """Kills so many of the nodes, each at any time of the bound."""
+    def make_killer(self, fraction: float) -> Callable[[], Awaitable[None]]:
+        """Return a coroutine function that kills a fraction of the nodes at random times."""
 
-        async def strike() -> None:
-            rng = self._world.streams.get("scenario")
-            victims = rng.sample(self._children, round(share * self._stage.nodes))
+        async def inject_fault() -> None:
+            rng = self._cluster.streams.get("scenario")
+            victims = rng.sample(self._children, round(fraction * self._ctx.nodes))
             for after_s, name in sorted((rng.uniform(0, self._bound_s), name) for name in victims):
-                await trio.sleep_until(self._began + after_s)
-                await self._stage.faults.inject(Kill(node=name))
+                await trio.sleep_until(self._started_at + after_s)
+                await self._ctx.faults.inject(Kill(node=name))
 
-        return strike
+        return inject_fault
 
-    async def lose_owner(self) -> None:
-        """Kills the owner when half of the bound is over."""
+    async def kill_owner(self) -> None:
+        """Kill the owner after half of the minimum broadcast time."""
         await trio.sleep(self._bound_s / 2)
-        owner, *_ = await self._world.locate_record(SEED, CID)
-        if owner != SEED:  # without the seed nothing is left to show
-            await self._stage.faults.inject(Kill(node=owner))
+        owner, *_ = await self._cluster.locate_record(SEED, CID)
+        if owner != SEED:  # The broadcast cannot finish without the seed.
+            await self._ctx.faults.inject(Kill(node=owner))
 
-    async def lose_zone(self) -> None:
-        """Kills the last zone when half of the bound is over."""
+    async def kill_zone(self) -> None:
+        """Kill every node in the last zone after half of the minimum broadcast time."""
         await trio.sleep(self._bound_s / 2)
         for name in self._children:
-            if self._world.machines[name].config.zone == self._zones[-1]:
-                await self._stage.faults.inject(Kill(node=name))
+            if self._cluster.machines[name].config.zone == self._zones[-1]:
+                await self._ctx.faults.inject(Kill(node=name))
 
-    def measure_apart(self, slow: Sequence[str]) -> None:
-        """What the slow ones took, by their own rate, and the last of the others."""
-        alone_s = self._size * WEIGHT / SLOW_BYTES_S
-        quick_s = max(took for name, took in self._took.items() if name not in slow)
-        slow_s = max(self._took[name] for name in slow)
-        self._world.metrics |= {
-            "ratio of the quick": round(quick_s / self._bound_s, 3),
-            "ratio of the slow to their link": round(slow_s / alone_s, 3),
+    def record_slow_node_metrics(self, slow: Sequence[str]) -> None:
+        """Record separate completion time ratios for the fast and the slow nodes."""
+        slow_bound_s = self._size * PIECE_WEIGHT / SLOW_BYTES_PER_S
+        fast_s = max(elapsed_s for name, elapsed_s in self._durations_s.items() if name not in slow)
+        slow_s = max(self._durations_s[name] for name in slow)
+        self._cluster.metrics |= {
+            "ratio of fast nodes": round(fast_s / self._bound_s, 3),
+            "ratio of slow nodes to their link": round(slow_s / slow_bound_s, 3),
         }
 
-    def measure_borders(self) -> None:
-        """How many copies came into each zone from other zones."""
-        zone_of = {name: each.config.zone for name, each in self._world.machines.items()}
-        came: Counter[str] = Counter()
+    def check_cross_zone_traffic(self) -> None:
+        """Record and check how many copies each zone received from other zones."""
+        zone_of = {name: machine.config.zone for name, machine in self._cluster.machines.items()}
+        received_bytes: Counter[str] = Counter()
         for name, result in self._results.items():
             for source, size in result.bytes_by_source.items():
-                if zone_of[self._world.name_of(source)] != zone_of[name]:
-                    came[zone_of[name]] += size
-        copies = {zone: came[zone] / self._size for zone in ZONES}
+                if zone_of[self._cluster.name_of(source)] != zone_of[name]:
+                    received_bytes[zone_of[name]] += size
+        copies = {zone: received_bytes[zone] / self._size for zone in ZONES}
         for zone, count in copies.items():
             if count > MAX_COPIES_INTO_ZONE:
-                self._world.report_violation(
-                    f"{count:.2f} copies came into zone {zone} from others"
+                self._cluster.report_violation(
+                    f"zone {zone} received {count:.2f} copies from other zones"
                 )
-        self._world.metrics |= {
+        self._cluster.metrics |= {
             "copies into a zone at most": round(max(copies.values()), 3),
-            "copies over borders": round(sum(copies.values()), 3),
+            "cross-zone copies": round(sum(copies.values()), 3),
         }
 
-    def copies_of(self, name: str) -> float:
-        """How many copies a node has sent."""
-        return self._world.node(name).metrics.value("piece_sent_bytes") / self._size
+    def count_copies_sent(self, name: str) -> float:
+        """Return the bytes that a node has uploaded, as a multiple of the file size."""
+        return self._cluster.node(name).metrics.value("piece_sent_bytes") / self._size
 
-    def _measure(self) -> None:
-        world, took = self._world, sorted(self._took.values())
+    def _record_metrics(self) -> None:
+        cluster, durations_s = self._cluster, sorted(self._durations_s.values())
         arrived = sum(
-            world.node(name).metrics.value("piece_arrived_bytes") for name in self._results
+            cluster.node(name).metrics.value("piece_arrived_bytes") for name in self._results
         )
-        world.metrics |= {
+        cluster.metrics |= {
             "bound s": round(self._bound_s, 3),
-            "first s": round(took[0], 3),
-            "p50 s": round(took[len(took) // 2], 3),
-            "last s": round(took[-1], 3),
-            "ratio": round(took[-1] / self._bound_s, 3),
-            "copies sent by the seed": round(self.copies_of(SEED), 3),
-            "copies sent at most": round(max(map(self.copies_of, self._results)), 3),
-            "wasted %": round(100 * (arrived / (len(took) * self._size) - 1), 3),
+            "first s": round(durations_s[0], 3),
+            "p50 s": round(durations_s[len(durations_s) // 2], 3),
+            "last s": round(durations_s[-1], 3),
+            "ratio": round(durations_s[-1] / self._bound_s, 3),
+            "copies sent by the seed": round(self.count_copies_sent(SEED), 3),
+            "max copies sent by a child": round(max(map(self.count_copies_sent, self._results)), 3),
+            "wasted %": round(100 * (arrived / (len(durations_s) * self._size) - 1), 3),
         }
 
 
-def set_rates(world: SimCluster, rates: Mapping[str, float]) -> None:
-    """Gives the links of machines other rates, up and down, in bytes a second."""
+def set_link_rates(cluster: SimCluster, rates: Mapping[str, float]) -> None:
+    """Set the upload and download rates of the given machines, in bytes per second."""
     for name, rate in rates.items():
-        host = world.fabric.hosts[world.machines[name].ip]
+        host = cluster.fabric.hosts[cluster.machines[name].ip]
         host.up_bytes_per_s = host.down_bytes_per_s = rate

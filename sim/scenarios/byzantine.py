@@ -1,4 +1,4 @@
-"""Admitted nodes that lie."""
+"""Attack the cluster from admitted but malicious members."""
 
 from __future__ import annotations
 
@@ -32,113 +32,120 @@ from sim.faults import (
     RivalManifest,
 )
 from sim.harness.scenario import ScenarioContext, scenario
-from sim.scenarios.helpers.member_views import never_dead
+from sim.scenarios.helpers.member_views import assert_never_dead
 
 CID = "index.db"
 SIZE = 80 * PIECE_BYTES + 9
-MAX_BESIDE_S = 5.0
+MAX_HONEST_EXPORT_S = 5.0
 MAX_QUEUED_S = 260.0
-"""A parent whose queue never moves is given up within this time."""
+"""Upper bound on the time to drop a parent whose upload queue makes no progress."""
 
 
 @scenario("lying-parent", nodes=6)
-async def lying_parent(stage: ScenarioContext) -> None:
-    """One of two parents serves wrong bytes: it is dropped, and no wrong byte comes through."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await world.export("n1", CID)
-    await stage.faults.inject(LyingParent(node="n1", for_s=300.0))
+async def lying_parent(ctx: ScenarioContext) -> None:
+    """Make one of two parents serve corrupt pieces and check that none is accepted."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.export("n1", CID)
+    await ctx.faults.inject(LyingParent(node="n1", for_s=300.0))
     for child in ("n2", "n3"):
-        result = await world.export(child, CID)
-        final_checks.check_no_duplicate_fetch(world, result, SIZE)
+        result = await cluster.export(child, CID)
+        final_checks.check_no_duplicate_fetch(cluster, result, SIZE)
         honest = {"n0", *(("n2",) if child == "n3" else ())}
-        final_checks.check_sources(world, result, honest)
-        world.metrics["bad pieces"] = world.node(child).metrics.value("pieces_bad")
+        final_checks.check_sources(cluster, result, honest)
+        cluster.metrics["bad pieces"] = cluster.node(child).metrics.value("pieces_bad")
 
 
 @scenario("endless-promise", nodes=6)
-async def endless_promise(stage: ScenarioContext) -> None:
-    """A parent promises every piece and gives none: where another one has them nobody waits for it,
-    and where none has it is given up, until there is one."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await world.export("n1", CID)
-    await stage.faults.inject(EndlessPromise(node="n1", for_s=3600.0))
-    started = world.clock.now
-    await world.export("n2", CID)
-    world.metrics["beside an honest one s"] = round(world.clock.now - started, 3)
-    if world.clock.now - started > MAX_BESIDE_S:
-        world.report_violation("a child that has an honest parent waited for the liar")
+async def endless_promise(ctx: ScenarioContext) -> None:
+    """Make a parent queue every piece request without ever serving it.
+
+    A child with an honest parent must not wait for it. A child with no other parent must drop it,
+    and finish once an honest holder returns.
+    """
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.export("n1", CID)
+    await ctx.faults.inject(EndlessPromise(node="n1", for_s=3600.0))
+    started = cluster.clock.now
+    await cluster.export("n2", CID)
+    cluster.metrics["export with honest parent s"] = round(cluster.clock.now - started, 3)
+    if cluster.clock.now - started > MAX_HONEST_EXPORT_S:
+        cluster.report_violation("a child with an honest parent waited for the malicious one")
     for name in ("n0", "n2"):
-        await stage.faults.inject(Kill(node=name))
-    child = world.node("n3")
+        await ctx.faults.inject(Kill(node=name))
+    child = cluster.node("n3")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(world.export, "n3", CID, timeout_s=2 * MAX_QUEUED_S))
-        await world.expect_eventually(
-            "the liar is given up",
+        nursery.start_soon(partial(cluster.export, "n3", CID, timeout_s=2 * MAX_QUEUED_S))
+        await cluster.expect_eventually(
+            "the malicious parent is dropped",
             lambda: child.metrics.value("parents_dropped") > 0,
             MAX_QUEUED_S,
         )
-        await stage.faults.inject(Restart(node="n0"))
+        await ctx.faults.inject(Restart(node="n0"))
 
 
 @scenario("malicious-member")
-async def malicious_member(stage: ScenarioContext) -> None:
-    """An admitted member tries all it can: nobody loses anything."""
-    world = stage.cluster
-    rng = world.streams.get("malice")
+async def malicious_member(ctx: ScenarioContext) -> None:
+    """Attack membership, records and policy from one member and check that nothing is lost."""
+    cluster = ctx.cluster
+    rng = cluster.streams.get("malice")
     roles: tuple[Role, ...] = rng.choice((("peer",), ("peer", "scheduler")))
-    *honest, liar = await _start_strict(world, stage.nodes, roles)
-    schedulers = [*honest, *([liar] if "scheduler" in roles else [])]
+    *honest, attacker = await _start_publisher_only_cluster(cluster, ctx.nodes, roles)
+    schedulers = [*honest, *([attacker] if "scheduler" in roles else [])]
     on_ring = {machine.identity.node_id for machine in schedulers}
-    await world.expect_eventually(
-        "admissions make the ring", lambda: _rings(world) == [on_ring], 30.0
+    await cluster.expect_eventually(
+        "the ring matches the admitted roles", lambda: _distinct_rings(cluster) == [on_ring], 30.0
     )
-    await world.import_content(honest[0].name, CID, SIZE)
+    await cluster.import_content(honest[0].name, CID, SIZE)
     names = [machine.name for machine in honest]
     attacks: list[AnyFault] = [
-        ForgedSuspicion(node=liar.name, victim=rng.choice(names), times=3),
-        FalseWitnesses(node=liar.name, victim=rng.choice(names)),
-        MintedKeys(node=liar.name, victim=rng.choice(names)),
-        BadSignature(node=liar.name, victim=rng.choice(names)),
-        RivalManifest(node=liar.name, cid=CID),
-        ForgedDeletion(node=liar.name, cid=CID),
-        ForgedPolicy(node=liar.name),
+        ForgedSuspicion(node=attacker.name, victim=rng.choice(names), times=3),
+        FalseWitnesses(node=attacker.name, victim=rng.choice(names)),
+        MintedKeys(node=attacker.name, victim=rng.choice(names)),
+        BadSignature(node=attacker.name, victim=rng.choice(names)),
+        RivalManifest(node=attacker.name, cid=CID),
+        ForgedDeletion(node=attacker.name, cid=CID),
+        ForgedPolicy(node=attacker.name),
     ]
     rng.shuffle(attacks)
-    async with AsyncExitStack() as watching:
+    async with AsyncExitStack() as stack:
         for name in names:
-            others = [each for each in names if each != name]
-            await watching.enter_async_context(never_dead(world, name, others))
+            others = [other for other in names if other != name]
+            await stack.enter_async_context(assert_never_dead(cluster, name, others))
         for attack in attacks:
-            await stage.faults.inject(attack)
+            await ctx.faults.inject(attack)
             await trio.sleep(rng.uniform(0.0, 2.0))
-    if _rings(world) != [on_ring]:
-        world.report_violation(
-            "a key that is no scheduler stands on a ring, or a scheduler does not"
-        )
-    found = await world.stat(names[-1], CID)
-    if world.name_of(found.publisher) != names[0]:
-        world.report_violation(f"the task's publisher is {found.publisher} now")
-    await world.export(names[-1], CID)
+    if _distinct_rings(cluster) != [on_ring]:
+        cluster.report_violation("the ring does not match the set of admitted schedulers")
+    found = await cluster.stat(names[-1], CID)
+    if cluster.name_of(found.publisher) != names[0]:
+        cluster.report_violation(f"the task's publisher changed to {found.publisher}")
+    await cluster.export(names[-1], CID)
 
 
-async def _start_strict(world: SimCluster, count: int, roles: tuple[Role, ...]) -> list[SimMachine]:
-    """Machines whose nodes run and see each other, where only publishers delete. The last one was
-    admitted with `roles`."""
-    machines = [world.add_machine() for _ in range(count - 1)]
-    machines.append(world.add_machine(admitted=roles))
+async def _start_publisher_only_cluster(
+    cluster: SimCluster, count: int, roles: tuple[Role, ...]
+) -> list[SimMachine]:
+    """Start a cluster in which only publishers may delete, and return its machines.
+
+    The last machine is admitted with `roles`.
+    """
+    machines = [cluster.add_machine() for _ in range(count - 1)]
+    machines.append(cluster.add_machine(admitted=roles))
     async with trio.open_nursery() as nursery:
         for machine in machines:
-            nursery.start_soon(world.start, machine.name)
-    await world.wait_converged(count)
-    await world.run_on(machines[0].name, lambda node: node.change_cluster_policy(write="publisher"))
-    await world.expect_eventually(
-        "all know the policy",
+            nursery.start_soon(cluster.start, machine.name)
+    await cluster.wait_converged(count)
+    await cluster.run_on(
+        machines[0].name, lambda node: node.change_cluster_policy(write="publisher")
+    )
+    await cluster.expect_eventually(
+        "all nodes have the policy",
         lambda: (
-            {world.node(name).cluster_policy().write for name in world.running_names()}
+            {cluster.node(name).cluster_policy().write for name in cluster.running_names()}
             == {"publisher"}
         ),
         within_s=30.0,
@@ -146,48 +153,48 @@ async def _start_strict(world: SimCluster, count: int, roles: tuple[Role, ...]) 
     return machines
 
 
-def _rings(world: SimCluster) -> list[set[NodeId]]:
-    """The different rings that nodes see."""
+def _distinct_rings(cluster: SimCluster) -> list[set[NodeId]]:
+    """Return the distinct ring memberships seen by the running nodes."""
     rings: list[set[NodeId]] = []
-    for name in world.running_names():
-        members = set(world.node(name).services.membership.ring().members)
+    for name in cluster.running_names():
+        members = set(cluster.node(name).services.membership.ring().members)
         if members not in rings:
             rings.append(members)
     return rings
 
 
 @scenario("false-accuser")
-async def false_accuser(stage: ScenarioContext) -> None:
-    """A member calls another dead, alone and with false witnesses: nobody believes it."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    victim, liar, *others = world.machines
-    async with never_dead(world, victim, others):
-        await stage.faults.inject(ForgedSuspicion(node=liar, victim=victim, times=1))
+async def false_accuser(ctx: ScenarioContext) -> None:
+    """Falsely declare a member dead, alone and with forged witnesses; it must stay alive."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    victim, attacker, *others = cluster.machines
+    async with assert_never_dead(cluster, victim, others):
+        await ctx.faults.inject(ForgedSuspicion(node=attacker, victim=victim, times=1))
         await trio.sleep(3.0)
-        await stage.faults.inject(FalseWitnesses(node=liar, victim=victim))
+        await ctx.faults.inject(FalseWitnesses(node=attacker, victim=victim))
         await trio.sleep(3.0)
 
 
 @scenario("forged-records")
-async def forged_records(stage: ScenarioContext) -> None:
-    """A member makes up a record of another, with another address: nobody takes it."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    victim, liar, *others = world.machines
-    await stage.faults.inject(BadSignature(node=liar, victim=victim))
+async def forged_records(ctx: ScenarioContext) -> None:
+    """Forge a member's record with a different address and check that it is rejected."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    victim, attacker, *others = cluster.machines
+    await ctx.faults.inject(BadSignature(node=attacker, victim=victim))
     await trio.sleep(1.0)
-    await world.import_content(victim, CID, SIZE)
-    final_checks.check_sources(world, await world.export(others[0], CID), (victim,))
+    await cluster.import_content(victim, CID, SIZE)
+    final_checks.check_sources(cluster, await cluster.export(others[0], CID), (victim,))
 
 
 @scenario("forged-announcements")
-async def forged_announcements(stage: ScenarioContext) -> None:
-    """A member sends unsigned, altered, relayed and misdirected announcements: all are rejected."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    holder, attacker, replica, reader, *_ = world.machines.values()
-    await world.import_content(holder.name, CID, SIZE)
+async def forged_announcements(ctx: ScenarioContext) -> None:
+    """Send unsigned, altered, relayed and misdirected announcements; all must be rejected."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    holder, attacker, replica, reader, *_ = cluster.machines.values()
+    await cluster.import_content(holder.name, CID, SIZE)
 
     sign = partial(
         sign_announcement, cluster_id=replica.cluster.cluster_id, replica=replica.identity.node_id
@@ -213,8 +220,8 @@ async def forged_announcements(stage: ScenarioContext) -> None:
         return True
 
     for kind, request in forgeries.items():
-        if await world.run_on(attacker.name, partial(is_accepted, request)):
-            world.report_violation(f"{replica.name} accepted an announcement that was {kind}")
-    if not await world.run_on(attacker.name, partial(is_accepted, AnnounceRequest(signed=valid))):
-        world.report_violation(f"{replica.name} rejected a valid announcement")
-    final_checks.check_sources(world, await world.export(reader.name, CID), (holder.name,))
+        if await cluster.run_on(attacker.name, partial(is_accepted, request)):
+            cluster.report_violation(f"{replica.name} accepted an announcement that was {kind}")
+    if not await cluster.run_on(attacker.name, partial(is_accepted, AnnounceRequest(signed=valid))):
+        cluster.report_violation(f"{replica.name} rejected a valid announcement")
+    final_checks.check_sources(cluster, await cluster.export(reader.name, CID), (holder.name,))

@@ -1,4 +1,4 @@
-"""Storms of faults drawn from the seed: by theme, of all kinds, and of each kind alone."""
+"""Inject random faults under load and check that the cluster recovers."""
 
 from __future__ import annotations
 
@@ -23,83 +23,94 @@ from sim.harness.registry import register
 from sim.harness.scenario import ScenarioContext, run_body, scenario
 
 NODES = 7
-STRIKES = 8
-GAP_S = 5.0
-CALM_S = 20.0
-ALONE_S = 6.0
-_FEW_KINDS = 8
+FAULT_COUNT = 8
+MEAN_FAULT_INTERVAL_S = 5.0
+COOLDOWN_S = 20.0
+SHORT_COOLDOWN_S = 6.0
+_FAULT_TYPES_PER_RUN = 8
 
-_DAMAGE: tuple[type[Fault], ...] = get_args(DiskFault)
-# Some lies make sense only where publishers alone may delete: `malicious-member` plays them.
-_LIES = tuple(kind for kind in get_args(ByzantineFault) if kind in GENERATORS)
+_DISK_FAULTS: tuple[type[Fault], ...] = get_args(DiskFault)
+# Some attacks apply only when deletion is restricted to publishers. `malicious-member` covers them.
+_BYZANTINE_FAULTS = tuple(kind for kind in get_args(ByzantineFault) if kind in GENERATORS)
 
 
 @scenario("chaos-nodes", nodes=NODES)
-async def chaos_nodes(stage: ScenarioContext) -> None:
-    """Processes and machines fail under load in every way, and clocks go wrong; then all heals."""
-    await _storm_of(stage, (*get_args(NodeFault), *get_args(ClockFault)))
+async def chaos_nodes(ctx: ScenarioContext) -> None:
+    """Inject random process, machine and clock faults under load."""
+    await _run_random_faults(ctx, (*get_args(NodeFault), *get_args(ClockFault)))
 
 
 @scenario("chaos-network", nodes=NODES)
-async def chaos_network(stage: ScenarioContext) -> None:
-    """The network fails under load in every way, and nodes die in it; then all heals."""
-    await _storm_of(stage, (*get_args(NetworkFault), Kill, Restart))
+async def chaos_network(ctx: ScenarioContext) -> None:
+    """Inject random network faults and node crashes under load."""
+    await _run_random_faults(ctx, (*get_args(NetworkFault), Kill, Restart))
 
 
 @scenario("chaos-disk", nodes=NODES)
-async def chaos_disk(stage: ScenarioContext) -> None:
-    """One disk is bad, others fill up and fail, and nodes die; then all heals."""
-    await _storm_of(stage, (*_DAMAGE, Kill, Restart))
+async def chaos_disk(ctx: ScenarioContext) -> None:
+    """Inject random disk faults and node crashes under load."""
+    await _run_random_faults(ctx, (*_DISK_FAULTS, Kill, Restart))
 
 
 @scenario("chaos-liars", nodes=NODES)
-async def chaos_liars(stage: ScenarioContext) -> None:
-    """An admitted node lies in every way while others die; the honest stay well."""
-    await _storm_of(stage, (*_LIES, Kill, Restart))
+async def chaos_liars(ctx: ScenarioContext) -> None:
+    """Inject random Byzantine faults and node crashes under load."""
+    await _run_random_faults(ctx, (*_BYZANTINE_FAULTS, Kill, Restart))
 
 
 @scenario("chaos", nodes=NODES)
-async def chaos(stage: ScenarioContext) -> None:
-    """Faults of a few kinds that the seed enables, of all themes (swarm testing); all heals."""
-    rng = stage.cluster.streams.get("chaos/kinds")
-    await _storm_of(stage, rng.sample(_mixed(rng), _FEW_KINDS))
+async def chaos(ctx: ScenarioContext) -> None:
+    """Inject faults from a random subset of all fault types (swarm testing)."""
+    rng = ctx.cluster.streams.get("chaos/kinds")
+    await _run_random_faults(ctx, rng.sample(_choose_compatible_types(rng), _FAULT_TYPES_PER_RUN))
 
 
 @scenario("chaos-one-machine", nodes=4, light=True)
-async def chaos_one_machine(stage: ScenarioContext) -> None:
-    """Faults of all themes pile up on one machine, and end one by one; then all heals."""
-    rng = stage.cluster.streams.get("chaos/kinds")
-    kinds = rng.sample(_mixed(rng), _FEW_KINDS)
-    await run_chaos(stage, kinds, mean_interval_s=1.0, cooldown_s=ALONE_S, repeat_probability=1.0)
+async def chaos_one_machine(ctx: ScenarioContext) -> None:
+    """Inject overlapping faults of all categories into a single machine."""
+    rng = ctx.cluster.streams.get("chaos/kinds")
+    kinds = rng.sample(_choose_compatible_types(rng), _FAULT_TYPES_PER_RUN)
+    await run_chaos(
+        ctx, kinds, mean_interval_s=1.0, cooldown_s=SHORT_COOLDOWN_S, repeat_probability=1.0
+    )
 
 
-async def _storm_of(stage: ScenarioContext, kinds: Sequence[type[Fault]]) -> None:
-    """Strikes of `kinds`, as the seed has it."""
-    rng = stage.cluster.streams.get("chaos/kinds")
-    await run_chaos(stage, rng.choices(kinds, k=STRIKES), mean_interval_s=GAP_S, cooldown_s=CALM_S)
+async def _run_random_faults(ctx: ScenarioContext, kinds: Sequence[type[Fault]]) -> None:
+    """Inject `FAULT_COUNT` faults whose types are drawn at random from `kinds`."""
+    rng = ctx.cluster.streams.get("chaos/kinds")
+    await run_chaos(
+        ctx,
+        rng.choices(kinds, k=FAULT_COUNT),
+        mean_interval_s=MEAN_FAULT_INTERVAL_S,
+        cooldown_s=COOLDOWN_S,
+    )
 
 
-def _mixed(rng: random.Random) -> list[type[Fault]]:
-    """Kinds of all themes. A liar and a bad disk together are two faulty replicas of three."""
-    spared = _LIES if rng.random() < 0.5 else _DAMAGE
-    return [kind for kind in GENERATORS if kind not in spared]
+def _choose_compatible_types(rng: random.Random) -> list[type[Fault]]:
+    """Return all fault types except either the Byzantine or the disk faults.
+
+    A malicious node plus a bad disk would make two of three replicas faulty, which is more than a
+    quorum tolerates.
+    """
+    excluded = _BYZANTINE_FAULTS if rng.random() < 0.5 else _DISK_FAULTS
+    return [kind for kind in GENERATORS if kind not in excluded]
 
 
-def _register_alone(name: str, kind: type[Fault]) -> None:
-    """The scenario `fault-KIND`."""
+def _register_single_fault(name: str, kind: type[Fault]) -> None:
+    """Register the scenario `fault-NAME`, which injects a single type of fault."""
 
-    async def alone(stage: ScenarioContext) -> None:
+    async def body(ctx: ScenarioContext) -> None:
         await run_chaos(
-            stage,
+            ctx,
             [Kill, Restart] if kind is Restart else [kind],
             mean_interval_s=1.0,
-            cooldown_s=ALONE_S,
+            cooldown_s=SHORT_COOLDOWN_S,
         )
 
-    story = f"{(kind.__doc__ or '').splitlines()[0].rstrip(',;:')} … and all is well after it."
-    register(f"fault-{name}", 3, story, lambda drive: run_body(alone, drive))
+    summary = f"Inject one fault and check recovery. {(kind.__doc__ or '').splitlines()[0]}"
+    register(f"fault-{name}", 3, summary, lambda run: run_body(body, run))
 
 
 for _name, _kind in FAULT_TYPES.items():
     if _kind in GENERATORS:
-        _register_alone(_name, _kind)
+        _register_single_fault(_name, _kind)

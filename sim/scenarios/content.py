@@ -1,4 +1,4 @@
-"""Content spreads to everybody, and goes for good when it is deleted."""
+"""Distribute and delete content."""
 
 from __future__ import annotations
 
@@ -15,74 +15,74 @@ SIZE = 40 * PIECE_BYTES + 5
 
 
 @scenario("delete-partition", nodes=6)
-async def delete_partition(stage: ScenarioContext) -> None:
-    """A holder is away while a task is deleted: the returning holder drops its copy."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    owner, _, (away, *_) = await world.locate_record("n0", CID)
-    await world.import_content("n0" if away != "n0" else owner, CID, SIZE)
-    await world.export(away, CID)
-    struck = await stage.faults.inject(Partition(island=(away,), for_s=60.0))
+async def delete_partition(ctx: ScenarioContext) -> None:
+    """Delete a task while a holder is partitioned; it must drop its copy on rejoining."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    owner, _, (offline, *_) = await cluster.locate_record("n0", CID)
+    await cluster.import_content("n0" if offline != "n0" else owner, CID, SIZE)
+    await cluster.export(offline, CID)
+    injected_at = await ctx.faults.inject(Partition(island=(offline,), for_s=60.0))
     await trio.sleep(45.0)
-    deleter = next(name for name in world.running_names() if name != away)
-    await world.delete(deleter, CID)
-    await _is_gone(world, deleter)
-    await trio.sleep_until(struck + 60.0)
-    await world.wait_converged(stage.nodes)
-    await _dropped_by(world, away)
+    deleter = next(name for name in cluster.running_names() if name != offline)
+    await cluster.delete(deleter, CID)
+    await _check_not_found(cluster, deleter)
+    await trio.sleep_until(injected_at + 60.0)
+    await cluster.wait_converged(ctx.nodes)
+    await _expect_copy_dropped(cluster, offline)
     await trio.sleep(60.0)
-    for name in world.running_names():
-        await _is_gone(world, name)
-        await _dropped_by(world, name)
+    for name in cluster.running_names():
+        await _check_not_found(cluster, name)
+        await _expect_copy_dropped(cluster, name)
 
 
 @scenario("delete-dead-holder", nodes=6)
-async def delete_dead_holder(stage: ScenarioContext) -> None:
-    """A holder is dead while a task is deleted, and restarts with its disk: no resurrection."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    owner, _, (dead, *_) = await world.locate_record("n0", CID)
-    await world.import_content(dead, CID, SIZE)
-    await stage.faults.inject(Kill(node=dead))
+async def delete_dead_holder(ctx: ScenarioContext) -> None:
+    """Delete a task while a holder is down; its restart must not resurrect the task."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    owner, _, (dead, *_) = await cluster.locate_record("n0", CID)
+    await cluster.import_content(dead, CID, SIZE)
+    await ctx.faults.inject(Kill(node=dead))
     await trio.sleep(30.0)
-    await world.delete(owner, CID)
-    await stage.faults.inject(Restart(node=dead))
-    await world.wait_converged(stage.nodes)
-    await _dropped_by(world, dead)
-    for name in world.running_names():
-        await _is_gone(world, name)
-    await world.import_content("n0", CID, SIZE)
-    await world.export(dead, CID)
+    await cluster.delete(owner, CID)
+    await ctx.faults.inject(Restart(node=dead))
+    await cluster.wait_converged(ctx.nodes)
+    await _expect_copy_dropped(cluster, dead)
+    for name in cluster.running_names():
+        await _check_not_found(cluster, name)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.export(dead, CID)
 
 
 @scenario("import-again", nodes=3)
-async def import_again(stage: ScenarioContext) -> None:
-    """What was deleted is imported again at once, and can be had."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await world.delete("n1", CID)
-    with trio.move_on_after(3.0) as patience:
-        await world.import_content("n2", CID, SIZE)
-    if patience.cancelled_caught:
-        world.report_violation("what was deleted cannot be imported again")
+async def import_again(ctx: ScenarioContext) -> None:
+    """Import a task again immediately after deleting it, then export it."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.delete("n1", CID)
+    with trio.move_on_after(3.0) as timeout:
+        await cluster.import_content("n2", CID, SIZE)
+    if timeout.cancelled_caught:
+        cluster.report_violation("the import of a deleted task timed out")
         return
-    await world.export("n1", CID)
+    await cluster.export("n1", CID)
 
 
 @scenario("delete-last-copies")
-async def delete_last_copies(stage: ScenarioContext) -> None:
-    """Both holders of a task drop their copy at one instant: exactly one of them may."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await world.export("n1", CID)
-    await trio.sleep(5.0)  # until the replicas know of both copies
+async def delete_last_copies(ctx: ScenarioContext) -> None:
+    """Delete the last two local copies concurrently; exactly one deletion must succeed."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.export("n1", CID)
+    await trio.sleep(5.0)  # Let the replicas learn of both copies.
     refused: list[str] = []
 
     async def drop(name: str) -> None:
         try:
-            await world.delete(name, CID, local=True)
+            await cluster.delete(name, CID, local=True)
         except NotPermitted:
             refused.append(name)
 
@@ -90,67 +90,67 @@ async def delete_last_copies(stage: ScenarioContext) -> None:
         for name in ("n0", "n1"):
             nursery.start_soon(drop, name)
     if len(refused) != 1:
-        world.report_violation(f"{len(refused)} of the last two holders were refused: {refused}")
-    child = await world.export("n2", CID)
-    final_checks.check_no_duplicate_fetch(world, child, SIZE)
-    final_checks.check_sources(world, child, refused)
+        cluster.report_violation(f"expected 1 refused deletion, got {len(refused)}: {refused}")
+    child = await cluster.export("n2", CID)
+    final_checks.check_no_duplicate_fetch(cluster, child, SIZE)
+    final_checks.check_sources(cluster, child, refused)
 
 
 @scenario("one-to-many", nodes=10)
-async def one_to_many(stage: ScenarioContext) -> None:
-    """One seed gives a task to all others at once; they give it to each other."""
-    world = stage.cluster
+async def one_to_many(ctx: ScenarioContext) -> None:
+    """Export a task on all nodes concurrently and measure the seed's share of the traffic."""
+    cluster = ctx.cluster
     size = 64 * PIECE_BYTES + 5
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, size)
-    children = [name for name in world.running_names() if name != "n0"]
-    started = world.clock.now
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, size)
+    children = [name for name in cluster.running_names() if name != "n0"]
+    started = cluster.clock.now
     from_seed = 0
 
     async def export(name: str) -> None:
         nonlocal from_seed
-        result = await world.export(name, CID)
-        final_checks.check_no_duplicate_fetch(world, result, size)
-        from_seed += result.bytes_by_source.get(world.machines["n0"].identity.node_id.hex(), 0)
+        result = await cluster.export(name, CID)
+        final_checks.check_no_duplicate_fetch(cluster, result, size)
+        from_seed += result.bytes_by_source.get(cluster.machines["n0"].identity.node_id.hex(), 0)
 
     async with trio.open_nursery() as nursery:
         for name in children:
             nursery.start_soon(export, name)
-    elapsed_s = world.clock.now - started
-    world.metrics["broadcast s"] = round(elapsed_s, 3)
-    world.metrics["share from the seed"] = round(from_seed / (size * len(children)), 3)
-    wire_s = size / world.fabric.profile.host_bytes_per_s
-    world.metrics["times the wire"] = round(elapsed_s / wire_s, 2)
+    elapsed_s = cluster.clock.now - started
+    cluster.metrics["broadcast s"] = round(elapsed_s, 3)
+    cluster.metrics["fraction from the seed"] = round(from_seed / (size * len(children)), 3)
+    wire_s = size / cluster.fabric.profile.host_bytes_per_s
+    cluster.metrics["ratio to wire time"] = round(elapsed_s / wire_s, 2)
 
 
 @scenario("minutes-of-use", nodes=3)
-async def minutes_of_use(stage: ScenarioContext) -> None:
-    """Tasks come, are read and go for four minutes: what nodes do once a minute happens too."""
-    world = stage.cluster
-    rng = world.streams.get("scenario")
-    await world.start_cluster(stage.nodes)
+async def long_running_workload(ctx: ScenarioContext) -> None:
+    """Import, export and delete over four minutes, so that periodic jobs also run."""
+    cluster = ctx.cluster
+    rng = cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
     cids = [f"task {number}" for number in range(8)]
     for cid in cids:
-        await world.import_content(rng.choice(world.running_names()), cid, PIECE_BYTES)
-    until_s = world.clock.now + 240.0
-    while world.clock.now < until_s:
+        await cluster.import_content(rng.choice(cluster.running_names()), cid, PIECE_BYTES)
+    until_s = cluster.clock.now + 240.0
+    while cluster.clock.now < until_s:
         for cid in rng.sample(cids, 3):
-            await world.export(rng.choice(world.running_names()), cid)
+            await cluster.export(rng.choice(cluster.running_names()), cid)
         await trio.sleep(15.0)
-    await world.delete("n1", cids[0])
+    await cluster.delete("n1", cids[0])
 
 
-async def _is_gone(world: SimCluster, name: str) -> None:
+async def _check_not_found(cluster: SimCluster, name: str) -> None:
     try:
-        await world.stat(name, CID)
+        await cluster.stat(name, CID)
     except TaskNotFound:
         return
-    world.report_violation(f"{name} still finds the deleted task")
+    cluster.report_violation(f"{name} still finds the deleted task")
 
 
-async def _dropped_by(world: SimCluster, name: str) -> None:
-    node = world.node(name)
-    await world.expect_eventually(
+async def _expect_copy_dropped(cluster: SimCluster, name: str) -> None:
+    node = cluster.node(name)
+    await cluster.expect_eventually(
         f"{name} dropped its copy",
         lambda: not any(task.cid == CID for task in node.list_tasks()),
         within_s=30.0,

@@ -1,4 +1,4 @@
-"""Deleted tasks that somebody still has: away, cut off, wiped, or set back to an old disk."""
+"""Delete tasks while their holders are offline, partitioned, wiped or rolled back."""
 
 from __future__ import annotations
 
@@ -17,175 +17,188 @@ from sim.faults import AnyFault, Kill, OldSnapshot, Partition, Pause, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 SIZE = 2000
-KINDS = ("spared", "cut off", "paused", "away", "wiped", "wiped", "set back")
+FAILURE_MODES = ("spared", "partitioned", "paused", "offline", "wiped", "wiped", "rolled back")
 PROBE_INTERVAL_S = 0.3
-STORM_S = 11.0
-"""Within it all faults strike, and end."""
+STORM_DURATION_S = 11.0
+"""The period during which faults are injected."""
 DELETE_TIMEOUT_S = 5.0
-KNOWN_S = 8.0
-"""After all nodes see each other, how long a deletion may take to reach a node that was away."""
+PROPAGATION_TIMEOUT_S = 8.0
+"""Time allowed after convergence for a deletion to reach a node that was offline."""
 
 
 @dataclass
 class _Storm:
-    """The random choices of one seed, and their results."""
+    """The random choices and expected outcome of one run."""
 
-    stage: ScenarioContext
+    ctx: ScenarioContext
     rng: random.Random
     cid: str
     content: bytes
-    steady: list[str]
-    """Nodes that no fault strikes. One of them deletes, and so remembers the deletion."""
-    struck: list[str]
+    healthy: list[str]
+    """Nodes that suffer no faults. They perform the deletions, so they retain the tombstones."""
+    faulty: list[str]
     dead_generation: int = 0
     """The highest generation whose deletion was acknowledged."""
     is_deleted: bool = False
-    """Whether no import was asked for since the last deletion."""
-    is_kept: bool = False
-    """Whether the last import since then has succeeded, on a node that no fault strikes."""
+    """Whether the task was deleted and no import has been attempted since."""
+    is_reimported: bool = False
+    """Whether the task was imported on a healthy node after the last deletion."""
 
     @property
-    def world(self) -> SimCluster:
-        return self.stage.cluster
+    def cluster(self) -> SimCluster:
+        return self.ctx.cluster
 
     @property
     def task_id(self) -> TaskId:
         return derive_task_id(self.cid, "")
 
-    def has_old_disk(self) -> bool:
-        """Whether a node runs on an old image of its disk, which knows nothing of the deletion. If
-        the other replicas are struck too, the task comes back for some seconds (docs/how-to/operate-cluster.md)."""
-        now = self.world.clock.now
+    def has_rolled_back_node(self) -> bool:
+        """Return whether any node has been rolled back to an old disk snapshot.
+
+        Such a node has no record of the deletion. If the other replicas fail too, the task may
+        reappear for a few seconds (see docs/how-to/operate-cluster.md).
+        """
+        now = self.cluster.clock.now
         return any(
             isinstance(fault, OldSnapshot) and now >= fault.at_s + fault.after_s
-            for fault in self.stage.faults.schedule()
+            for fault in self.ctx.faults.schedule()
         )
 
 
 @scenario("delete-storm", limit_s=300.0)
-async def delete_storm(stage: ScenarioContext) -> None:
-    """A task is deleted while nodes are cut off, wiped or set back: it never comes back."""
-    world = stage.cluster
-    rng = world.streams.get("scenario")
-    await world.start_cluster(stage.nodes)
-    storm = await _drawn(stage, rng)
-    names = [*storm.steady, *storm.struck]
+async def delete_storm(ctx: ScenarioContext) -> None:
+    """Delete a task while nodes are partitioned, wiped or rolled back; it must stay deleted."""
+    cluster = ctx.cluster
+    rng = cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    storm = await _plan_storm(ctx, rng)
+    names = [*storm.healthy, *storm.faulty]
     await _import(storm, rng.choice(names))
     for holder in names:
         if rng.random() < 0.5:
-            await world.export(holder, storm.cid)
-    befall = rng.choice((_each_by_itself, _each_by_itself, _lose_disks, _lose_disks, _lose_touch))
+            await cluster.export(holder, storm.cid)
+    inject_faults = rng.choice(
+        (
+            _fail_independently,
+            _fail_independently,
+            _wipe_or_roll_back,
+            _wipe_or_roll_back,
+            _isolate_pair,
+        )
+    )
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(befall, storm)
+        nursery.start_soon(inject_faults, storm)
         probing = trio.CancelScope()
         nursery.start_soon(_probe, storm, probing)
-        await _delete_and_import_anew(storm)
-        await trio.sleep_until(_starts_at(world) + STORM_S)
+        await _delete_and_reimport(storm)
+        await trio.sleep_until(_storm_start_time(cluster) + STORM_DURATION_S)
         probing.cancel()
-    await world.wait_converged(stage.nodes)
-    await trio.sleep(KNOWN_S)
+    await cluster.wait_converged(ctx.nodes)
+    await trio.sleep(PROPAGATION_TIMEOUT_S)
     for name in names:
-        await _is_true_on(storm, name)
-    world.metrics["dead generation"] = storm.dead_generation
-    world.metrics["steady nodes"] = len(storm.steady)
+        await _check_final_state(storm, name)
+    cluster.metrics["dead generation"] = storm.dead_generation
+    cluster.metrics["healthy nodes"] = len(storm.healthy)
 
 
-async def _drawn(stage: ScenarioContext, rng: random.Random) -> _Storm:
-    """Half of the tasks are named by their content; half of the storms strike just the replicas."""
+async def _plan_storm(ctx: ScenarioContext, rng: random.Random) -> _Storm:
+    """Choose the task and the faulty nodes.
+
+    Half of the runs use a content-addressed task. Independently, half target only the replicas.
+    """
     content = rng.randbytes(SIZE)
     cid = rng.choice(("report", f"sha256:{hashlib.sha256(content).hexdigest()}"))
-    names = sorted(stage.cluster.machines)
-    owner, replicas, _ = await stage.cluster.locate_record(names[0], cid)
+    names = sorted(ctx.cluster.machines)
+    owner, replicas, _ = await ctx.cluster.locate_record(names[0], cid)
     rng.shuffle(names)
-    struck = rng.choice(([owner, *replicas], names[2:]))
-    steady = [name for name in names if name not in struck]
-    return _Storm(stage, rng, cid, content, steady, struck)
+    faulty = rng.choice(([owner, *replicas], names[2:]))
+    healthy = [name for name in names if name not in faulty]
+    return _Storm(ctx, rng, cid, content, healthy, faulty)
 
 
-def _starts_at(world: SimCluster) -> float:
-    return world.metrics.setdefault("storm from s", round(world.clock.now, 3))
+def _storm_start_time(cluster: SimCluster) -> float:
+    return cluster.metrics.setdefault("storm start s", round(cluster.clock.now, 3))
 
 
 async def _import(storm: _Storm, name: str) -> None:
-    """Imports the next generation; each has the same content."""
+    """Import the next generation of the task, always with the same content."""
     storm.is_deleted = False
     with suppress(NodeKilled):
-        await storm.world.import_content(name, storm.cid, SIZE, content=storm.content)
-        storm.is_kept = name in storm.steady
+        await storm.cluster.import_content(name, storm.cid, SIZE, content=storm.content)
+        storm.is_reimported = name in storm.healthy
 
 
-async def _delete_and_import_anew(storm: _Storm) -> None:
-    """Up to two deletions, maybe with an import after each, by nodes that no fault strikes."""
-    rng, world = storm.rng, storm.world
+async def _delete_and_reimport(storm: _Storm) -> None:
+    """Delete the task once or twice from healthy nodes, sometimes importing it again."""
+    rng, cluster = storm.rng, storm.cluster
     await trio.sleep(rng.uniform(0.0, 3.0))
     for _ in range(rng.choice((1, 1, 2))):
-        name = rng.choice(storm.steady)
-        storm.is_kept = False
+        name = rng.choice(storm.healthy)
+        storm.is_reimported = False
         try:
-            await world.delete(name, storm.cid, timeout_s=DELETE_TIMEOUT_S)
+            await cluster.delete(name, storm.cid, timeout_s=DELETE_TIMEOUT_S)
         except GossipcacheError:
-            continue  # Too few replicas for it: nothing was promised.
-        storm.dead_generation = world.node(name).services.store.dead_generation(storm.task_id)
+            continue  # The deletion was not acknowledged, so it guarantees nothing.
+        storm.dead_generation = cluster.node(name).services.store.dead_generation(storm.task_id)
         storm.is_deleted = True
         await trio.sleep(rng.uniform(0.0, 4.0))
-        if rng.random() < 0.4 and not storm.has_old_disk():
+        if rng.random() < 0.4 and not storm.has_rolled_back_node():
             with suppress(GossipcacheError):
-                await _import(storm, rng.choice(storm.steady))
+                await _import(storm, rng.choice(storm.healthy))
 
 
-async def _each_by_itself(storm: _Storm) -> None:
+async def _fail_independently(storm: _Storm) -> None:
     async with trio.open_nursery() as nursery:
-        for name in storm.struck:
-            nursery.start_soon(_strike, storm, name)
+        for name in storm.faulty:
+            nursery.start_soon(_fail_node, storm, name)
 
 
-async def _lose_disks(storm: _Storm) -> None:
-    """The disks of all that are struck are lost at one instant: they come back wiped, or set back
-    to what they were at the start."""
-    rng, inject = storm.rng, storm.stage.faults.inject
-    falls_s = rng.uniform(1.0, 6.0)
+async def _wipe_or_roll_back(storm: _Storm) -> None:
+    """Wipe or roll back the disks of all faulty nodes at the same instant."""
+    rng, inject = storm.rng, storm.ctx.faults.inject
+    fail_after_s = rng.uniform(1.0, 6.0)
     async with trio.open_nursery() as nursery:
-        for name in storm.struck:
+        for name in storm.faulty:
             if rng.random() < 0.4:
-                nursery.start_soon(inject, OldSnapshot(node=name, after_s=falls_s))
+                nursery.start_soon(inject, OldSnapshot(node=name, after_s=fail_after_s))
             else:
-                nursery.start_soon(_wipe, storm, name, falls_s, rng.choice((0.1, 0.5, 3.0)))
+                nursery.start_soon(_wipe, storm, name, fail_after_s, rng.choice((0.1, 0.5, 3.0)))
 
 
-async def _lose_touch(storm: _Storm) -> None:
-    """Two are cut off, or stop, together: what they know stays as it was."""
-    rng, inject = storm.rng, storm.stage.faults.inject
-    pair, lasts_s = storm.struck[:2], rng.uniform(0.5, 9.0)
+async def _isolate_pair(storm: _Storm) -> None:
+    """Partition or pause two faulty nodes together, so that their state becomes stale."""
+    rng, inject = storm.rng, storm.ctx.faults.inject
+    pair, duration_s = storm.faulty[:2], rng.uniform(0.5, 9.0)
     if rng.random() < 0.5:
-        await inject(Partition(island=tuple(pair), for_s=lasts_s))
+        await inject(Partition(island=tuple(pair), for_s=duration_s))
         return
     for name in pair:
-        await inject(Pause(node=name, for_s=lasts_s))
+        await inject(Pause(node=name, for_s=duration_s))
 
 
-async def _wipe(storm: _Storm, name: str, falls_s: float, lasts_s: float) -> None:
-    await trio.sleep_until(_starts_at(storm.world) + falls_s)
-    await storm.stage.faults.inject(Kill(node=name))
-    await trio.sleep(lasts_s)
-    await storm.stage.faults.inject(Restart(node=name, wiped=True))
+async def _wipe(storm: _Storm, name: str, fail_after_s: float, duration_s: float) -> None:
+    await trio.sleep_until(_storm_start_time(storm.cluster) + fail_after_s)
+    await storm.ctx.faults.inject(Kill(node=name))
+    await trio.sleep(duration_s)
+    await storm.ctx.faults.inject(Restart(node=name, wiped=True))
 
 
-async def _strike(storm: _Storm, name: str) -> None:
-    """One fault, or a kill and a return, of one node."""
-    rng, inject = storm.rng, storm.stage.faults.inject
-    kind = rng.choice(KINDS)
-    starts_s, lasts_s = rng.uniform(0.0, 4.0), rng.uniform(1.0, 8.0)
-    await trio.sleep_until(_starts_at(storm.world) + starts_s)
+async def _fail_node(storm: _Storm, name: str) -> None:
+    """Inject at most one randomly chosen failure into a node."""
+    rng, inject = storm.rng, storm.ctx.faults.inject
+    kind = rng.choice(FAILURE_MODES)
+    delay_s, duration_s = rng.uniform(0.0, 4.0), rng.uniform(1.0, 8.0)
+    await trio.sleep_until(_storm_start_time(storm.cluster) + delay_s)
     fault: AnyFault
-    if kind == "cut off":
-        fault = Partition(island=(name,), for_s=lasts_s)
+    if kind == "partitioned":
+        fault = Partition(island=(name,), for_s=duration_s)
     elif kind == "paused":
-        fault = Pause(node=name, for_s=lasts_s)
-    elif kind == "set back":
-        fault = OldSnapshot(node=name, after_s=lasts_s)
-    elif kind in ("away", "wiped"):
+        fault = Pause(node=name, for_s=duration_s)
+    elif kind == "rolled back":
+        fault = OldSnapshot(node=name, after_s=duration_s)
+    elif kind in ("offline", "wiped"):
         await inject(Kill(node=name))
-        await trio.sleep(lasts_s)
+        await trio.sleep(duration_s)
         fault = Restart(node=name, wiped=kind == "wiped")
     else:
         return
@@ -193,43 +206,43 @@ async def _strike(storm: _Storm, name: str) -> None:
 
 
 async def _probe(storm: _Storm, scope: trio.CancelScope) -> None:
-    """Nodes that nothing struck never find what was deleted."""
+    """Check repeatedly that healthy nodes cannot find a deleted generation."""
     with scope:
         while True:
             await trio.sleep(PROBE_INTERVAL_S)
-            await _not_found_on(storm, storm.rng.choice(storm.steady))
+            await _check_not_found(storm, storm.rng.choice(storm.healthy))
 
 
-async def _not_found_on(storm: _Storm, name: str) -> None:
+async def _check_not_found(storm: _Storm, name: str) -> None:
     dead = storm.dead_generation
-    if not dead or storm.has_old_disk():
+    if not dead or storm.has_rolled_back_node():
         return
     with suppress(GossipcacheError, NodeKilled):
-        found = await storm.world.run_on(
+        found = await storm.cluster.run_on(
             name, lambda node: node.services.records.read(storm.task_id, timeout_s=0.5)
         )
         if found is not None and found.manifest is not None and found.generation <= dead:
-            storm.world.report_violation(
-                f"{name} finds generation {found.generation}, deleted: {dead}"
+            storm.cluster.report_violation(
+                f"{name} found generation {found.generation} after {dead} was deleted"
             )
 
 
-async def _is_true_on(storm: _Storm, name: str) -> None:
-    """When all is well again a node has nothing of deleted generations."""
-    world = storm.world
-    stored = world.node(name).services.store.find(storm.task_id)
+async def _check_final_state(storm: _Storm, name: str) -> None:
+    """Check that a node neither stores nor finds a deleted generation after recovery."""
+    cluster = storm.cluster
+    stored = cluster.node(name).services.store.find(storm.task_id)
     if stored is not None and stored.generation <= storm.dead_generation:
-        world.report_violation(f"{name} still holds generation {stored.generation}")
+        cluster.report_violation(f"{name} still holds generation {stored.generation}")
     try:
-        await world.stat(name, storm.cid)
+        await cluster.stat(name, storm.cid)
     except (TaskNotFound, NodeUnreachable) as error:
-        if storm.is_kept:
-            world.report_violation(
-                f"{name} does not find what was imported after the deletion: {error}"
+        if storm.is_reimported:
+            cluster.report_violation(
+                f"{name} cannot find the task imported after the deletion: {error}"
             )
         return
-    record = world.node(name).services.records.get_local(storm.task_id)
+    record = cluster.node(name).services.records.get_local(storm.task_id)
     if record is not None and record.generation <= storm.dead_generation:
-        world.report_violation(f"{name} finds generation {record.generation} after all")
+        cluster.report_violation(f"{name} still finds deleted generation {record.generation}")
     elif storm.is_deleted:
-        world.report_violation(f"{name} finds the deleted task after all")
+        cluster.report_violation(f"{name} still finds the deleted task")

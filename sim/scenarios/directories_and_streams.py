@@ -1,4 +1,4 @@
-"""Content that is not one file on the importer's disk: folders and streams."""
+"""Import directories and streams while nodes crash."""
 
 from __future__ import annotations
 
@@ -19,47 +19,47 @@ CHUNK_BYTES = 100_000
 
 
 @scenario("tree", nodes=6)
-async def tree(stage: ScenarioContext) -> None:
-    """A folder is imported, the owner of its task dies, and it is exported as it was."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    owner, replicas, (away, *_) = await world.locate_record("n0", CID)
-    imported = await world.import_tree(away, CID, _folder(world))
-    await stage.faults.inject(Kill(node=owner))
-    result = await world.export(replicas[0], CID)
-    final_checks.check_no_duplicate_fetch(world, result, imported.size)
+async def tree(ctx: ScenarioContext) -> None:
+    """Import a directory, kill the owner, and check that the export is identical."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    owner, replicas, (importer, *_) = await cluster.locate_record("n0", CID)
+    imported = await cluster.import_tree(importer, CID, _build_tree(cluster))
+    await ctx.faults.inject(Kill(node=owner))
+    result = await cluster.export(replicas[0], CID)
+    final_checks.check_no_duplicate_fetch(cluster, result, imported.size)
 
 
 @scenario("stream-import")
-async def stream_import(stage: ScenarioContext) -> None:
-    """A node dies while a stream comes in: no half task is shown, and a second try succeeds."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    moment_s = world.streams.get("scenario").uniform(0.0, 0.45)
+async def stream_import(ctx: ScenarioContext) -> None:
+    """Kill a node during a stream import; no partial task may remain and a retry must work."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    kill_after_s = cluster.streams.get("scenario").uniform(0.0, 0.45)
 
-    async def import_and_die() -> None:
+    async def import_until_killed() -> None:
         with suppress(NodeKilled):
-            await _import(world)
+            await _import_stream(cluster)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(import_and_die)
-        await trio.sleep(moment_s)
-        await stage.faults.inject(Kill(node="n1"))
-    await stage.faults.inject(Restart(node="n1"))
-    await world.wait_converged(stage.nodes)
-    await final_checks.check_store(world, "n1")
-    if any(not task.complete for task in world.node("n1").list_tasks()):
-        world.report_violation("n1 shows half a task")
-    await _import(world)
-    final_checks.check_no_duplicate_fetch(world, await world.export("n2", CID), STREAM_SIZE)
+        nursery.start_soon(import_until_killed)
+        await trio.sleep(kill_after_s)
+        await ctx.faults.inject(Kill(node="n1"))
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(ctx.nodes)
+    await final_checks.check_store(cluster, "n1")
+    if any(not task.complete for task in cluster.node("n1").list_tasks()):
+        cluster.report_violation("n1 lists an incomplete task")
+    await _import_stream(cluster)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n2", CID), STREAM_SIZE)
 
 
-async def _import(world: SimCluster) -> None:
-    await world.import_stream("n1", CID, STREAM_SIZE, chunk_bytes=CHUNK_BYTES, interval_s=0.01)
+async def _import_stream(cluster: SimCluster) -> None:
+    await cluster.import_stream("n1", CID, STREAM_SIZE, chunk_bytes=CHUNK_BYTES, interval_s=0.01)
 
 
-def _folder(world: SimCluster) -> Tree:
-    rng = world.streams.get("scenario")
+def _build_tree(cluster: SimCluster) -> Tree:
+    rng = cluster.streams.get("scenario")
     small: Tree = {f"pages/{n:03}.html": rng.randbytes(rng.randrange(2000)) for n in range(100)}
     return {
         "README": b"",

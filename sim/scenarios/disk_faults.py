@@ -1,4 +1,4 @@
-"""Disks fill up and rot."""
+"""Fill and corrupt disks, and interrupt writes."""
 
 from __future__ import annotations
 
@@ -24,177 +24,179 @@ SIZE = 48 * PIECE_BYTES + 3
 
 
 @scenario("bit-rot")
-async def bit_rot(stage: ScenarioContext) -> None:
-    """One of two copies decays on its disk, twice: no export ever shows a wrong byte."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await world.export("n1", CID)
-    data = _data_file(world.machines["n0"], SIZE)
-    rng = world.streams.get("scenario")
-    await stage.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(SIZE)))
-    result = await world.export("n2", CID)
-    final_checks.check_no_duplicate_fetch(world, result, SIZE)
-    # What a child met is repaired by now, so that a second place is to rot.
-    await stage.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(SIZE)))
-    await world.export("n0", CID)
+async def bit_rot(ctx: ScenarioContext) -> None:
+    """Corrupt one of two copies on disk, twice; no export may contain a wrong byte."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.export("n1", CID)
+    data = _find_data_file(cluster.machines["n0"], SIZE)
+    rng = cluster.streams.get("scenario")
+    await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(SIZE)))
+    result = await cluster.export("n2", CID)
+    final_checks.check_no_duplicate_fetch(cluster, result, SIZE)
+    # Serving n2 may have triggered a repair, so corrupt the file again.
+    await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(SIZE)))
+    await cluster.export("n0", CID)
 
 
 @scenario("disk-full")
-async def disk_full(stage: ScenarioContext) -> None:
-    """A child's disk is full: the export says so, and works when there is room again."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await stage.faults.inject(DiskFull(node="n1", free_bytes=SIZE // 2, for_s=20.0))
+async def disk_full(ctx: ScenarioContext) -> None:
+    """Fill a child's disk; the export must fail, then succeed once space is freed."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await ctx.faults.inject(DiskFull(node="n1", free_bytes=SIZE // 2, for_s=20.0))
     try:
-        await world.export("n1", CID)
-        world.report_violation("an export to a full disk succeeded")
+        await cluster.export("n1", CID)
+        cluster.report_violation("an export to a full disk succeeded")
     except NoSpace:
         pass
-    await world.export("n2", CID)
+    await cluster.export("n2", CID)
     await trio.sleep(21.0)
-    await world.export("n1", CID)
+    await cluster.export("n1", CID)
 
 
 @scenario("child-power-loss")
-async def child_power_loss(stage: ScenarioContext) -> None:
-    """A child's machine goes off when its synced export has returned: all of it is whole."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    machine = world.machines["n1"]
+async def child_power_loss(ctx: ScenarioContext) -> None:
+    """Cut a child's power right after a synced export; the output must be intact."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    machine = cluster.machines["n1"]
     machine.disk.make_dirs(DATA_DIR)
     machine.disk.sync_dir(DATA_DIR.parent)
     path = DATA_DIR / "weights"
     request = ExportRequest(task=TaskQuery(CID), path=path, sync=True)
-    await world.run_on("n1", lambda node: node.export(request))
-    await stage.faults.inject(PowerLoss(node="n1"))
-    if machine.get_file(path) != world.contents[CID, ""]:
-        world.report_violation("what n1 had exported is not whole after a power loss")
-    await stage.faults.inject(Restart(node="n1"))
-    await world.wait_converged(stage.nodes)
-    await stage.faults.inject(Kill(node="n0"))
-    await final_checks.check_store(world, "n1")
-    final_checks.check_sources(world, await world.export("n2", CID), ("n1",))
+    await cluster.run_on("n1", lambda node: node.export(request))
+    await ctx.faults.inject(PowerLoss(node="n1"))
+    if machine.get_file(path) != cluster.contents[CID, ""]:
+        cluster.report_violation("the synced export on n1 is damaged after a power loss")
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(ctx.nodes)
+    await ctx.faults.inject(Kill(node="n0"))
+    await final_checks.check_store(cluster, "n1")
+    final_checks.check_sources(cluster, await cluster.export("n2", CID), ("n1",))
 
 
 @scenario("child-killed-after-export")
-async def child_killed_after_export(stage: ScenarioContext) -> None:
-    """A child dies as soon as its export has returned, before anything of it is durable: when it
-    is back and the publisher is dead, its copy is whole, and is given on."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await world.export("n1", CID)
-    await stage.faults.inject(Kill(node="n1"))
-    await stage.faults.inject(Restart(node="n1"))
-    await world.wait_converged(stage.nodes)
-    await stage.faults.inject(Kill(node="n0"))
-    await final_checks.check_store(world, "n1")
-    final_checks.check_sources(world, await world.export("n2", CID), ("n1",))
+async def child_killed_after_export(ctx: ScenarioContext) -> None:
+    """Kill a child right after an export, before its copy is synced to disk.
+
+    After a restart its copy must be complete, and it must serve it once the publisher is dead.
+    """
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.export("n1", CID)
+    await ctx.faults.inject(Kill(node="n1"))
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(ctx.nodes)
+    await ctx.faults.inject(Kill(node="n0"))
+    await final_checks.check_store(cluster, "n1")
+    final_checks.check_sources(cluster, await cluster.export("n2", CID), ("n1",))
 
 
 @scenario("child-power-loss-midway")
-async def child_power_loss_midway(stage: ScenarioContext) -> None:
-    """A child's machine goes off in mid-export: the pieces that its index claims are there."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await stage.faults.inject(BandwidthCap(node="n0", bytes_per_s=SIZE / 4, for_s=60.0))
+async def child_power_loss_midway(ctx: ScenarioContext) -> None:
+    """Cut a child's power during an export; every checkpointed piece must be on disk."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await ctx.faults.inject(BandwidthCap(node="n0", bytes_per_s=SIZE / 4, for_s=60.0))
 
     async def export() -> None:
         with suppress(NodeKilled):
-            await world.export("n1", CID)
+            await cluster.export("n1", CID)
 
-    def has_some() -> bool:
-        return any(task.durable.count for task in world.node("n1").services.store.tasks())
+    def has_durable_pieces() -> bool:
+        return any(task.durable.count for task in cluster.node("n1").services.store.tasks())
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(export)
-        assert await world.expect_eventually("n1 has some pieces", has_some, 30.0)
-        await stage.faults.inject(PowerLoss(node="n1"))
-    await stage.faults.inject(Restart(node="n1"))
-    await world.wait_converged(stage.nodes)
-    await final_checks.check_store(world, "n1")
-    result = await world.export("n1", CID)
+        assert await cluster.expect_eventually("n1 has some pieces", has_durable_pieces, 30.0)
+        await ctx.faults.inject(PowerLoss(node="n1"))
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(ctx.nodes)
+    await final_checks.check_store(cluster, "n1")
+    result = await cluster.export("n1", CID)
     if not result.resumed_bytes:
-        world.report_violation("n1 kept nothing of what it had marked")
+        cluster.report_violation("n1 did not resume from its checkpointed pieces")
 
 
 @scenario("child-power-loss-after-export")
-async def child_power_loss_after_export(stage: ScenarioContext) -> None:
-    """A child's machine goes off when its export has returned: what it still has is true."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    await world.export("n1", CID)
-    await stage.faults.inject(PowerLoss(node="n1"))
-    await stage.faults.inject(Restart(node="n1"))
-    await world.wait_converged(stage.nodes)
-    await final_checks.check_store(world, "n1")
-    await world.export("n1", CID)
-    await world.export("n2", CID)
+async def child_power_loss_after_export(ctx: ScenarioContext) -> None:
+    """Cut a child's power after an unsynced export; the pieces it keeps must be valid."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    await cluster.export("n1", CID)
+    await ctx.faults.inject(PowerLoss(node="n1"))
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(ctx.nodes)
+    await final_checks.check_store(cluster, "n1")
+    await cluster.export("n1", CID)
+    await cluster.export("n2", CID)
 
 
 @scenario("rotten-index")
-async def rotten_index(stage: ScenarioContext) -> None:
-    """A byte of a node's index decays: it starts again, with all of its tasks."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
+async def corrupt_index(ctx: ScenarioContext) -> None:
+    """Corrupt one byte of a node's index; the node must restart with all its tasks."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
     cids = [f"part-{number}" for number in range(4)]
     for cid in cids:
-        await world.import_content("n0", cid, 3 * PIECE_BYTES)
-    await stage.faults.inject(Kill(node="n0"))
-    disk = world.machines["n0"].disk
-    index = next(path for path in _files(disk, HOME) if "index" in path.name)
-    stamp = disk.stat(index)
-    assert stamp is not None
-    offset = world.streams.get("scenario").randrange(stamp.size)
-    await stage.faults.inject(BitRot(node="n0", path=str(index), offset=offset))
-    await stage.faults.inject(Restart(node="n0"))
-    await world.wait_converged(stage.nodes)
+        await cluster.import_content("n0", cid, 3 * PIECE_BYTES)
+    await ctx.faults.inject(Kill(node="n0"))
+    disk = cluster.machines["n0"].disk
+    index = next(path for path in _walk_files(disk, HOME) if "index" in path.name)
+    stat = disk.stat(index)
+    assert stat is not None
+    offset = cluster.streams.get("scenario").randrange(stat.size)
+    await ctx.faults.inject(BitRot(node="n0", path=str(index), offset=offset))
+    await ctx.faults.inject(Restart(node="n0"))
+    await cluster.wait_converged(ctx.nodes)
     for cid in cids:
-        await world.export("n1", cid)
+        await cluster.export("n1", cid)
 
 
 @scenario("quota-of-the-last-copy")
-async def quota_of_the_last_copy(stage: ScenarioContext) -> None:
-    """A node has far more than its quota: it drops what others have too, and nothing else."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    full = list(world.machines)[-1]
+async def quota_keeps_last_copy(ctx: ScenarioContext) -> None:
+    """Put a node far over quota; it must evict only tasks that have another copy."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    full = list(cluster.machines)[-1]
     for cid in ("alone", "shared"):
-        await world.import_content(full, cid, SIZE)
-    await world.export("n1", "shared")
-    await stage.faults.inject(Kill(node=full))
-    machine = world.machines[full]
+        await cluster.import_content(full, cid, SIZE)
+    await cluster.export("n1", "shared")
+    await ctx.faults.inject(Kill(node=full))
+    machine = cluster.machines[full]
     machine.config = replace(machine.config, store=StoreConfig(quota_bytes=1, gc_interval_s=5.0))
-    await stage.faults.inject(Restart(node=full))
-    await world.wait_converged(stage.nodes)
-    node = world.node(full)
-    await world.expect_eventually(
-        "what others have is dropped", lambda: len(node.list_tasks()) <= 1, within_s=30.0
+    await ctx.faults.inject(Restart(node=full))
+    await cluster.wait_converged(ctx.nodes)
+    node = cluster.node(full)
+    await cluster.expect_eventually(
+        "the replicated task is evicted", lambda: len(node.list_tasks()) <= 1, within_s=30.0
     )
     await trio.sleep(20.0)
     for cid in ("alone", "shared"):
-        await world.export("n2", cid)
+        await cluster.export("n2", cid)
 
 
-def _data_file(machine: SimMachine, size: int) -> PurePath:
-    """Where a node's store keeps content of `size` bytes."""
-    for path in _files(machine.disk, HOME / "store"):
-        stamp = machine.disk.stat(path)
-        if stamp is not None and stamp.size == size:
+def _find_data_file(machine: SimMachine, size: int) -> PurePath:
+    """Return the path of the file of `size` bytes in a node's store."""
+    for path in _walk_files(machine.disk, HOME / "store"):
+        stat = machine.disk.stat(path)
+        if stat is not None and stat.size == size:
             return path
     raise AssertionError(f"no file of {size} bytes in the store of {machine.name}")
 
 
-def _files(disk: SimDisk, folder: PurePath) -> Iterator[PurePath]:
-    waiting = [folder]
-    for path in waiting:  # grows while it is walked
-        stamp = disk.stat(path)
-        if stamp is not None and stamp.kind == "file":
+def _walk_files(disk: SimDisk, directory: PurePath) -> Iterator[PurePath]:
+    pending = [directory]
+    for path in pending:  # Breadth-first: the list grows during iteration.
+        stat = disk.stat(path)
+        if stat is not None and stat.kind == "file":
             yield path
-        if stamp is not None and stamp.kind == "directory":
-            waiting.extend(path / name for name in disk.list_dir(path))
+        if stat is not None and stat.kind == "directory":
+            pending.extend(path / name for name in disk.list_dir(path))

@@ -1,4 +1,4 @@
-"""Holders and parents that go, stall, or come back with less than they had."""
+"""Kill, stall and wipe holders and parents."""
 
 from __future__ import annotations
 
@@ -8,92 +8,98 @@ from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
 from sim.faults import Kill, Pause, Restart
 from sim.harness.scenario import ScenarioContext, scenario
-from sim.scenarios.helpers.export_faults import busiest, struck_midway
+from sim.scenarios.helpers.export_faults import busiest_parent, export_with_fault
 
 CID = "layers.oci"
 SIZE = 40 * PIECE_BYTES + 7
-BIG = 240 * PIECE_BYTES + 7
+LARGE_SIZE = 240 * PIECE_BYTES + 7
 LEASE_S = 30.0
 
 
 @scenario("wiped-holder")
-async def wiped_holder(stage: ScenarioContext) -> None:
-    """A holder comes back without its disk: when its lease is over nobody names it any more."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, SIZE)
-    # Synced, since only then the schedulers hear of the copy.
-    await world.export("n1", CID, sync=True)
-    await stage.faults.inject(Kill(node="n1"))
-    await stage.faults.inject(Restart(node="n1", wiped=True))
-    await world.wait_converged(stage.nodes)
+async def wiped_holder(ctx: ScenarioContext) -> None:
+    """Wipe a holder's disk; it must not be listed as a holder once its lease expires."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, SIZE)
+    # The copy is announced to the schedulers only after it has been synced.
+    await cluster.export("n1", CID, sync=True)
+    await ctx.faults.inject(Kill(node="n1"))
+    await ctx.faults.inject(Restart(node="n1", wiped=True))
+    await cluster.wait_converged(ctx.nodes)
     await trio.sleep(LEASE_S + 5.0)
-    found = await world.stat("n2", CID)
-    holders = [world.name_of(holder.node) for holder in found.holders]
+    found = await cluster.stat("n2", CID)
+    holders = [cluster.name_of(holder.node) for holder in found.holders]
     if holders != ["n0"]:
-        world.report_violation(f"{holders} are named as holders, but only n0 has a copy")
-    final_checks.check_sources(world, await world.export("n1", CID), ("n0",))
+        cluster.report_violation(f"expected holders ['n0'], got {holders}")
+    final_checks.check_sources(cluster, await cluster.export("n1", CID), ("n0",))
 
 
 @scenario("two-parents")
-async def two_parents(stage: ScenarioContext) -> None:
-    """Two holders feed a child long after the second one came: each sends a part of it."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, BIG)
-    await world.export("n1", CID)
-    await trio.sleep(LEASE_S + 5.0)  # until its session is forgotten
-    sent_before = _sent(world, "n0", "n1")
-    result = await world.export("n2", CID)
-    final_checks.check_no_duplicate_fetch(world, result, BIG)
+async def two_parents(ctx: ScenarioContext) -> None:
+    """Export from two holders and check that each serves part of the file."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, LARGE_SIZE)
+    await cluster.export("n1", CID)
+    await trio.sleep(LEASE_S + 5.0)  # Let n1's download session expire.
+    sent_before = _sent_bytes(cluster, "n0", "n1")
+    result = await cluster.export("n2", CID)
+    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_SIZE)
     if len(result.bytes_by_source) != 2:
-        world.report_violation("one of two holders gave nothing")
-    sent = _sent(world, "n0", "n1") - sent_before
-    world.metrics["sent of what was needed"] = round(sent / BIG, 3)
-    if sent > 1.2 * BIG:
-        world.report_violation(f"the parents sent {sent} bytes of {BIG}")
+        cluster.report_violation("one of the two holders served no data")
+    sent = _sent_bytes(cluster, "n0", "n1") - sent_before
+    cluster.metrics["sent to size ratio"] = round(sent / LARGE_SIZE, 3)
+    if sent > 1.2 * LARGE_SIZE:
+        cluster.report_violation(f"the parents sent {sent} bytes for a file of {LARGE_SIZE} bytes")
 
 
 @scenario("stalled-parent")
-async def stalled_parent(stage: ScenarioContext) -> None:
-    """A parent hangs in mid-export: the other one gives what it owes, within a few seconds."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_content("n0", CID, BIG)
-    await world.export("n1", CID, sync=True)
-    struck_at = 0.0
+async def stalled_parent(ctx: ScenarioContext) -> None:
+    """Pause one of two parents during an export; the other must take over within seconds."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, LARGE_SIZE)
+    await cluster.export("n1", CID, sync=True)
+    injected_at = 0.0
 
-    async def strike(sources: dict[str, int]) -> None:
-        nonlocal struck_at
-        struck_at = await stage.faults.inject(Pause(node=busiest(world, sources), for_s=28.0))
+    async def inject_fault(sources: dict[str, int]) -> None:
+        nonlocal injected_at
+        injected_at = await ctx.faults.inject(
+            Pause(node=busiest_parent(cluster, sources), for_s=28.0)
+        )
 
-    final_checks.check_no_duplicate_fetch(world, await struck_midway(world, "n2", CID, strike), BIG)
-    took_s = world.clock.now - struck_at
-    world.metrics["export after the stall s"] = round(took_s, 3)
-    if took_s > 4.0:
-        world.report_violation(f"a parent hung, and the export took {took_s:.1f} s more")
+    final_checks.check_no_duplicate_fetch(
+        cluster, await export_with_fault(cluster, "n2", CID, inject_fault), LARGE_SIZE
+    )
+    elapsed_s = cluster.clock.now - injected_at
+    cluster.metrics["export after the stall s"] = round(elapsed_s, 3)
+    if elapsed_s > 4.0:
+        cluster.report_violation(
+            f"the export took {elapsed_s:.1f} s to finish after a parent stalled"
+        )
 
 
 @scenario("owner-then-parent-death", nodes=7)
-async def owner_then_parent_death(stage: ScenarioContext) -> None:
-    """Owner and only parent die in mid-export; another holder comes back and ends it."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    owner, _, (parent, second, child, *_) = await world.locate_record("n0", CID)
-    await world.import_content(parent, CID, BIG)
-    await world.export(second, CID)
-    await stage.faults.inject(Kill(node=second))
-    await world.wait_converged(stage.nodes - 1)
+async def owner_then_parent_death(ctx: ScenarioContext) -> None:
+    """Kill the owner and the only parent during an export, then restart another holder."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    owner, _, (parent, second, child, *_) = await cluster.locate_record("n0", CID)
+    await cluster.import_content(parent, CID, LARGE_SIZE)
+    await cluster.export(second, CID)
+    await ctx.faults.inject(Kill(node=second))
+    await cluster.wait_converged(ctx.nodes - 1)
 
-    async def strike(_sources: dict[str, int]) -> None:
-        await stage.faults.inject(Kill(node=owner))
-        await stage.faults.inject(Kill(node=parent))
-        await stage.faults.inject(Restart(node=second))
+    async def inject_fault(_sources: dict[str, int]) -> None:
+        await ctx.faults.inject(Kill(node=owner))
+        await ctx.faults.inject(Kill(node=parent))
+        await ctx.faults.inject(Restart(node=second))
 
     final_checks.check_no_duplicate_fetch(
-        world, await struck_midway(world, child, CID, strike), BIG
+        cluster, await export_with_fault(cluster, child, CID, inject_fault), LARGE_SIZE
     )
 
 
-def _sent(world: SimCluster, *names: str) -> int:
-    return sum(int(world.node(name).metrics.value("piece_sent_bytes")) for name in names)
+def _sent_bytes(cluster: SimCluster, *names: str) -> int:
+    return sum(int(cluster.node(name).metrics.value("piece_sent_bytes")) for name in names)

@@ -1,4 +1,4 @@
-"""What nodes send when there is nothing to do but to watch each other."""
+"""Measure the background traffic of an idle cluster."""
 
 from __future__ import annotations
 
@@ -9,59 +9,61 @@ from sim.faults import Kill
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.impairment import Carrier
 
-IDLE_BYTES_PER_S = 400.0
-"""The most that an idle node may send, with the headers of IP, UDP and TCP."""
-CHURN_BYTES = 6_000.0
-"""The most that a node may send in the ten seconds after another one joined or died, for each node:
-new replicas ask all schedulers for records."""
+MAX_IDLE_BYTES_PER_S = 400.0
+"""The maximum send rate of an idle node, including IP, UDP and TCP headers."""
+MAX_CHURN_BYTES_PER_MEMBER = 6_000.0
+"""The most a node may send within `CHURN_WINDOW_S` of a join or death, per cluster member.
+
+The limit scales with the cluster because new replicas request records from every scheduler.
+"""
 IDLE_WINDOW_S = 60.0
 CHURN_WINDOW_S = 10.0
-REST_S = 130.0
-"""After which connections that nobody uses are closed, by both sides."""
+IDLE_CLOSE_WAIT_S = 130.0
+"""Long enough for both sides to close idle connections."""
 
 
 @scenario("idle-traffic", nodes=10)
-async def idle_traffic(stage: ScenarioContext) -> None:
-    """Idle nodes send little, however many they are; a join and a death cost each a little."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await trio.sleep(REST_S)
-    sent = await _sent_within(world, IDLE_WINDOW_S)
+async def idle_traffic(ctx: ScenarioContext) -> None:
+    """Check the traffic per node when idle, after a join and after a death."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await trio.sleep(IDLE_CLOSE_WAIT_S)
+    sent = await _measure_traffic(cluster, IDLE_WINDOW_S)
     rates = {carrier: count / IDLE_WINDOW_S for carrier, count in sent.items()}
     for carrier, rate in rates.items():
-        world.metrics[f"idle {carrier} bytes a node and second"] = round(rate, 1)
-    if sum(rates.values()) > IDLE_BYTES_PER_S:
-        world.report_violation(f"an idle node sends {sum(rates.values()):.0f} bytes a second")
-    newcomer = world.add_machine()
-    await world.start(newcomer.name)
-    await _bounded(world, "join")
-    await world.wait_converged(stage.nodes + 1)
-    await trio.sleep(REST_S)
-    await stage.faults.inject(Kill(node="n1"))
-    await _bounded(world, "death")
-    await world.wait_converged(stage.nodes)
+        cluster.metrics[f"idle {carrier} bytes per node-second"] = round(rate, 1)
+    if sum(rates.values()) > MAX_IDLE_BYTES_PER_S:
+        cluster.report_violation(f"an idle node sends {sum(rates.values()):.0f} bytes per second")
+    new_node = cluster.add_machine()
+    await cluster.start(new_node.name)
+    await _check_churn_traffic(cluster, "join")
+    await cluster.wait_converged(ctx.nodes + 1)
+    await trio.sleep(IDLE_CLOSE_WAIT_S)
+    await ctx.faults.inject(Kill(node="n1"))
+    await _check_churn_traffic(cluster, "death")
+    await cluster.wait_converged(ctx.nodes)
 
 
-async def _bounded(world: SimCluster, event: str) -> None:
-    sent = await _sent_within(world, CHURN_WINDOW_S)
+async def _check_churn_traffic(cluster: SimCluster, event: str) -> None:
+    sent = await _measure_traffic(cluster, CHURN_WINDOW_S)
     for carrier, count in sent.items():
-        world.metrics[f"{event} {carrier} bytes a node"] = round(count)
-    if sum(sent.values()) > CHURN_BYTES * len(world.running_names()):
-        world.report_violation(f"after a {event} a node sends {sum(sent.values()):.0f} bytes")
+        cluster.metrics[f"{event} {carrier} bytes per node"] = round(count)
+    if sum(sent.values()) > MAX_CHURN_BYTES_PER_MEMBER * len(cluster.running_names()):
+        cluster.report_violation(f"a {event} cost {sum(sent.values()):.0f} bytes per node")
 
 
-async def _sent_within(world: SimCluster, window_s: float) -> dict[Carrier, float]:
-    """What the nodes that are up send from now on, a node."""
-    names = world.running_names()
-    before = {name: _sent(world, name) for name in names}
+async def _measure_traffic(cluster: SimCluster, window_s: float) -> dict[Carrier, float]:
+    """Return the mean bytes sent per running node over the next `window_s` seconds."""
+    names = cluster.running_names()
+    before = {name: _sent_bytes(cluster, name) for name in names}
     await trio.sleep(window_s)
     carriers: tuple[Carrier, ...] = ("datagram", "stream")
     return {
-        carrier: sum(_sent(world, name)[carrier] - before[name][carrier] for name in names)
+        carrier: sum(_sent_bytes(cluster, name)[carrier] - before[name][carrier] for name in names)
         / len(names)
         for carrier in carriers
     }
 
 
-def _sent(world: SimCluster, name: str) -> dict[Carrier, int]:
-    return dict(world.fabric.hosts[world.machines[name].ip].sent_bytes)
+def _sent_bytes(cluster: SimCluster, name: str) -> dict[Carrier, int]:
+    return dict(cluster.fabric.hosts[cluster.machines[name].ip].sent_bytes)

@@ -1,4 +1,4 @@
-"""A thousand nodes and more, as callbacks."""
+"""Run the membership protocol on a thousand nodes."""
 
 from __future__ import annotations
 
@@ -9,35 +9,37 @@ from sim.harness.scenario import ScenarioContext, scenario
 
 
 @scenario("thousand-idle", nodes=1000, members_only=True)
-async def thousand_idle(stage: ScenarioContext) -> None:
-    """A thousand nodes that know each other have nothing to say, and say little."""
-    world = stage.cluster
-    await world.add_converged_nodes(stage.nodes)
+async def thousand_idle(ctx: ScenarioContext) -> None:
+    """Measure the idle traffic of a large cluster and check that its views stay stable."""
+    cluster = ctx.cluster
+    await cluster.add_converged_nodes(ctx.nodes)
     await trio.sleep(5)
-    before = world.fabric.sent_bytes
+    before = cluster.fabric.sent_bytes
     await trio.sleep(30)
-    world.metrics["bytes a node and second"] = round(
-        (world.fabric.sent_bytes - before) / 30 / stage.nodes, 1
+    cluster.metrics["bytes per node-second"] = round(
+        (cluster.fabric.sent_bytes - before) / 30 / ctx.nodes, 1
     )
-    if not world.has_converged():
-        world.report_violation("somebody lost sight of somebody in a quiet cluster")
+    if not cluster.has_converged():
+        cluster.report_violation("views diverged in an idle cluster")
 
 
 @scenario("thousand-churn", nodes=1000, members_only=True)
-async def thousand_churn(stage: ScenarioContext) -> None:
-    """Nodes of a thousand die and come back while two percent of all packets are lost."""
-    world = stage.cluster
-    await world.add_converged_nodes(stage.nodes)
+async def thousand_churn(ctx: ScenarioContext) -> None:
+    """Kill and restart nodes in a large cluster with 2% packet loss."""
+    cluster = ctx.cluster
+    await cluster.add_converged_nodes(ctx.nodes)
     await trio.sleep(2)
-    await stage.faults.inject(Loss(probability=0.02, for_s=40.0))
-    rng = world.streams.get("scenario")
-    victims = rng.sample(sorted(world.machines), max(2, stage.nodes // 50))
+    await ctx.faults.inject(Loss(probability=0.02, for_s=40.0))
+    rng = cluster.streams.get("scenario")
+    victims = rng.sample(sorted(cluster.machines), max(2, ctx.nodes // 50))
     for name in victims:
-        await stage.faults.inject(Kill(node=name))
+        await ctx.faults.inject(Kill(node=name))
         await trio.sleep(0.5)
-    world.metrics["all missed after s"] = await world.wait_for(
-        "all miss the dead", world.has_converged, 60.0
+    cluster.metrics["deaths detected after s"] = await cluster.wait_for(
+        "all deaths are detected", cluster.has_converged, 60.0
     )
     for name in victims:
-        await stage.faults.inject(Restart(node=name))
-    world.metrics["all back after s"] = await world.wait_for("one view", world.has_converged, 60.0)
+        await ctx.faults.inject(Restart(node=name))
+    cluster.metrics["rejoined after s"] = await cluster.wait_for(
+        "views converge", cluster.has_converged, 60.0
+    )

@@ -1,4 +1,4 @@
-"""Clients on all nodes change and read records, while schedulers die, pause, come and go."""
+"""Check that record reads and writes are linearizable under faults."""
 
 from __future__ import annotations
 
@@ -20,84 +20,89 @@ from sim.harness.linearizability import HistoryEntry, check_linearizable
 from sim.harness.scenario import ScenarioContext, scenario
 
 CIDS = ("first", "second")
-LASTS_S = 40.0
-SHORT_S = 2.5
-"""Shorter than the time after which schedulers go on without a majority."""
+RUN_DURATION_S = 40.0
+FAULT_DURATION_S = 2.5
+"""Shorter than the timeout after which schedulers proceed without a majority."""
 TIMEOUT_S = 8.0
 
 
 @scenario("record-histories", nodes=5)
-async def record_histories(stage: ScenarioContext) -> None:
-    """Clients change and read records while schedulers die and return: nobody goes back in time."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
+async def record_histories(ctx: ScenarioContext) -> None:
+    """Read and write records while schedulers fail; the history must be linearizable."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
     history: list[HistoryEntry] = []
     async with trio.open_nursery() as nursery:
-        for number, name in enumerate(world.machines):
-            rng = world.streams.get(f"client/{name}")
-            nursery.start_soon(_use, world, name, rng, number % 2 == 0, history)
-        await _trouble(stage, world.streams.get("scenario"))
+        for number, name in enumerate(cluster.machines):
+            rng = cluster.streams.get(f"client/{name}")
+            nursery.start_soon(_run_client, cluster, name, rng, number % 2 == 0, history)
+        await _inject_random_faults(ctx, cluster.streams.get("scenario"))
         nursery.cancel_scope.cancel()
-    world.metrics["answers"] = len(history)
+    cluster.metrics["operations"] = len(history)
     for cid in CIDS:
         key = derive_task_id(cid, "")
-        if failure := check_linearizable([one for one in history if one.key == key]):
-            world.report_violation(f"{cid!r}: {failure}")
+        if failure := check_linearizable([entry for entry in history if entry.key == key]):
+            cluster.report_violation(f"{cid!r}: {failure}")
 
 
-async def _trouble(stage: ScenarioContext, rng: random.Random) -> None:
-    """One fault after the other, each of one machine."""
-    world = stage.cluster
-    end = world.clock.now + LASTS_S
-    while world.clock.now < end:
+async def _inject_random_faults(ctx: ScenarioContext, rng: random.Random) -> None:
+    """Inject random faults one at a time for `RUN_DURATION_S` seconds."""
+    cluster = ctx.cluster
+    end = cluster.clock.now + RUN_DURATION_S
+    while cluster.clock.now < end:
         await trio.sleep(rng.uniform(1.0, 4.0))
-        name = rng.choice(sorted(world.running_names()))
+        name = rng.choice(sorted(cluster.running_names()))
         fault: AnyFault = rng.choice(
             (
                 Kill(node=name),
                 PowerLoss(node=name),
-                Partition(island=(name,), for_s=SHORT_S),
-                Pause(node=name, for_s=SHORT_S),
-                Loss(probability=0.1, for_s=SHORT_S),
+                Partition(island=(name,), for_s=FAULT_DURATION_S),
+                Pause(node=name, for_s=FAULT_DURATION_S),
+                Loss(probability=0.1, for_s=FAULT_DURATION_S),
             )
         )
-        await stage.faults.inject(fault)
+        await ctx.faults.inject(fault)
         await trio.sleep(rng.choice((0.5, 10.0)))
         if isinstance(fault, Kill | PowerLoss):
-            await stage.faults.inject(Restart(node=name))
-            await world.wait_converged(stage.nodes, 30.0)
+            await ctx.faults.inject(Restart(node=name))
+            await cluster.wait_converged(ctx.nodes, 30.0)
 
 
-async def _use(
-    world: SimCluster, name: str, rng: random.Random, writes: bool, history: list[HistoryEntry]
+async def _run_client(
+    cluster: SimCluster, name: str, rng: random.Random, writes: bool, history: list[HistoryEntry]
 ) -> None:
-    """One client on the node `name`."""
+    """Read or write records on one node until cancelled, appending to `history`."""
     while True:
         await trio.sleep(rng.uniform(0.0, 1.0))
-        cid, begin = rng.choice(CIDS), world.clock.now
+        cid, begin = rng.choice(CIDS), cluster.clock.now
         content = rng.randbytes(8).hex()
         with suppress(GossipcacheError, NodeKilled, KeyError, AssertionError):
             if writes:
-                await world.run_on(name, partial(_write, cid=cid, content=content))
-            end = world.clock.now
-            record = await world.run_on(name, partial(_read, cid=cid))
+                await cluster.run_on(name, partial(_write, cid=cid, content=content))
+            end = cluster.clock.now
+            record = await cluster.run_on(name, partial(_read, cid=cid))
             if not writes:
-                end = world.clock.now
-            seen = _seen(record, f"blake3:{content:0>64}" if writes else None)
+                end = cluster.clock.now
+            seen = _find_history_entry(record, f"blake3:{content:0>64}" if writes else None)
             if seen is not None:
                 version, digest, before = seen
                 key = derive_task_id(cid, "")
                 history.append(HistoryEntry(begin, end, writes, name, key, version, digest, before))
 
 
-def _seen(record: TaskRecord | None, mine: str | None) -> tuple[int, bytes, bytes] | None:
-    """The version, the write and the write before. None if the history is too short to tell."""
+def _find_history_entry(
+    record: TaskRecord | None, own_digest: str | None
+) -> tuple[int, bytes, bytes] | None:
+    """Return the version, digest and previous digest of the write `own_digest`, or of the latest.
+
+    Returns None if the record's history does not contain that write.
+    """
     if record is None:
-        return (0, b"", b"") if mine is None else None
-    digests = [one.digest for one in record.history]
-    if mine is not None and mine not in digests:
+        return (0, b"", b"") if own_digest is None else None
+    digests = [entry.digest for entry in record.history]
+    if own_digest is not None and own_digest not in digests:
         return None
-    at = len(digests) - 1 if mine is None else digests.index(mine)
+    at = len(digests) - 1 if own_digest is None else digests.index(own_digest)
     before = digests[at - 1] if at else ""
     return record.history[at].version, digests[at].encode(), before.encode()
 

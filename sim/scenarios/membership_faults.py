@@ -1,5 +1,8 @@
-"""A long schedule on few bare nodes: quick runs in which many bugs of membership show, and many
-faults of which few matter."""
+"""Run a long random fault schedule against the membership protocol alone.
+
+These runs are fast and expose many membership bugs. Few of the faults matter to any one failure,
+which also makes them a good test of the shrinker.
+"""
 
 from __future__ import annotations
 
@@ -10,27 +13,29 @@ import trio
 from sim.faults import AnyFault, Delay, Duplication, Kill, Leave, Loss, Partition, Pause, PowerLoss
 from sim.harness.scenario import ScenarioContext, scenario
 
-STRIKES = 12
+FAULT_COUNT = 12
 
 
 @scenario("weather", nodes=10, members_only=True)
-async def weather(stage: ScenarioContext) -> None:
-    """A dozen faults that the seed draws strike ten nodes; then all heals, and all see all."""
-    world = stage.cluster
-    await world.add_converged_nodes(stage.nodes)
+async def random_membership_faults(ctx: ScenarioContext) -> None:
+    """Inject a dozen random faults, then check that membership reconverges."""
+    cluster = ctx.cluster
+    await cluster.add_converged_nodes(ctx.nodes)
     await trio.sleep(2)
-    rng = world.streams.get("scenario")
-    for _ in range(STRIKES):
+    rng = cluster.streams.get("scenario")
+    for _ in range(FAULT_COUNT):
         await trio.sleep(rng.uniform(0.2, 6.0))
-        await stage.faults.inject(_drawn(rng, world.running_names(), stage.nodes))
-    await trio.sleep(45)  # longer than any of them lasts
-    for name in [name for name in world.machines if name not in world.running_names()]:
-        await world.start(name)
-    world.metrics["one view after s"] = await world.wait_for("one view", world.has_converged, 60.0)
+        await ctx.faults.inject(_random_fault(rng, cluster.running_names(), ctx.nodes))
+    await trio.sleep(45)  # Longer than any fault lasts.
+    for name in [name for name in cluster.machines if name not in cluster.running_names()]:
+        await cluster.start(name)
+    cluster.metrics["converged after s"] = await cluster.wait_for(
+        "views converge", cluster.has_converged, 60.0
+    )
 
 
-def _drawn(rng: random.Random, up: list[str], nodes: int) -> AnyFault:
-    """A fault of any kind; half of the nodes stay."""
+def _random_fault(rng: random.Random, up: list[str], nodes: int) -> AnyFault:
+    """Return a random fault, stopping a node only if more than half are running."""
     node, for_s = rng.choice(up), round(rng.uniform(1.0, 40.0), 2)
     kind = rng.randrange(8) if len(up) * 2 > nodes else rng.randrange(3, 8)
     if kind == 0:

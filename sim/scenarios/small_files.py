@@ -1,4 +1,4 @@
-"""Many small tasks at once, while nodes die, lie and delete."""
+"""Import, export and delete batches of small files under faults."""
 
 from __future__ import annotations
 
@@ -10,119 +10,119 @@ from sim.cluster.machine import NodeKilled
 from sim.faults import Kill, LyingParent, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
-FILES = 60
+FILE_COUNT = 60
 SIZE = 3000
-CIDS = [f"shard-{number:03}" for number in range(FILES)]
-BATCH_S = 0.02
-"""About as long as a batch takes."""
-HEARD_S = 20.0
-"""Within this time all that is up has heard of a deletion."""
+CIDS = [f"shard-{number:03}" for number in range(FILE_COUNT)]
+BATCH_DURATION_S = 0.02
+"""The approximate duration of one batch."""
+PROPAGATION_TIMEOUT_S = 20.0
+"""Time allowed for a deletion to reach every running node."""
 
 
 @scenario("batch-replica-dies", nodes=5)
-async def batch_replica_dies(stage: ScenarioContext) -> None:
-    """A replica dies within a batch of imports, and comes back: every task of it can be had."""
-    world = stage.cluster
-    rng = world.streams.get("scenario")
-    await world.start_cluster(stage.nodes)
-    importer, dying, child = rng.sample(world.running_names(), 3)
+async def batch_replica_dies(ctx: ScenarioContext) -> None:
+    """Kill a replica during a batch import; every file must remain available."""
+    cluster = ctx.cluster
+    rng = cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    importer, dying, child = rng.sample(cluster.running_names(), 3)
 
     async def kill() -> None:
-        await trio.sleep(rng.uniform(0.0, BATCH_S))
-        await stage.faults.inject(Kill(node=dying))
+        await trio.sleep(rng.uniform(0.0, BATCH_DURATION_S))
+        await ctx.faults.inject(Kill(node=dying))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(kill)
-        imported = await world.import_many(importer, CIDS, SIZE)
+        imported = await cluster.import_many(importer, CIDS, SIZE)
     failed = [cid for cid, outcome in imported.items() if isinstance(outcome, GossipcacheError)]
-    if failed or len(imported) < FILES:
-        world.report_violation(
-            f"{FILES - len(imported) + len(failed)} imports failed with one replica of five"
+    if failed or len(imported) < FILE_COUNT:
+        cluster.report_violation(
+            f"{FILE_COUNT - len(imported) + len(failed)} imports failed with one replica down"
         )
-    exported = await world.export_many(child, CIDS)
+    exported = await cluster.export_many(child, CIDS)
     if not all(isinstance(outcome, ExportResult) for outcome in exported.values()):
-        world.report_violation("not all can be exported while the replica is dead")
-    await stage.faults.inject(Restart(node=dying))
-    await world.wait_converged(stage.nodes)
+        cluster.report_violation("some exports failed with one replica down")
+    await ctx.faults.inject(Restart(node=dying))
+    await cluster.wait_converged(ctx.nodes)
     for cid in rng.sample(CIDS, 10):
-        await world.stat(dying, cid)
+        await cluster.stat(dying, cid)
 
 
 @scenario("batch-importer-dies", nodes=5)
-async def batch_importer_dies(stage: ScenarioContext) -> None:
-    """The importer of a batch dies midway: after a restart, all acknowledged files are there."""
-    world = stage.cluster
-    rng = world.streams.get("scenario")
-    await world.start_cluster(stage.nodes)
-    importer, child = rng.sample(world.running_names(), 2)
+async def batch_importer_dies(ctx: ScenarioContext) -> None:
+    """Kill the importer during a batch; every acknowledged file must survive a restart."""
+    cluster = ctx.cluster
+    rng = cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    importer, child = rng.sample(cluster.running_names(), 2)
 
     async def import_all() -> None:
         try:
-            await world.import_many(importer, CIDS, SIZE)
+            await cluster.import_many(importer, CIDS, SIZE)
         except NodeKilled:
             return
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(import_all)
-        await trio.sleep(rng.uniform(0.0, BATCH_S))
-        await stage.faults.inject(Kill(node=importer))
-    await stage.faults.inject(Restart(node=importer))
-    await world.wait_converged(stage.nodes)
-    await world.export_many(child, CIDS)
+        await trio.sleep(rng.uniform(0.0, BATCH_DURATION_S))
+        await ctx.faults.inject(Kill(node=importer))
+    await ctx.faults.inject(Restart(node=importer))
+    await cluster.wait_converged(ctx.nodes)
+    await cluster.export_many(child, CIDS)
 
 
 @scenario("lying-content", nodes=6)
-async def lying_content(stage: ScenarioContext) -> None:
-    """One of two holders answers with wrong content: nothing of it is kept, all come right."""
-    world = stage.cluster
-    await world.start_cluster(stage.nodes)
-    await world.import_many("n0", CIDS, SIZE)
-    await world.export_many("n1", CIDS)
+async def lying_content(ctx: ScenarioContext) -> None:
+    """Make one of two holders serve corrupt small files; every export must still be correct."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_many("n0", CIDS, SIZE)
+    await cluster.export_many("n1", CIDS)
     await trio.sleep(1.0)
-    await stage.faults.inject(LyingParent(node="n1", for_s=300.0))
+    await ctx.faults.inject(LyingParent(node="n1", for_s=300.0))
     bad = 0
     for child in ("n2", "n3"):
-        exported = await world.export_many(child, CIDS)
+        exported = await cluster.export_many(child, CIDS)
         for cid, outcome in exported.items():
             if not isinstance(outcome, ExportResult):
-                world.report_violation(f"{cid} does not come to {child}: {outcome}")
+                cluster.report_violation(f"cannot export {cid} on {child}: {outcome}")
             elif any(source.name == "n1" for source in outcome.sources):
-                world.report_violation(f"{child} took {cid} from a liar")
-        bad += world.node(child).metrics.value("contents_bad")
-    world.metrics["bad contents"] = bad
+                cluster.report_violation(f"{child} accepted {cid} from the malicious holder")
+        bad += cluster.node(child).metrics.value("contents_bad")
+    cluster.metrics["bad contents"] = bad
 
 
 @scenario("small-delete-race", nodes=5)
-async def small_delete_race(stage: ScenarioContext) -> None:
-    """Small tasks are deleted while others export them and a replica dies: they stay gone."""
-    world = stage.cluster
-    rng = world.streams.get("scenario")
-    await world.start_cluster(stage.nodes)
-    importer, deleter, dying, *children = rng.sample(world.running_names(), stage.nodes)
-    await world.import_many(importer, CIDS, SIZE)
-    doomed = rng.sample(CIDS, 20)
+async def small_delete_race(ctx: ScenarioContext) -> None:
+    """Delete small files during exports and a replica crash; they must stay deleted."""
+    cluster = ctx.cluster
+    rng = cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    importer, deleter, dying, *children = rng.sample(cluster.running_names(), ctx.nodes)
+    await cluster.import_many(importer, CIDS, SIZE)
+    deleted_cids = rng.sample(CIDS, 20)
 
     async def delete(cid: str) -> None:
-        await trio.sleep(rng.uniform(0.0, BATCH_S))
-        await world.delete(deleter, cid)
+        await trio.sleep(rng.uniform(0.0, BATCH_DURATION_S))
+        await cluster.delete(deleter, cid)
 
     async def kill() -> None:
-        await trio.sleep(rng.uniform(0.0, BATCH_S))
-        await stage.faults.inject(Kill(node=dying))
+        await trio.sleep(rng.uniform(0.0, BATCH_DURATION_S))
+        await ctx.faults.inject(Kill(node=dying))
 
     async with trio.open_nursery() as nursery:
-        for cid in doomed:
+        for cid in deleted_cids:
             nursery.start_soon(delete, cid)
         nursery.start_soon(kill)
         for child in children:
-            nursery.start_soon(world.export_many, child, CIDS)
-    await stage.faults.inject(Restart(node=dying))
-    await world.wait_converged(stage.nodes)
-    await trio.sleep(HEARD_S)
-    for cid in doomed:
-        for name in world.running_names():
+            nursery.start_soon(cluster.export_many, child, CIDS)
+    await ctx.faults.inject(Restart(node=dying))
+    await cluster.wait_converged(ctx.nodes)
+    await trio.sleep(PROPAGATION_TIMEOUT_S)
+    for cid in deleted_cids:
+        for name in cluster.running_names():
             try:
-                await world.stat(name, cid)
+                await cluster.stat(name, cid)
             except TaskNotFound:
                 continue
-            world.report_violation(f"{cid} was deleted, and {name} finds it")
+            cluster.report_violation(f"{name} still finds deleted task {cid}")

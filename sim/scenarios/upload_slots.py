@@ -1,4 +1,4 @@
-"""Very many wait for one parent that sends one piece at a time, over a slow link."""
+"""Queue many children at a parent with one upload slot and a slow link."""
 
 from __future__ import annotations
 
@@ -7,69 +7,73 @@ import trio
 from gossipcache.model.config import TransferConfig
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.fabric import LinkProfile
-from sim.scenarios.broadcast import RATE_BYTES_S, SCHEDULERS, SEED, SETTLE_S
+from sim.scenarios.broadcast import LINK_BYTES_PER_S, SCHEDULERS, SEED, WARMUP_S
 
 PIECE_BYTES = 2**16
-WEIGHT = 64
-"""A piece takes as long as 4 MiB."""
-GIGABIT = LinkProfile(host_bytes_per_s=RATE_BYTES_S, piece_weight=WEIGHT)
+PIECE_WEIGHT = 64
+"""Scale factor that makes one piece take as long to send as 4 MiB."""
+GIGABIT = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
 ONE_SLOT = TransferConfig(piece_size_bytes=PIECE_BYTES, max_uploads=1)
-SLOW_BYTES_S = 1e6
-"""What the seed sends: 4.2 s a piece."""
+SLOW_BYTES_PER_S = 1e6
+"""The seed's upload rate, which amounts to 4.2 s per piece."""
 PIECES = 8
-OWN_PIECES = 2
-FILES_SLACK = 1.1
-"""How many times as long as the seed's link needs it may take."""
-FILE_SLACK = 2.0
-"""The same where children that go short ask the seed for a piece that it has sent to another."""
+PIECES_PER_DISTINCT_FILE = 2
+DISTINCT_FILES_SLACK = 1.1
+"""The export timeout, as a multiple of the minimum time that the seed's link needs."""
+SHARED_FILE_SLACK = 2.0
+"""The multiple for a shared file, where starved children may request duplicates from the seed."""
 MAX_WASTED_PERCENT = 3.0
-"""Half of a piece may be on its way when the child takes its request back."""
+"""Allows for a piece that is partly sent when the child cancels its request."""
 
 
 @scenario("broadcast-one-slot", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_one_slot(stage: ScenarioContext) -> None:
-    """All fetch one file from a seed with a single upload slot and a slow link: everybody gets it,
-    and no parent is given up because it is busy."""
-    await _wait_in_line(stage, ["file"], PIECES, FILE_SLACK)
+async def broadcast_one_slot(ctx: ScenarioContext) -> None:
+    """Broadcast from a slow seed with one upload slot; no busy parent may be dropped."""
+    await _export_from_slow_seed(ctx, ["file"], PIECES, SHARED_FILE_SLACK)
 
 
 @scenario("tasks-one-slot", nodes=40, light=True, profile=GIGABIT)
-async def tasks_one_slot(stage: ScenarioContext) -> None:
-    """Each fetches a file of its own from one holder of all, so that nobody helps another: each
-    waits in line, many times as long as a parent may be silent, and nobody fails."""
-    cids = [f"file {number}" for number in range(1, stage.nodes)]
-    await _wait_in_line(stage, cids, OWN_PIECES, FILES_SLACK)
+async def tasks_one_slot(ctx: ScenarioContext) -> None:
+    """Fetch a different file on each node from one slow holder; no export may fail.
+
+    The children cannot help each other, so each stays queued for much longer than the timeout for a
+    silent parent.
+    """
+    cids = [f"file {number}" for number in range(1, ctx.nodes)]
+    await _export_from_slow_seed(ctx, cids, PIECES_PER_DISTINCT_FILE, DISTINCT_FILES_SLACK)
 
 
-async def _wait_in_line(stage: ScenarioContext, cids: list[str], pieces: int, slack: float) -> None:
-    """The seed holds all of `cids`, and each child fetches the one whose turn it is."""
-    world, size = stage.cluster, pieces * PIECE_BYTES
-    schedulers = min(SCHEDULERS, stage.nodes)
-    await world.add_converged_nodes(stage.nodes, schedulers=schedulers, transfer=ONE_SLOT)
-    await trio.sleep(SETTLE_S)
+async def _export_from_slow_seed(
+    ctx: ScenarioContext, cids: list[str], pieces: int, slack: float
+) -> None:
+    """Import `cids` on the seed, then export them on the children in round-robin order."""
+    cluster, size = ctx.cluster, pieces * PIECE_BYTES
+    schedulers = min(SCHEDULERS, ctx.nodes)
+    await cluster.add_converged_nodes(ctx.nodes, schedulers=schedulers, transfer=ONE_SLOT)
+    await trio.sleep(WARMUP_S)
     for cid in cids:
-        await world.import_content(SEED, cid, size)
-    await trio.sleep(SETTLE_S)
-    world.fabric.hosts[world.machines[SEED].ip].up_bytes_per_s = SLOW_BYTES_S
-    began, bound_s = world.clock.now, len(cids) * size * WEIGHT / SLOW_BYTES_S
-    children = [name for name in world.machines if name != SEED]
+        await cluster.import_content(SEED, cid, size)
+    await trio.sleep(WARMUP_S)
+    cluster.fabric.hosts[cluster.machines[SEED].ip].up_bytes_per_s = SLOW_BYTES_PER_S
+    started, bound_s = cluster.clock.now, len(cids) * size * PIECE_WEIGHT / SLOW_BYTES_PER_S
+    children = [name for name in cluster.machines if name != SEED]
 
     async def fetch(number: int, name: str) -> None:
-        await world.export(name, cids[number % len(cids)], timeout_s=slack * bound_s)
+        await cluster.export(name, cids[number % len(cids)], timeout_s=slack * bound_s)
 
     async with trio.open_nursery() as nursery:
         for number, name in enumerate(children):
             nursery.start_soon(fetch, number, name)
-    if dropped := world.sum_metric("parents_dropped"):
-        world.report_violation(f"{dropped:.0f} parents were given up")
-    arrived = world.sum_metric("piece_arrived_bytes")
+    if dropped := cluster.sum_metric("parents_dropped"):
+        cluster.report_violation(f"{dropped:.0f} parents were dropped")
+    arrived = cluster.sum_metric("piece_arrived_bytes")
     wasted = 100 * (arrived / (len(children) * size) - 1)
     if wasted > MAX_WASTED_PERCENT:
-        world.report_violation(f"{wasted:.2f} % of all came in twice")
-    sent = world.node(SEED).metrics.value("piece_sent_bytes")
-    world.metrics |= {
-        "last s": round(world.clock.now - began, 3),
-        "ratio": round((world.clock.now - began) / bound_s, 3),
+        cluster.report_violation(f"{wasted:.2f}% of the data was fetched twice")
+    sent = cluster.node(SEED).metrics.value("piece_sent_bytes")
+    cluster.metrics |= {
+        "last s": round(cluster.clock.now - started, 3),
+        "ratio": round((cluster.clock.now - started) / bound_s, 3),
         "copies sent by the seed": round(sent / size, 3),
         "wasted %": round(wasted, 3),
     }

@@ -6,7 +6,7 @@ import pytest
 
 from gossipcache.cli.forecast import Broadcast, estimate_broadcast
 from gossipcache.errors import UsageError
-from sim.scenarios.broadcast import RATE_BYTES_S, ZONES
+from sim.scenarios.broadcast import LINK_BYTES_PER_S, ZONES
 from tests.cli.conftest import RunCli
 from tests.sim.scenarios.test_broadcast import run_checked
 
@@ -38,7 +38,7 @@ def test_plan_succeeds_when_nodes_are_fewer_than_default_zones(run: RunCli) -> N
 @pytest.mark.soak
 def test_forecast_matches_simulator() -> None:
     nodes = 30
-    expected = estimate_broadcast(Broadcast(nodes, GIB, RATE_BYTES_S, len(ZONES)))
+    expected = estimate_broadcast(Broadcast(nodes, GIB, LINK_BYTES_PER_S, len(ZONES)))
     healthy = run_checked("broadcast-zones", nodes, 1).metrics
     degraded = run_checked("broadcast-zone-dies", nodes, 1).metrics
     assert healthy["bound s"] == pytest.approx(expected.bound_s, rel=0.001)

@@ -24,7 +24,7 @@ from sim.runner.shrinking.candidates import referenced_nodes
 LANE_PX = 18
 TOP_PX = 22
 _MIN_ROW_PX, _MAX_ROW_PX, _ROWS_PX = 16, 52, 720
-_GOSSIP_KINDS = {"ping", "ack", "nack", "gossip", "ping request", "link-ping", "link-pong"}
+_GOSSIP_KINDS = {"ping", "ack", "nack", "gossip", "indirect ping", "link-ping", "link-pong"}
 _PIECE_KINDS = {"piece", "request_piece"}
 _FAILURE_KINDS = {"failure", "refusal", "piece_refused", "task_refused"}
 _STOP_FAULT_KINDS = {"kill", "power-loss", "leave"}

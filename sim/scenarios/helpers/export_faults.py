@@ -1,4 +1,4 @@
-"""Striking in the middle of an export."""
+"""Inject faults in the middle of an export."""
 
 from __future__ import annotations
 
@@ -10,33 +10,38 @@ from gossipcache.model.results import ExportResult, Progress
 from sim.cluster.cluster import SimCluster
 
 
-async def struck_midway(
-    world: SimCluster, child: str, cid: str, strike: Callable[[dict[str, int]], Awaitable[None]]
+async def export_with_fault(
+    cluster: SimCluster,
+    child: str,
+    cid: str,
+    inject_fault: Callable[[dict[str, int]], Awaitable[None]],
 ) -> ExportResult:
-    """Exports on `child`; when a third of it is there, `strike` is called with the bytes that
-    came from each source by then."""
-    third = trio.Event()
+    """Export on `child` and call `inject_fault` once a third of the data has arrived.
+
+    The callback receives the number of bytes downloaded from each source so far.
+    """
+    one_third_done = trio.Event()
     sources: dict[str, int] = {}
 
     def watch(progress: Progress) -> None:
         sources.update(progress.sources)
         if progress.done_bytes * 3 > progress.total_bytes > 0 and sources:
-            third.set()
+            one_third_done.set()
 
     outcome: list[ExportResult] = []
 
     async def export() -> None:
-        outcome.append(await world.export(child, cid, progress=watch))
+        outcome.append(await cluster.export(child, cid, progress=watch))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(export)
-        await third.wait()
-        assert not outcome, "the export was over before the fault"
-        await strike(sources)
-    world.metrics["resumed bytes"] = outcome[0].resumed_bytes
+        await one_third_done.wait()
+        assert not outcome, "the export finished before the fault was injected"
+        await inject_fault(sources)
+    cluster.metrics["resumed bytes"] = outcome[0].resumed_bytes
     return outcome[0]
 
 
-def busiest(world: SimCluster, sources: dict[str, int]) -> str:
-    """The machine that most bytes came from."""
-    return world.name_of(max(sources, key=lambda node: (sources[node], node)))
+def busiest_parent(cluster: SimCluster, sources: dict[str, int]) -> str:
+    """Return the name of the machine that supplied the most bytes."""
+    return cluster.name_of(max(sources, key=lambda node: (sources[node], node)))

@@ -1,4 +1,4 @@
-"""What nodes see of a member."""
+"""Inspect one node's view of another member."""
 
 from __future__ import annotations
 
@@ -11,38 +11,40 @@ from gossipcache.dht.membership.member import Member
 from sim.cluster.cluster import SimCluster
 
 
-def member_on(world: SimCluster, viewer: str, name: str) -> Member | None:
-    """What a node knows of another machine's."""
-    node_id = world.machines[name].identity.node_id
-    return world.node(viewer).services.membership.get_member(node_id)
+def get_member(cluster: SimCluster, viewer: str, name: str) -> Member | None:
+    """Return `viewer`'s entry for the member `name`, or None if it has none."""
+    node_id = cluster.machines[name].identity.node_id
+    return cluster.node(viewer).services.membership.get_member(node_id)
 
 
-def state_on(world: SimCluster, viewer: str, name: str) -> str:
-    """`alive`, `suspect`, `dead`, `left` or `unknown`."""
-    member = member_on(world, viewer, name)
+def get_member_state(cluster: SimCluster, viewer: str, name: str) -> str:
+    """Return `viewer`'s state for `name`: alive, suspect, dead, left or unknown."""
+    member = get_member(cluster, viewer, name)
     return "unknown" if member is None else member.state
 
 
-def owns_keys(world: SimCluster, viewer: str, name: str) -> bool:
-    """Whether a machine's node stands on the ring of another."""
-    ring = world.node(viewer).services.membership.ring()
-    return world.machines[name].identity.node_id in ring.members
+def is_on_ring(cluster: SimCluster, viewer: str, name: str) -> bool:
+    """Return whether `name` is on `viewer`'s hash ring."""
+    ring = cluster.node(viewer).services.membership.ring()
+    return cluster.machines[name].identity.node_id in ring.members
 
 
 @asynccontextmanager
-async def never_dead(world: SimCluster, name: str, viewers: Iterable[str]) -> AsyncIterator[None]:
-    """While the block runs, none of `viewers` holds `name` for dead, not for a moment."""
+async def assert_never_dead(
+    cluster: SimCluster, name: str, viewers: Iterable[str]
+) -> AsyncIterator[None]:
+    """Report a violation if any of `viewers` marks `name` dead while the block runs."""
 
-    async def look(viewer: str) -> None:
+    async def watch_view(viewer: str) -> None:
         seen = -1
         while True:
-            seen = await world.node(viewer).services.membership.wait_for_change(seen)
-            if state_on(world, viewer, name) == "dead":
-                world.report_violation(f"{viewer} holds {name} for dead, which is well")
+            seen = await cluster.node(viewer).services.membership.wait_for_change(seen)
+            if get_member_state(cluster, viewer, name) == "dead":
+                cluster.report_violation(f"{viewer} marked healthy node {name} as dead")
                 return
 
     async with trio.open_nursery() as nursery:
         for viewer in viewers:
-            nursery.start_soon(look, viewer)
+            nursery.start_soon(watch_view, viewer)
         yield
         nursery.cancel_scope.cancel()

@@ -20,5 +20,5 @@ def test_register_rejects_duplicate_name() -> None:
 
 
 def test_scenario_topic_comes_from_module_docstring() -> None:
-    assert load_scenarios()["owner-death"].topic.startswith("Nodes die at the worst moment")
+    assert load_scenarios()["owner-death"].topic.startswith("Kill replicas")
     assert all(scenario.topic for scenario in load_scenarios().values())

@@ -85,7 +85,7 @@ def test_list_filters_by_keywords() -> None:
     found = {each["name"]: each for each in json.loads(result.stdout)["scenarios"]}
     assert "owner-death-during-export" in found
     assert "parent-death" not in found
-    assert found["owner-death-during-export"]["theme"].startswith("Nodes die")
+    assert found["owner-death-during-export"]["theme"].startswith("Kill replicas")
     assert CliRunner().invoke(main, ["list", "no-such-word"]).exit_code == 0
 
 
