@@ -26,16 +26,21 @@ from sim.runner.discovery import find_scenario
 
 
 @click.command()
-@click.option("--mutant", "names", multiple=True, help="Which, again for more; default: all.")
+@click.option("--mutant", "names", multiple=True, help="Mutant to test. Repeatable; default: all.")
 @seeds_option("1..5")
-@click.option("--scenario", "scenarios", multiple=True, help="Instead of the mutant's own.")
+@click.option(
+    "--scenario",
+    "scenarios",
+    multiple=True,
+    help="Run this scenario instead of each mutant's own. Repeatable.",
+)
 @click.option(
     "--shrink",
     "shrink_s",
     type=click.FloatRange(0),
     default=0.0,
     metavar="SECONDS",
-    help="Make each failing run smaller, for so much processor time; says what it came to.",
+    help="Shrink each failing run for up to this much CPU time, and report the result.",
 )
 @jobs_option
 @json_option
@@ -53,63 +58,64 @@ def mutants(
     a mutant survives or an unmutated control run fails.
     """
     with exit_on_usage_error():
-        chosen, wanted = _chosen(names), parse_seed_range(seeds)
+        chosen, wanted = _select_mutants(names), parse_seed_range(seeds)
         for name in scenarios:
             find_scenario(name)
     results: list[MutantResult] = []
     for result in run_mutants(chosen, wanted, jobs, scenarios=scenarios, shrink_s=shrink_s):
         results.append(result)
-        _show(result)
+        _print_progress(result)
     control = run_controls(results, jobs)
-    broken = [one for one in control if one.violation is not None]
-    for one in broken:
-        click.echo(f"without any mutant {one.scenario} seed {one.seed}: {one.violation}", err=True)
+    broken = [run for run in control if run.violation is not None]
+    for run in broken:
+        click.echo(f"control failed: {run.scenario} seed {run.seed}: {run.violation}", err=True)
     found = sum(result.found is not None for result in results)
     if as_json:
-        click.echo(json.dumps(_plain(results, control)))
+        click.echo(json.dumps(_to_json(results, control)))
     else:
-        click.echo("\n".join(_table(results)))
+        click.echo("\n".join(_format_table(results)))
         click.echo(f"\n{found} of {len(results)} mutants found")
         click.echo(f"{len(control)} runs without mutants, {len(broken)} failed")
-        _show_shrinkage(results)
+        _print_shrink_summary(results)
     sys.exit(1 if broken or found < len(results) else 0)
 
 
-def _chosen(names: tuple[str, ...]) -> list[Mutant]:
+def _select_mutants(names: tuple[str, ...]) -> list[Mutant]:
     for name in names:
         if name not in MUTANTS:
             raise UsageError(f"no mutant {name!r}", f"one of: {', '.join(MUTANTS)}")
     return [MUTANTS[name] for name in names or MUTANTS]
 
 
-def _show(result: MutantResult) -> None:
+def _print_progress(result: MutantResult) -> None:
     found = result.found
     where = "NOT FOUND" if found is None else f"{found.scenario}: {found.violation}"
     name = result.mutant.name
     click.echo(f"{name:38} {result.seeds:3} seeds {result.cpu_s:6.1f} s  {where}", err=True)
     if found is not None and (stats := found.shrinkage) is not None:
         click.echo(
-            f"{'':38} {stats.before} faults → {stats.after} in {stats.runs} runs, {stats.cpu_s:.1f} s",
+            f"{'':38} {stats.before} faults → {stats.after} in {stats.runs} runs, "
+            f"{stats.cpu_s:.1f} s",
             err=True,
         )
 
 
-def _table(results: list[MutantResult]) -> Iterator[str]:
+def _format_table(results: list[MutantResult]) -> Iterator[str]:
     """Yield the lines of the Markdown table for `sim/RESULTS.md`."""
-    yield "| mutant | what it breaks | found by | with the words | seeds | CPU s |"
+    yield "| mutant | what it breaks | found by | violation | seeds | CPU s |"
     yield "|---|---|---|---|---|---|"
     for result in results:
-        scenario, words = "**not found**", ""
+        scenario, violation = "**not found**", ""
         if result.found is not None and result.found.violation is not None:
-            scenario, words = result.found.scenario, result.found.violation.replace("|", "/")
+            scenario, violation = result.found.scenario, result.found.violation.replace("|", "/")
         mutant = result.mutant
         yield (
-            f"| {mutant.name} | {mutant.breaks} | {scenario} | {words} "
+            f"| {mutant.name} | {mutant.breaks} | {scenario} | {violation} "
             f"| {result.seeds} | {result.cpu_s} |"
         )
 
 
-def _show_shrinkage(results: list[MutantResult]) -> None:
+def _print_shrink_summary(results: list[MutantResult]) -> None:
     shrunk = [
         result.found.shrinkage for result in results if result.found and result.found.shrinkage
     ]
@@ -118,12 +124,12 @@ def _show_shrinkage(results: list[MutantResult]) -> None:
             median(getattr(stats, field.name) for stats in shrunk) for field in fields(ShrinkStats)
         )
         click.echo(
-            f"{len(shrunk)} failures made smaller, medians: {before:g} faults → {after:g} in "
-            f"{runs:g} runs and {cpu_s:.1f} s of processor time"
+            f"{len(shrunk)} failures shrunk, medians: {before:g} faults → {after:g} in "
+            f"{runs:g} runs and {cpu_s:.1f} s of CPU time"
         )
 
 
-def _plain(results: list[MutantResult], control: list[RunOutcome]) -> dict[str, object]:
+def _to_json(results: list[MutantResult], control: list[RunOutcome]) -> dict[str, object]:
     return {
         "mutants": [
             {
@@ -141,5 +147,5 @@ def _plain(results: list[MutantResult], control: list[RunOutcome]) -> dict[str, 
             for result in results
         ],
         "runs_without": len(control),
-        "failed_without": sum(one.violation is not None for one in control),
+        "failed_without": sum(run.violation is not None for run in control),
     }

@@ -11,11 +11,11 @@ from sim.mutation.mutant import Mutant, MutantError, install_mutant
 from sim.mutation.registry import MUTANTS
 from sim.runner.discovery import load_scenarios
 
-SOME = ("piece-not-verified", "conflict-not-seen")
+SAMPLE_MUTANTS = ("piece-not-verified", "conflict-not-seen")
 
 
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=list(MUTANTS))
-def test_a_mutant_fits_the_code(mutant: Mutant) -> None:
+def test_mutant_applies_to_current_source(mutant: Mutant) -> None:
     source = mutant.path.read_text()
     patched = mutant.apply(source)
     assert patched != source
@@ -23,21 +23,25 @@ def test_a_mutant_fits_the_code(mutant: Mutant) -> None:
     assert set(mutant.scenarios) <= set(load_scenarios())
 
 
-def test_there_are_many() -> None:
+def test_registry_has_at_least_40_distinct_mutants() -> None:
     assert len(MUTANTS) >= 40
     assert len({(mutant.module, mutant.old) for mutant in MUTANTS.values()}) == len(MUTANTS)
 
 
 @pytest.mark.soak
-def test_planted_bugs_are_found_and_only_they() -> None:
-    results = list(run_mutants([MUTANTS[name] for name in SOME], range(1, 2), jobs=1))
-    assert [result.mutant.name for result in results if result.found is not None] == list(SOME)
+def test_mutants_are_detected_and_control_runs_pass() -> None:
+    results = list(run_mutants([MUTANTS[name] for name in SAMPLE_MUTANTS], range(1, 2), jobs=1))
+    assert [result.mutant.name for result in results if result.found is not None] == list(
+        SAMPLE_MUTANTS
+    )
     assert all(result.seeds == 1 for result in results)
-    assert [outcome.violation for outcome in run_controls(results, jobs=1)] == [None] * len(SOME)
+    assert [outcome.violation for outcome in run_controls(results, jobs=1)] == [None] * len(
+        SAMPLE_MUTANTS
+    )
 
 
 @pytest.mark.soak
-def test_what_finds_a_planted_bug_is_made_smaller() -> None:
+def test_run_mutants_shrinks_failing_run() -> None:
     (result,) = run_mutants([MUTANTS["conflict-not-seen"]], [1], jobs=1, shrink_s=2.0)
     assert result.found is not None
     stats = result.found.shrinkage
@@ -46,14 +50,14 @@ def test_what_finds_a_planted_bug_is_made_smaller() -> None:
     assert stats.runs > 1
 
 
-def test_what_is_loaded_cannot_be_mutated_any_more() -> None:
+def test_install_mutant_fails_when_module_is_imported() -> None:
     mutant = MUTANTS["piece-not-verified"]
     import_module(mutant.module)
     with pytest.raises(MutantError, match="already imported"):
         install_mutant(mutant)
 
 
-def test_a_patch_that_fits_nowhere_or_twice_is_refused() -> None:
+def test_apply_fails_unless_text_matches_exactly_once() -> None:
     mutant = MUTANTS["piece-not-verified"]
     for source in ("", 2 * mutant.old):
         with pytest.raises(MutantError):
