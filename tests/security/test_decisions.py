@@ -10,7 +10,7 @@ import trio
 from msgspec import structs
 
 from gossipcache.auth.trust import rotate_signing_key
-from gossipcache.errors import NotPermitted, NotReady, TaskNotFound
+from gossipcache.errors import NotFound, NotPermitted, NotReady
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.protocol.manifest import sign_tombstone
@@ -88,7 +88,7 @@ def test_unlisted_node_can_be_revoked_by_id() -> None:
         await cluster.start(3)
         # Never started, like a machine that has been off for days.
         stolen = cluster.add_member(("peer",))
-        with pytest.raises(TaskNotFound, match="no such member"):
+        with pytest.raises(NotFound, match="no such member"):
             await cluster.world.run_on("n0", lambda node: node.revoke(stolen.name))
         await cluster.world.run_on("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
         await cluster.world.start(stolen.name)

@@ -14,6 +14,7 @@ from gossipcache.errors import (
     Conflict,
     IntegrityError,
     NodeUnreachable,
+    NotFound,
     TaskNotFound,
     TimedOut,
     UsageError,
@@ -257,7 +258,7 @@ class TaskReader:
     async def open(self, path: str | None) -> None:
         """Open the content, loading a directory's listing to determine its archive size.
 
-        `path` selects a single file in the directory, and raises `TaskNotFound` if it is missing.
+        `path` selects a single file in the directory, and raises `NotFound` if it is missing.
         Parsed listings are cached, because clients read a large archive in many range requests.
         """
         if self._download is None:
@@ -281,7 +282,7 @@ class TaskReader:
         if path is not None:
             self._archive_member = self._archive.find_file(path)
             if self._archive_member is None:
-                raise TaskNotFound(
+                raise NotFound(
                     f"cannot find {path!r} in the directory {self._manifest.cid!r}",
                     "use a path relative to the directory, such as 'data/part-1.parquet'",
                 )

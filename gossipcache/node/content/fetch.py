@@ -18,6 +18,7 @@ import trio
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import Conflict, IntegrityError, TaskNotFound, TimedOut
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S
 from gossipcache.node.content.availability import deleted, why_absent
 from gossipcache.node.content.eviction import drop_if_over, make_room, set_aside
 from gossipcache.node.context import NodeContext, ProgressTracker, matches_query
@@ -29,7 +30,6 @@ from gossipcache.transfer.download.progress import DownloadProgress, DownloadRes
 from gossipcache.transfer.store.index import StoredTask, coming_id
 from gossipcache.transfer.store.store import Store, same_pieces
 
-ASK_AGAIN_S = 0.2
 SETTLE_S = 5.0
 """While schedulers come or go, a missing record is looked for again for this long."""
 
@@ -148,7 +148,7 @@ async def read_record(
         record = await services.records.read(task_id, timeout_s=timeout_s)
         if record is not None or is_settled or trio.current_time() >= deadline:
             return record
-        await trio.sleep(ASK_AGAIN_S)
+        await trio.sleep(RPC_RETRY_INTERVAL_S)
 
 
 # The content
