@@ -68,7 +68,7 @@ def test_alerts_fire_at_expected_times(tmp_path: Path) -> None:
     inputs = [
         series("gossipcache_members", "a", "3x60", alive),
         series("gossipcache_members", "b", "3x20 2x40", alive),  # Loses one member.
-        series("gossipcache_requests_without_room_total", "a", "0x40 1x20"),
+        series("gossipcache_command_no_space_errors_total", "a", "0x40 1x20"),
         series("up", "a", "1x60"),
         series("up", "b", "1x50 0x10"),
     ]

@@ -21,7 +21,7 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcacheclustersplit
 
       - alert: GossipcacheCopiesMissing
-        expr: sum by (job) (gossipcache_tasks_short_of_copies) > 0
+        expr: sum by (job) (gossipcache_tasks_under_replicated) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -29,7 +29,7 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcachecopiesmissing
 
       - alert: GossipcacheNoSpace
-        expr: increase(gossipcache_requests_without_room_total[15m]) > 0
+        expr: increase(gossipcache_command_no_space_errors_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} ran out of space for an import or export"
@@ -44,14 +44,14 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcachediskfull
 
       - alert: GossipcacheContentUnavailable
-        expr: increase(gossipcache_requests_without_content_total[15m]) > 0
+        expr: increase(gossipcache_command_unavailable_errors_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot download a file because no copy is available"
           runbook: docs/how-to/operate-cluster.md#gossipcachecontentunavailable
 
       - alert: GossipcacheDiskDamaged
-        expr: increase(gossipcache_pieces_rotten_total[1d]) > 0
+        expr: increase(gossipcache_pieces_corrupt_total[1d]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} found corrupt pieces on its disk"
@@ -83,7 +83,7 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcacherestarts
 
       - alert: GossipcacheBug
-        expr: increase(gossipcache_background_bugs_total[1h]) > 0
+        expr: increase(gossipcache_background_internal_errors_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} hit an internal error"

@@ -240,7 +240,7 @@ class ConnectionManager:
             try:
                 self._check_roles(connection)
             except NotPermitted:
-                self._metrics.count("link_revoked")
+                self._metrics.count("connections_revoked")
                 scope.cancel()
 
     def _check_roles(self, connection: NodeConnection) -> None:
@@ -266,7 +266,7 @@ class ConnectionManager:
     def _close_stale(self, is_stale: Callable[[NodeConnection], bool]) -> None:
         for scope, connection in list(self._connections.items()):
             if is_stale(connection):
-                self._metrics.count("link_address_lost")
+                self._metrics.count("connection_address_changes")
                 scope.cancel()
 
     @contextmanager
@@ -289,7 +289,7 @@ class ConnectionManager:
             if not scope.cancel_called
         }
         for busiest, _ in Counter(owners.values()).most_common(1):
-            self._metrics.count("link_displaced")
+            self._metrics.count("connections_evicted")
             next(scope for scope, node in owners.items() if node == busiest).cancel()
 
     # Outbound connections
@@ -493,7 +493,7 @@ class ConnectionManager:
         rpc = self._find_open_connection(node)
         if rpc is None:
             raise NodeUnreachable(f"cannot connect to {node.hex()}: reverse dial timed out")
-        self._metrics.count("link_dialled_on_request")
+        self._metrics.count("reverse_dials")
         return rpc
 
     async def _request_reverse_dial(self, node: NodeId) -> None:
@@ -623,7 +623,7 @@ class ConnectionManager:
         with trio.CancelScope() as scope:
             handshake = PendingHandshake(stream.remote.host, scope.cancel)
             if self._pending_handshakes.add(handshake):
-                self._metrics.count("link_rejected", reason="crowd")
+                self._metrics.count("connections_rejected", reason="handshake_limit")
 
             async def serve_connection(connection: NodeConnection) -> None:
                 self._pending_handshakes.discard(handshake)
@@ -665,7 +665,7 @@ class ConnectionManager:
             _log.debug("piece channel closed: %r", error)
         except Exception:
             _log.exception("piece channel handler failed")
-            self._metrics.count("link_handler_errors")
+            self._metrics.count("rpc_handler_errors")
 
     # Established RPC connections
 
@@ -681,7 +681,7 @@ class ConnectionManager:
         connections.append(rpc)
         if node in self._reverse_dial_events:
             self._reverse_dial_events[node].set()
-        self._metrics.count("link_opened")
+        self._metrics.count("connections_opened")
         try:
             await rpc.run()
         except NodeUnreachable:
@@ -705,7 +705,7 @@ class ConnectionManager:
         if not isinstance(error, GossipcacheError):
             log_failure(self._metrics, "connection", error)
             return
-        self._metrics.count("link_ended", error=error.code)
+        self._metrics.count("connection_errors", error=error.code)
         _log.debug("connection closed: %s", error)
 
 

@@ -220,7 +220,7 @@ class RpcProtocol:
         try:
             message = self._parse_body(request.body)
         except ProtocolError as error:
-            return [MessageDropped("message"), SendData(_encode_error(request.id, error))]
+            return [MessageDropped("malformed"), SendData(_encode_error(request.id, error))]
         self._inbound_calls[request.id] = True
         return [RequestReceived(request.id, message)]
 
@@ -228,14 +228,14 @@ class RpcProtocol:
         try:
             return [NotificationReceived(self._parse_body(notification.body))]
         except ProtocolError:
-            return [MessageDropped("message")]
+            return [MessageDropped("malformed")]
 
     def _on_response(self, response: RpcResponse | RpcFailure) -> list[RpcEvent]:
         if response.id > self._last_id:
             raise ProtocolError(f"response to unknown request ID: {response.id}")
         message_type = self._outbound_calls.pop(response.id, None)
         if message_type is None:
-            return [MessageDropped("late_answer")]
+            return [MessageDropped("late_response")]
         if isinstance(response, RpcFailure):
             error = from_code(response.code, response.message)
             return [RequestFailed(response.id, error)]
@@ -479,7 +479,7 @@ class RpcConnection:
                 case SendData(data):
                     self._send_or_drop(data)
                 case MessageDropped(reason):
-                    self._metrics.count("link_dropped", reason=reason)
+                    self._metrics.count("rpc_messages_dropped", reason=reason)
 
     def _resolve_call(self, call_id: int, outcome: Message | GossipcacheError) -> None:
         waiter = self._waiters.get(call_id)
@@ -491,7 +491,7 @@ class RpcConnection:
         try:
             self._outbox.send_nowait(data)
         except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
-            self._metrics.count("link_dropped", reason="outbox")
+            self._metrics.count("rpc_messages_dropped", reason="send_queue_full")
 
     async def _serve_request(self, call_id: int, message: Message, scope: trio.CancelScope) -> None:
         try:
@@ -516,7 +516,7 @@ class RpcConnection:
             return self._protocol.send_error(call_id, error)
         except Exception:
             _log.exception("handler for %s failed", type(message).__name__)
-            self._metrics.count("link_handler_errors")
+            self._metrics.count("rpc_handler_errors")
             return self._protocol.send_error(
                 call_id, GossipcacheError("internal error on the remote node")
             )
@@ -524,7 +524,7 @@ class RpcConnection:
 
     def _check_signature_limit(self) -> None:
         if self._signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
-            self._metrics.count("link_dropped", reason="unpaid")
+            self._metrics.count("rpc_messages_dropped", reason="rate_limited")
             raise Busy("too many invalid signatures from this node")
 
     def _penalize_bad_signature(self, error: GossipcacheError) -> None:
@@ -534,7 +534,7 @@ class RpcConnection:
 
     def _start_notification_handler(self, message: Message) -> None:
         if self._active_notifications >= MAX_INBOUND_CALLS:
-            self._metrics.count("link_dropped", reason="notices")
+            self._metrics.count("rpc_messages_dropped", reason="notification_queue_full")
             return
         self._active_notifications += 1
         self._nursery.start_soon(self._run_notification_handler, message)
@@ -548,7 +548,7 @@ class RpcConnection:
             _log.debug("rejected notification from %s: %s", self.peer.node_id.hex(), error)
         except Exception:
             _log.exception("handler for %s failed", type(message).__name__)
-            self._metrics.count("link_handler_errors")
+            self._metrics.count("rpc_handler_errors")
         finally:
             self._active_notifications -= 1
 
@@ -583,6 +583,6 @@ class RpcConnection:
         with trio.move_on_after(PONG_TIMEOUT_S) as scope:
             await self._connection.ping()
         if scope.cancelled_caught:
-            self._metrics.count("link_half_open")
+            self._metrics.count("connection_keepalive_timeouts")
             raise NodeUnreachable(f"lost connection to {self.peer.remote}: ping timed out")
         self._awaiting_traffic = False

@@ -341,7 +341,7 @@ class WebSocketStream(trio.abc.Stream):
     async def _apply_rate_limit(self, byte_count: int) -> None:
         delay_s = self._scanner.charge_rate_limits(byte_count, trio.current_time())
         if delay_s > 0:
-            self._metrics.count("link_throttled")
+            self._metrics.count("connections_throttled")
             await trio.sleep(delay_s)
 
     async def _receive_piece(self, head: PieceStarted) -> None:
@@ -400,7 +400,7 @@ class WebSocketStream(trio.abc.Stream):
         self._received_bytes += count
 
     async def _fail_connection(self, error: FrameError) -> None:
-        self._metrics.count("link_rejected", reason=error.reason)
+        self._metrics.count("connections_rejected", reason=error.reason)
         self.failure = ProtocolError(str(error))
         await self.aclose()
 

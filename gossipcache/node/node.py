@@ -593,26 +593,28 @@ class Node:
 
 
 @contextmanager
-def time_command(metrics: Metrics, verb: str) -> Iterator[None]:
+def time_command(metrics: Metrics, command: str) -> Iterator[None]:
     """Record the duration and result of the block, unless it is cancelled."""
     started_at = trio.current_time()
     try:
         yield
     except (GossipcacheError, OSError) as error:
-        record_command(metrics, verb, started_at, normalize_error(error))
+        record_command(metrics, command, started_at, normalize_error(error))
         raise
-    record_command(metrics, verb, started_at)
+    record_command(metrics, command, started_at)
 
 
 def record_command(
-    metrics: Metrics, verb: str, started_at: float, outcome: BatchItemResult | None = None
+    metrics: Metrics, command: str, started_at: float, outcome: BatchItemResult | None = None
 ) -> None:
     """Record the result of a command that began at the Trio time `started_at`."""
     result = outcome.code if isinstance(outcome, GossipcacheError) else "ok"
-    metrics.observe("verb_seconds", trio.current_time() - started_at, verb=verb, result=result)
+    metrics.observe(
+        "command_duration_seconds", trio.current_time() - started_at, command=command, result=result
+    )
     # Alerts use these unlabeled counters, because Prometheus misses the first increment of a
     # labeled series.
     if isinstance(outcome, NoSpace):
-        metrics.count("requests_without_room")
+        metrics.count("command_no_space_errors")
     elif isinstance(outcome, NodeUnreachable | IntegrityError):
-        metrics.count("requests_without_content")
+        metrics.count("command_unavailable_errors")

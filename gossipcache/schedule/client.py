@@ -351,7 +351,7 @@ class SchedulerClient:
         try:
             await self._on_deleted(proof.tombstone, proof.manifest)
         except (GossipcacheError, OSError):  # The next heartbeat response triggers a retry.
-            self._metrics.count("deletions_not_carried_out")
+            self._metrics.count("deletions_failed")
 
 
 def announce_timeout_error() -> TimedOut:

@@ -140,7 +140,7 @@ class SchedulerServer:
                 message, peer.node_id, cluster_id=self._cluster_id, replica=self._node_id
             )
         except IntegrityError:
-            self._metrics.count("announcements_forged")
+            self._metrics.count("announcement_invalid_signatures")
             raise
         self._wakeup.notify()
         return self._scheduler.on_announce(batch, peer.node_id, trio.current_time())

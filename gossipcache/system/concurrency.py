@@ -82,10 +82,10 @@ def log_failure(metrics: Metrics, description: str, error: BaseException) -> Non
     """Log and count an exception raised by a background task."""
     causes = leaf_exceptions(error)
     if all(isinstance(cause, OSError | NoSpace | NotPermitted) for cause in causes):
-        metrics.count("background_refusals")
+        metrics.count("background_errors")
         _log.warning("%s failed, will retry: %s", description, causes[0])
     else:
-        metrics.count("background_bugs")
+        metrics.count("background_internal_errors")
         _log.error("unexpected error in %s, will retry", description, exc_info=error)
 
 

@@ -1,7 +1,7 @@
-"""What a node measures: the description of each metric, and the values.
+"""Metric definitions and the in-memory registry of their values.
 
-`METRICS` is the only list. The page for Prometheus (`daemon/prometheus.py`), `docs/reference/metrics.md`
-and the tests read it.
+`METRICS` is the single source for the Prometheus endpoint (`daemon/prometheus.py`) and for
+`docs/reference/metrics.md`.
 """
 
 from __future__ import annotations
@@ -26,328 +26,354 @@ HISTOGRAM_BOUNDS_S = (
     300.0,
     1000.0,
 )
-"""The upper bounds of the buckets of each histogram, in seconds."""
+"""The bucket upper bounds that all histograms use."""
 
 SeriesKey = tuple[str, ...]
-"""The name of a metric, and the values of its labels."""
+"""A metric name followed by its label values."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricDefinition:
-    """One metric. Its unit stands at the end of the name."""
+    """The type, name, help text and labels of a metric. Names end with the unit, if any."""
 
     kind: Literal["counter", "gauge", "histogram"]
     name: str
-    """As the code calls it."""
+    """The short name used in code, without the prefix or the `_total` suffix."""
     help: str
     labels: tuple[str, ...] = ()
 
     @property
     def full_name(self) -> str:
-        """As Prometheus calls it."""
+        """The name exported to Prometheus."""
         return f"{METRIC_PREFIX}{self.name}{'_total' if self.kind == 'counter' else ''}"
 
 
 METRICS = (
-    # The node
-    MetricDefinition("gauge", "build_info", "Always 1. The version of the program.", ("version",)),
+    # Node
+    MetricDefinition("gauge", "build_info", "The gossipcache version. Always 1.", ("version",)),
     MetricDefinition(
         "gauge",
         "node_info",
-        "Always 1. Who the node is; roles are separated by commas.",
+        "The node's id, name, zone and comma-separated roles. Always 1.",
         ("node", "name", "zone", "roles"),
     ),
     MetricDefinition(
         "histogram",
-        "verb_seconds",
-        "Time of an import, export, stat, delete, push or other request. The result is ok, or the"
-        " code of the error.",
-        ("verb", "result"),
+        "command_duration_seconds",
+        "Duration of commands such as import, export, stat, delete and push. The result label is "
+        "ok or an error code.",
+        ("command", "result"),
     ),
     MetricDefinition(
         "counter",
-        "requests_without_room",
-        "Imports, exports and other requests that failed because a disk or quota is full.",
+        "command_no_space_errors",
+        "Commands that failed because a disk or quota was full.",
     ),
     MetricDefinition(
         "counter",
-        "requests_without_content",
-        "Exports and other requests that failed because no node with the content answers, or all"
-        " copies are damaged.",
+        "command_unavailable_errors",
+        "Commands that failed because every copy of the content was unreachable or corrupt.",
     ),
     MetricDefinition(
         "histogram",
         "first_byte_seconds",
-        "Time until a reader got the first bytes of a task, as through a gateway.",
+        "Time to first byte for streaming reads, such as gateway requests.",
     ),
     MetricDefinition(
         "histogram",
         "event_loop_lag_seconds",
-        "How late the node woke up. All its work waits meanwhile.",
+        "Event loop scheduling delay, during which all of the node's work is blocked.",
     ),
     MetricDefinition(
         "counter",
-        "background_refusals",
-        "Times that background work stopped because the disk, the system or another node refused"
-        " something. The work is tried again.",
+        "background_errors",
+        "Background task failures caused by an OS error, a full disk or denied permission. The "
+        "task is retried.",
     ),
     MetricDefinition(
         "counter",
-        "background_bugs",
-        "Times that background work stopped for any other reason, which is a bug.",
+        "background_internal_errors",
+        "Background task failures caused by an unexpected exception, which indicates a bug.",
     ),
-    # The store
-    MetricDefinition("gauge", "store_used_bytes", "Room that the store takes."),
-    MetricDefinition("gauge", "store_quota_bytes", "Room that the store may take."),
-    MetricDefinition("gauge", "disk_free_bytes", "Free room on the disk of the store."),
+    # Store
+    MetricDefinition("gauge", "store_used_bytes", "Disk space used by the store."),
+    MetricDefinition("gauge", "store_quota_bytes", "Maximum disk space that the store may use."),
+    MetricDefinition("gauge", "disk_free_bytes", "Free space on the store's file system."),
     MetricDefinition(
-        "gauge", "tasks", "Tasks in the store. Of partial ones, pieces are missing.", ("state",)
+        "gauge", "tasks", "Entries in the store, by state (complete or partial).", ("state",)
     ),
     MetricDefinition(
         "gauge",
-        "tasks_short_of_copies",
-        "Tasks with fewer complete copies than import --copies asked for. Each is counted by one"
-        " of its holders.",
+        "tasks_under_replicated",
+        "Entries with fewer complete copies than import --copies requested. Each is counted by "
+        "only one of its holders.",
     ),
     MetricDefinition(
-        "counter", "pieces_rotten", "Stored pieces that were bad when they were read back."
+        "counter", "pieces_corrupt", "Stored pieces that failed verification when read from disk."
     ),
-    # The members
+    # Membership
     MetricDefinition(
-        "gauge", "members", "Members as this node sees them, with the node itself.", ("state",)
+        "gauge",
+        "members",
+        "Cluster members known to this node, including itself, by state.",
+        ("state",),
     ),
     MetricDefinition("counter", "datagrams_sent", "Datagrams sent to other schedulers."),
-    MetricDefinition("counter", "datagram_sent_bytes", "Bytes in the datagrams sent."),
+    MetricDefinition("counter", "datagram_sent_bytes", "Bytes sent in datagrams."),
     MetricDefinition("counter", "datagrams_received", "Datagrams received."),
     MetricDefinition(
         "counter",
-        "datagrams_unsealed",
-        "Datagrams dropped because they were changed, repeated, or sealed for another node.",
+        "datagram_decrypt_failures",
+        "Datagrams dropped because they were tampered with, replayed or encrypted for another "
+        "node.",
     ),
     MetricDefinition(
         "counter",
         "datagrams_malformed",
-        "Datagrams dropped because they were too large, or no message.",
+        "Datagrams dropped because they were oversized or could not be decoded.",
     ),
     MetricDefinition(
-        "counter", "datagram_errors", "Datagrams that the system refused to send or receive."
+        "counter", "datagram_errors", "Socket errors while sending or receiving datagrams."
     ),
-    MetricDefinition("counter", "gossip_foreign", "Messages from nodes of another cluster."),
     MetricDefinition(
-        "counter", "gossip_forged", "Member records and accusations with a bad signature."
+        "counter", "gossip_cluster_mismatches", "Gossip messages received from a different cluster."
     ),
     MetricDefinition(
         "counter",
-        "gossip_unchecked",
-        "Member records and accusations dropped unread, since too many signatures of their sender"
-        " were bad.",
+        "gossip_invalid_signatures",
+        "Member records and accusations with an invalid signature.",
     ),
     MetricDefinition(
-        "counter", "gossip_refutations", "Times that this node refuted its own death."
+        "counter",
+        "gossip_rate_limited",
+        "Member records and accusations dropped without verification because their sender sent too"
+        " many invalid signatures.",
+    ),
+    MetricDefinition(
+        "counter", "gossip_refutations", "Times this node refuted a claim that it had failed."
     ),
     MetricDefinition(
         "counter",
         "gossip_incarnations_exhausted",
-        "Times that this node could not refute its death, since no higher incarnation is left.",
+        "Times this node could not refute a claim because its incarnation number was at the "
+        "maximum.",
     ),
     MetricDefinition(
         "counter",
-        "members_unadmitted",
-        "Member records refused because the schedulers have not admitted the node, or have revoked"
-        " it.",
+        "members_unauthorized",
+        "Member records rejected because the node was never admitted or has been revoked.",
     ),
+    MetricDefinition("counter", "members_revoked", "Members removed because they were revoked."),
     MetricDefinition(
-        "counter", "members_expelled", "Members put out because the schedulers revoked them."
-    ),
-    MetricDefinition(
-        "counter", "members_refused", "Members refused because the member list is full."
-    ),
-    MetricDefinition(
-        "counter", "newcomers_admitted", "Nodes that this scheduler admitted by a code."
-    ),
-    MetricDefinition("counter", "newcomers_refused", "Nodes that this scheduler did not admit."),
-    MetricDefinition(
-        "counter", "decisions_enacted", "New settings and revocations of the cluster."
-    ),
-    MetricDefinition(
-        "counter", "decisions_forged", "Settings and revocations with a bad signature."
+        "counter", "members_over_limit", "Members rejected because the member list was full."
     ),
     MetricDefinition(
         "counter",
-        "decisions_missed",
-        "Deletions that name a policy which no asked member has.",
+        "enrollments_accepted",
+        "Nodes that this scheduler admitted with an invite token.",
     ),
-    MetricDefinition("counter", "syncs_done", "Comparisons of the member list with another node."),
-    MetricDefinition("counter", "syncs_failed", "Comparisons of the member list that failed."),
+    MetricDefinition(
+        "counter", "enrollments_rejected", "Requests to join that this scheduler rejected."
+    ),
+    MetricDefinition(
+        "counter", "policy_updates", "Cluster policy updates (settings and revocations) applied."
+    ),
+    MetricDefinition(
+        "counter",
+        "policy_invalid_signatures",
+        "Cluster policy updates rejected because of an invalid signature.",
+    ),
+    MetricDefinition(
+        "counter",
+        "policy_fetch_failures",
+        "Deletions that referred to a cluster policy that no queried member could provide.",
+    ),
+    MetricDefinition(
+        "counter", "member_syncs", "Completed push/pull exchanges of the member list."
+    ),
+    MetricDefinition(
+        "counter", "member_sync_failures", "Failed push/pull exchanges of the member list."
+    ),
     # Connections
     MetricDefinition(
-        "counter", "link_opened", "Connections on which both nodes proved who they are."
+        "counter", "connections_opened", "Connections that completed mutual authentication."
     ),
     MetricDefinition(
         "counter",
-        "link_dialled_on_request",
-        "Connections that this node dialled because a scheduler asked it to. The other node could"
-        " not dial this one.",
+        "reverse_dials",
+        "Connections that this node opened at a scheduler's request because the other node could "
+        "not connect to it.",
     ),
-    MetricDefinition("counter", "link_ended", "Connections that ended by an error.", ("error",)),
     MetricDefinition(
-        "counter", "link_revoked", "Connections closed because the other node lost its roles."
+        "counter", "connection_errors", "Connections closed by an error, by error code.", ("error",)
     ),
     MetricDefinition(
         "counter",
-        "link_address_lost",
-        "Connections closed because a machine has another address now.",
+        "connections_revoked",
+        "Connections closed because the remote node's roles were revoked.",
     ),
-    MetricDefinition(
-        "counter", "link_half_open", "Connections given up because nothing came any more."
-    ),
-    MetricDefinition("counter", "link_handshake_failed", "Handshakes that failed.", ("error",)),
     MetricDefinition(
         "counter",
-        "link_rejected",
-        "Connections cut because the other side broke the rules, took too long to prove who it is"
-        " (timeout), or came with too many others (crowd).",
+        "connection_address_changes",
+        "Connections closed because a host's IP address changed.",
+    ),
+    MetricDefinition(
+        "counter",
+        "connection_keepalive_timeouts",
+        "Connections closed because the remote node stopped responding.",
+    ),
+    MetricDefinition(
+        "counter", "handshake_failures", "Failed handshakes, by error code.", ("error",)
+    ),
+    MetricDefinition(
+        "counter",
+        "connections_rejected",
+        "Connections closed because authentication timed out (timeout), too many handshakes were "
+        "pending (handshake_limit), or the remote side violated the framing rules (other reasons).",
         ("reason",),
     ),
     MetricDefinition(
-        "counter", "link_displaced", "Connections closed to make room for other nodes."
+        "counter", "connections_evicted", "Connections closed to stay within the connection limit."
     ),
     MetricDefinition(
         "counter",
-        "link_throttled",
-        "Times that a connection was read more slowly, since too much came.",
+        "connections_throttled",
+        "Times that reading from a connection was delayed by a rate limit.",
     ),
     MetricDefinition(
-        "counter", "link_websocket_errors", "Connections that broke the websocket protocol."
+        "counter", "websocket_errors", "Connections that violated the WebSocket protocol."
     ),
     MetricDefinition(
         "counter",
-        "link_dropped",
-        "Messages dropped. Reasons: unpaid (too many bad signatures), notices (too many wait),"
-        " outbox (the other node does not read), busy, message, late_answer.",
+        "rpc_messages_dropped",
+        "RPC messages dropped, by reason: rate_limited (too many invalid signatures), "
+        "notification_queue_full, send_queue_full (the remote node is not reading), busy, "
+        "malformed or late_response.",
         ("reason",),
     ),
     MetricDefinition(
-        "counter", "link_handler_errors", "Requests and notices whose handler failed."
+        "counter",
+        "rpc_handler_errors",
+        "Requests and notifications whose handler raised an exception.",
     ),
     # Records
-    MetricDefinition("gauge", "records", "Records of tasks that this scheduler keeps."),
+    MetricDefinition("gauge", "records", "Records stored by this scheduler."),
     MetricDefinition(
         "counter",
         "scheduler_requests_failed",
-        "Requests about records that another scheduler did not answer.",
+        "Record requests to another scheduler that got no response.",
     ),
     MetricDefinition(
-        "counter", "record_journals_damaged", "Starts with a damaged journal of records."
+        "counter",
+        "record_journal_corruptions",
+        "Times the record journal was found corrupt at startup.",
     ),
-    MetricDefinition(
-        "counter", "record_journal_failures", "Writes of records that the disk refused."
-    ),
+    MetricDefinition("counter", "record_journal_failures", "Failed writes to the record journal."),
     MetricDefinition(
         "counter",
         "deletions_restored",
-        "Deletions that all schedulers of the task had lost, and that this node gave back.",
+        "Deletions that this node republished after all of their record replicas had lost them.",
     ),
     MetricDefinition(
         "counter",
-        "deletions_not_carried_out",
-        "Deletions that this node heard of and could not carry out.",
+        "deletions_failed",
+        "Deletions that this node was notified of but could not apply.",
     ),
     MetricDefinition(
-        "counter", "announcements_forged", "Announcements with an invalid or misused signature."
+        "counter",
+        "announcement_invalid_signatures",
+        "Announcements with an invalid or misused signature.",
     ),
     MetricDefinition(
         "counter",
         "announcement_repairs_failed",
-        "Lost records that this holder could not give back to the schedulers.",
+        "Failed attempts by this holder to restore a lost record on the schedulers.",
     ),
     MetricDefinition(
         "counter",
         "assignments_undelivered",
-        "Times that a downloading node could not be told whom to fetch from.",
+        "Parent assignments that could not be delivered to the downloading node.",
     ),
-    # Copies
+    # Replication
     MetricDefinition(
-        "counter", "copies_not_kept", "Copies that this node should keep and could not fetch."
+        "counter",
+        "replication_failures",
+        "Copies that this node was asked to store but could not download.",
     ),
     MetricDefinition(
         "counter",
-        "copies_not_shown",
-        "Times that another node could not show a copy which it had announced.",
+        "storage_proof_failures",
+        "Times another node failed to prove that it has a copy that it announced.",
     ),
     MetricDefinition(
-        "counter", "copy_reviews_failed", "Failed reviews of the number of copies of a task."
+        "counter", "replication_check_failures", "Failed checks of an entry's copy count."
     ),
     # Transfers
-    MetricDefinition("gauge", "downloads", "Tasks that the node is fetching."),
-    MetricDefinition("gauge", "uploads", "Pieces that the node is sending."),
-    MetricDefinition("gauge", "uploads_waiting", "Pieces that other nodes wait for in the queue."),
+    MetricDefinition("gauge", "downloads", "Downloads in progress."),
+    MetricDefinition("gauge", "uploads", "Piece uploads in progress."),
+    MetricDefinition("gauge", "uploads_waiting", "Piece uploads waiting in the queue."),
     MetricDefinition("counter", "pieces_received", "Pieces received and verified."),
-    MetricDefinition("counter", "piece_received_bytes", "Bytes of pieces received and verified."),
-    MetricDefinition("counter", "pieces_bad", "Pieces received that were not what they must be."),
+    MetricDefinition("counter", "piece_received_bytes", "Bytes received in verified pieces."),
+    MetricDefinition("counter", "pieces_rejected", "Received pieces that failed verification."),
     MetricDefinition(
-        "counter", "contents_received", "Small tasks received whole in a reply, and verified."
+        "counter",
+        "inline_files_received",
+        "Small files received inline in a response and verified.",
+    ),
+    MetricDefinition("counter", "inline_received_bytes", "Bytes of small files received inline."),
+    MetricDefinition(
+        "counter", "inline_files_rejected", "Small files received inline that failed verification."
     ),
     MetricDefinition(
-        "counter", "content_received_bytes", "Bytes of small tasks received in replies."
+        "counter", "download_sync_failures", "Completed downloads that could not be synced to disk."
     ),
     MetricDefinition(
-        "counter", "contents_bad", "Small tasks received that were not what they must be."
+        "counter", "parents_dropped", "Parents dropped from a download because of a fault."
     ),
     MetricDefinition(
         "counter",
-        "downloads_unsettled",
-        "Complete downloads that could not be made durable.",
+        "piece_channels",
+        "Piece channels opened by other nodes to download from this one.",
     ),
     MetricDefinition(
-        "counter", "parents_dropped", "Nodes that a download gave up because of a fault."
-    ),
-    MetricDefinition(
-        "counter", "piece_channels", "Connections that other nodes opened to fetch pieces."
+        "counter", "piece_channels_refused", "Piece channels refused because this node was busy."
     ),
     MetricDefinition(
         "counter",
-        "piece_channels_refused",
-        "Connections for pieces whose node was told to come back later.",
-    ),
-    MetricDefinition(
-        "counter",
-        "piece_channels_displaced",
-        "Connections for pieces closed to make room, since their node had many.",
+        "piece_channels_evicted",
+        "Piece channels closed to free capacity, chosen from nodes with many open channels.",
     ),
     MetricDefinition("counter", "pieces_sent", "Pieces sent."),
-    MetricDefinition("counter", "piece_sent_bytes", "Bytes of pieces sent."),
-    MetricDefinition("counter", "contents_sent", "Small tasks sent whole in a reply."),
-    MetricDefinition("counter", "content_sent_bytes", "Bytes of small tasks sent in replies."),
+    MetricDefinition("counter", "piece_sent_bytes", "Bytes sent in pieces."),
+    MetricDefinition("counter", "inline_files_sent", "Small files sent inline in a response."),
+    MetricDefinition("counter", "inline_sent_bytes", "Bytes of small files sent inline."),
+    MetricDefinition("counter", "piece_protocol_errors", "Protocol violations on piece channels."),
     MetricDefinition(
-        "counter", "piece_protocol_errors", "Connections for pieces that broke the protocol."
+        "counter", "piece_read_errors", "Pieces that could not be sent because of a read error."
     ),
     MetricDefinition(
-        "counter", "piece_read_errors", "Pieces not sent because they could not be read."
-    ),
-    MetricDefinition(
-        "counter", "piece_tasks_refused", "Requests for tasks that this node does not serve."
+        "counter", "piece_tasks_refused", "Requests for entries that this node does not serve."
     ),
     # Gateways
     MetricDefinition(
-        "counter",
-        "gateway_contents_released",
-        "Contents deleted to make room, since no name of a gateway needed them.",
+        "counter", "gateway_blobs_collected", "Unreferenced gateway blobs deleted to free space."
     ),
-    MetricDefinition("counter", "gateway_releases_failed", "Such deletions that failed."),
+    MetricDefinition(
+        "counter", "gateway_gc_failures", "Failed attempts to delete an unreferenced gateway blob."
+    ),
 )
 
 
 @dataclass(slots=True)
 class Histogram:
-    """The observed values of one metric. The last bucket is for values above all bounds."""
+    """Non-cumulative bucket counts for one series. The last bucket is +Inf."""
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(HISTOGRAM_BOUNDS_S) + 1))
     sum_s: float = 0.0
 
 
 class Metrics:
-    """The values of one node. Labels are given in the order of `METRICS`."""
+    """A node's metric values. Pass labels in the order in which `METRICS` declares them."""
 
     def __init__(self) -> None:
         self.counters: dict[SeriesKey, int] = {}
@@ -355,24 +381,24 @@ class Metrics:
         self.histograms: dict[SeriesKey, Histogram] = {}
 
     def count(self, name: str, amount: int = 1, /, **labels: str) -> None:
-        """Adds `amount` to the counter `name`."""
+        """Increment a counter by `amount`."""
         key = (name, *labels.values())
         self.counters[key] = self.counters.get(key, 0) + amount
 
     def set(self, name: str, value: float, /, **labels: str) -> None:
-        """Sets the gauge `name`."""
+        """Set a gauge."""
         self.gauges[name, *labels.values()] = value
 
     def observe(self, name: str, seconds: float, /, **labels: str) -> None:
-        """Adds a value to the histogram `name`."""
+        """Record a duration in a histogram."""
         histogram = self.histograms.setdefault((name, *labels.values()), Histogram())
         histogram.counts[bisect_left(HISTOGRAM_BOUNDS_S, seconds)] += 1
         histogram.sum_s += seconds
 
     def value(self, name: str, /, **labels: str) -> int:
-        """The present value of the counter `name`, 0 if it never was touched."""
+        """Return a counter's value, or 0 if it has never been incremented."""
         return self.counters.get((name, *labels.values()), 0)
 
     def snapshot(self) -> dict[str, int]:
-        """All counters that have moved, by their names and labels."""
+        """Return all recorded counters, keyed by name and label values joined with `_`."""
         return {"_".join(key): value for key, value in sorted(self.counters.items())}

@@ -54,7 +54,7 @@ async def lying_parent(ctx: ScenarioContext) -> None:
         final_checks.check_no_duplicate_fetch(cluster, result, SIZE)
         honest = {"n0", *(("n2",) if child == "n3" else ())}
         final_checks.check_sources(cluster, result, honest)
-        cluster.metrics["bad pieces"] = cluster.node(child).metrics.value("pieces_bad")
+        cluster.metrics["bad pieces"] = cluster.node(child).metrics.value("pieces_rejected")
 
 
 @scenario("endless-promise", nodes=6)

@@ -159,7 +159,7 @@ async def two_clusters_merged(ctx: ScenarioContext) -> None:
                         f"{name} admitted {sorted(foreign_members)} from another cluster"
                     )
                     return
-    assert cluster.node(reused.name).metrics.value("datagrams_unsealed"), (
+    assert cluster.node(reused.name).metrics.value("datagram_decrypt_failures"), (
         "n2's address was not probed"
     )
 

@@ -88,7 +88,7 @@ async def lying_content(ctx: ScenarioContext) -> None:
                 cluster.report_violation(f"cannot export {cid} on {child}: {outcome}")
             elif any(source.name == "n1" for source in outcome.sources):
                 cluster.report_violation(f"{child} accepted {cid} from the malicious holder")
-        bad += cluster.node(child).metrics.value("contents_bad")
+        bad += cluster.node(child).metrics.value("inline_files_rejected")
     cluster.metrics["bad contents"] = bad
 
 

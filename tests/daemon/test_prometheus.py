@@ -55,7 +55,7 @@ async def test_endpoint_exports_all_metrics(tmp_path: Path) -> None:
     for metric in METRICS:
         assert f"# TYPE {metric.full_name} {metric.kind}\n" in page
     assert 'gossipcache_members{state="alive"} 1.0\n' in page
-    assert "gossipcache_pieces_bad_total 0.0\n" in page
+    assert "gossipcache_pieces_rejected_total 0.0\n" in page
     assert "process_resident_memory_bytes" in page
     if shutil.which("promtool") is not None:
         check = subprocess.run(  # noqa: ASYNC221
@@ -77,14 +77,17 @@ async def test_metrics_listener_serves_no_other_routes(tmp_path: Path, path: str
 def test_histogram_buckets_are_cumulative() -> None:
     metrics = Metrics()
     for seconds in (0.001, 0.002, 5000.0):
-        metrics.observe("verb_seconds", seconds, verb="stat", result="ok")
+        metrics.observe("command_duration_seconds", seconds, command="stat", result="ok")
     page, content_type = render_metrics(metrics, "")
     assert content_type.startswith("text/plain")
-    lines = [line for line in page.decode().splitlines() if "verb_seconds" in line]
-    labels = 'result="ok",verb="stat"'
+    lines = [line for line in page.decode().splitlines() if "command_duration_seconds" in line]
+    labels = 'command="stat",result="ok"'
     for bound, count in (("0.001", 1), ("0.003", 2), ("1000", 2), ("+Inf", 3)):
-        assert f'gossipcache_verb_seconds_bucket{{le="{bound}",{labels}}} {count}.0' in lines
-    assert f"gossipcache_verb_seconds_count{{{labels}}} 3.0" in lines
+        assert (
+            f'gossipcache_command_duration_seconds_bucket{{command="stat",le="{bound}",result="ok"}} {count}.0'
+            in lines
+        )
+    assert f"gossipcache_command_duration_seconds_count{{{labels}}} 3.0" in lines
 
 
 def test_prometheus_client_is_imported_lazily() -> None:

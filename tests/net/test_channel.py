@@ -231,7 +231,7 @@ async def test_unsolicited_or_wrong_size_piece_is_protocol_error(
         await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(ProtocolError):
             await channel.receive()
-        assert child.metrics.value("link_rejected", reason="piece") == 1
+        assert child.metrics.value("connections_rejected", reason="piece") == 1
 
 
 async def test_cancelling_send_piece_aborts_channel() -> None:

@@ -159,7 +159,7 @@ async def test_truncated_handshake_times_out(autojump_clock: object) -> None:
             secured = await connect_as_member(node, ATTACKER, raw=raw)
             await secured.send_all(UPGRADE[:length])
             await read_to_end(secured)
-        assert node.metrics.value("link_rejected", reason="timeout") == 7
+        assert node.metrics.value("connections_rejected", reason="timeout") == 7
         await assert_serving(node, honest)
 
 
@@ -190,7 +190,7 @@ async def test_idle_handshake_flood_does_not_lock_out_members() -> None:
         idle_streams = [await network.dial(node.address) for _ in range(90)]
         await assert_serving(node, honest)
         assert await read_to_end(idle_streams[0]) == b""
-    assert node.metrics.value("link_rejected", reason="crowd") == 27
+    assert node.metrics.value("connections_rejected", reason="handshake_limit") == 27
 
 
 async def test_authenticated_connection_frees_its_handshake_slot() -> None:
@@ -200,7 +200,11 @@ async def test_authenticated_connection_frees_its_handshake_slot() -> None:
         for _ in range(2):
             await assert_serving(node, honest)
             await assert_serving(node, other)
-        assert honest.metrics.value("link_opened") == other.metrics.value("link_opened") == 1
+        assert (
+            honest.metrics.value("connections_opened")
+            == other.metrics.value("connections_opened")
+            == 1
+        )
 
 
 # Malicious members
@@ -237,7 +241,7 @@ async def test_invalid_envelope_closes_connection(case: str) -> None:
             with pytest.raises(ConnectionClosed), trio.fail_after(5):
                 await socket.get_message()
         await assert_serving(node, honest)
-        assert node.metrics.value("link_ended", error="protocol") == 1
+        assert node.metrics.value("connection_errors", error="protocol") == 1
 
 
 async def test_peer_with_own_key_is_disconnected() -> None:
@@ -272,7 +276,7 @@ async def test_notifications_over_concurrency_limit_are_dropped() -> None:
             await socket.send_message(cbor2.dumps(request, canonical=True))
             with trio.fail_after(20):
                 await socket.get_message()
-        assert node.metrics.value("link_dropped", reason="notices") == 10
+        assert node.metrics.value("rpc_messages_dropped", reason="notification_queue_full") == 10
         await assert_serving(node, honest)
 
 
@@ -303,8 +307,8 @@ async def test_connection_limit_evicts_from_node_with_most_connections() -> None
         for _ in range(4):
             await stack.enter_async_context(open_member_websocket(node))
         await assert_serving(node, honest)
-        assert node.metrics.value("link_displaced") == 1
-        assert honest.metrics.value("link_opened") == 1
+        assert node.metrics.value("connections_evicted") == 1
+        assert honest.metrics.value("connections_opened") == 1
 
 
 async def test_each_connection_over_limit_evicts_different_connection() -> None:
@@ -330,7 +334,7 @@ async def test_each_connection_over_limit_evicts_different_connection() -> None:
         await trio.testing.wait_all_tasks_blocked(0.01)
         for client in (honest, other):
             await assert_serving(node, client)
-        assert node.metrics.value("link_displaced") == 2
+        assert node.metrics.value("connections_evicted") == 2
         assert len(node.pool._connections) == 4
         ended.set()
 
@@ -368,7 +372,7 @@ async def test_peer_that_never_reads_cannot_exhaust_memory() -> None:
         await assert_serving(node, honest)
         # The node stops running handlers once the socket buffers and call slots are full.
         assert len(node.received) < 600
-        assert node.metrics.value("link_dropped", reason="busy") > 400
+        assert node.metrics.value("rpc_messages_dropped", reason="busy") > 400
 
 
 class UncancellableRequest(Message, frozen=True, kw_only=True, tag="test_uncancellable"):

@@ -28,9 +28,9 @@ async def test_idle_connection_is_closed_and_reopened_on_demand(autojump_clock: 
     async with run_nodes(one, two, network=network):
         await one.echo(two)
         await trio.sleep(100)
-        assert two.metrics.value("link_opened") == 1
+        assert two.metrics.value("connections_opened") == 1
         await one.echo(two)
-        assert two.metrics.value("link_opened") == 2
+        assert two.metrics.value("connections_opened") == 2
     assert one.refused == two.refused == []
 
 
@@ -42,10 +42,10 @@ async def test_notifications_reset_idle_timeout(
         for _ in range(10):
             await one.pool.notify(two.node_id, EchoRequest(text="update"))
             await trio.sleep(40)
-        assert two.metrics.value("link_opened") == 1
+        assert two.metrics.value("connections_opened") == 1
         await trio.sleep(60)
         await one.echo(two)
-        assert two.metrics.value("link_opened") == 2
+        assert two.metrics.value("connections_opened") == 2
 
 
 async def test_long_request_prevents_idle_timeout(autojump_clock: object) -> None:
@@ -59,7 +59,7 @@ async def test_long_request_prevents_idle_timeout(autojump_clock: object) -> Non
         nursery.start_soon(wait)
         await trio.sleep(150)
         await one.echo(two)
-        assert two.metrics.value("link_opened") == 1
+        assert two.metrics.value("connections_opened") == 1
 
 
 async def test_half_open_connection_is_detected(autojump_clock: object) -> None:
@@ -247,7 +247,7 @@ async def test_idle_connection_sends_no_pings(autojump_clock: object) -> None:
         sent = [len(end.sent) for end in network.streams[0]]
         await trio.sleep(55)
         assert [len(end.sent) for end in network.streams[0]] == sent
-        assert two.metrics.value("link_opened") == 1
+        assert two.metrics.value("connections_opened") == 1
 
 
 async def test_pings_during_long_request_follow_keepalive_interval(

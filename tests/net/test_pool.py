@@ -53,7 +53,9 @@ async def test_connection_carries_requests_in_both_directions() -> None:
     async with run_nodes(one, two):
         assert await one.echo(two, "hello") == "HELLO"
         assert await two.echo(one, "back") == "BACK"
-        assert one.metrics.value("link_opened") == two.metrics.value("link_opened") == 1
+        assert (
+            one.metrics.value("connections_opened") == two.metrics.value("connections_opened") == 1
+        )
 
 
 async def test_concurrent_requests_share_one_dial() -> None:
@@ -68,7 +70,7 @@ async def test_concurrent_requests_share_one_dial() -> None:
             for number in range(100):
                 nursery.start_soon(send_request, number)
         assert responses == {number: f"N{number}" for number in range(100)}
-        assert two.metrics.value("link_opened") == 1
+        assert two.metrics.value("connections_opened") == 1
 
 
 async def test_simultaneous_dials_from_both_sides_succeed() -> None:
@@ -146,7 +148,7 @@ async def test_finished_handlers_release_their_slots(
             await one.pool.notify(two.node_id, EchoRequest(text="update"))
             assert await one.echo(two, "hi") == "HI"
     assert two.received == ["hi", "update", "hi"] * 3
-    assert two.metrics.value("link_handler_errors") == 6
+    assert two.metrics.value("rpc_handler_errors") == 6
 
 
 async def test_peer_over_signature_limit_is_rejected() -> None:
@@ -236,16 +238,16 @@ async def test_address_change_replaces_stale_connections() -> None:
     async with run_nodes(one, two):
         for lose in losses:
             await one.echo(two)
-            opened = one.metrics.value("link_opened")
+            opened = one.metrics.value("connections_opened")
             # Neither call matches a connection: the first names us, the second changes nothing.
             one.pool.on_peer_address_changed(one.node_id, "10.0.0.9")
             one.pool.on_peer_address_changed(two.node_id, LOCALHOST.host)
             assert await one.echo(two, "same") == "SAME"
-            assert one.metrics.value("link_opened") == opened
+            assert one.metrics.value("connections_opened") == opened
             lose()
             await trio.testing.wait_all_tasks_blocked(0.01)
             assert await one.echo(two, "new") == "NEW"
-            assert one.metrics.value("link_opened") == opened + 1
+            assert one.metrics.value("connections_opened") == opened + 1
 
 
 async def test_revocation_closes_only_revoked_nodes_connections() -> None:
@@ -275,12 +277,12 @@ async def test_revocation_closes_only_revoked_nodes_connections() -> None:
             one.pool.close_unauthorized()
             with trio.fail_after(5), pytest.raises(trio.EndOfChannel):
                 await channel.receive()
-        assert one.metrics.value("link_revoked") == 2
+        assert one.metrics.value("connections_revoked") == 2
         with pytest.raises(NotPermitted) as refused:
             await revoked.echo(one)
         assert "gossipcache join" in refused.value.hint
         assert await other.echo(one, "still here") == "STILL HERE"
-        assert other.metrics.value("link_opened") == 1
+        assert other.metrics.value("connections_opened") == 1
 
 
 async def test_node_revoked_during_handshake_is_rejected(
@@ -354,7 +356,7 @@ async def test_request_is_retried_after_graceful_close(
             for scope in two.pool._connections:
                 scope.cancel()
         assert two.received == ["first", "second"]
-        assert one.metrics.value("link_opened") == 2
+        assert one.metrics.value("connections_opened") == 2
     assert one.refused == []
 
 
@@ -445,7 +447,7 @@ async def test_seed_connection_is_reused() -> None:
             )
             assert (peer.node_id, response.text) == (two.node_id, "X")
         assert await one.echo(two) == "HI"
-        assert two.metrics.value("link_opened") == 1
+        assert two.metrics.value("connections_opened") == 1
 
 
 async def test_outbound_dial_is_exempt_from_inbound_limit(
@@ -468,12 +470,12 @@ async def test_remaining_connection_is_used_when_other_closes() -> None:
         assert two.address is not None
         await one.echo(two)
         await one.pool.request_address(two.address, EchoRequest(text="x"), EchoResponse, 5)
-        assert one.metrics.value("link_opened") == 2
+        assert one.metrics.value("connections_opened") == 2
         next(iter(one.pool._connections)).cancel()
         await trio.testing.wait_all_tasks_blocked(0.01)
         for client, server in ((one, two), (two, one)):
             assert await client.echo(server) == "HI"
-        assert one.metrics.value("link_opened") == 2
+        assert one.metrics.value("connections_opened") == 2
 
 
 async def test_duplicate_key_error_closes_connection() -> None:
@@ -482,7 +484,7 @@ async def test_duplicate_key_error_closes_connection() -> None:
         with pytest.raises(DuplicateNodeKey):
             await one.echo(two, "copy")
         assert await two.echo(one) == "HI"
-        assert two.metrics.value("link_opened") == 2
+        assert two.metrics.value("connections_opened") == 2
 
 
 @pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
@@ -519,7 +521,7 @@ async def test_closed_connection_releases_its_slot(
             for scope in one.pool._connections:
                 scope.cancel()
             await trio.testing.wait_all_tasks_blocked(0.01)
-        assert two.metrics.value("link_opened") == 3
+        assert two.metrics.value("connections_opened") == 3
 
 
 async def test_non_websocket_response_is_protocol_error() -> None:
@@ -609,7 +611,7 @@ async def test_silent_connection_is_dropped(autojump_clock: object) -> None:
     async with run_nodes(one):
         async with await dial(one) as stream:
             assert await stream.receive_some() == b""
-        assert one.metrics.value("link_rejected", reason="timeout") == 1
+        assert one.metrics.value("connections_rejected", reason="timeout") == 1
 
 
 @pytest.mark.parametrize("kind", ["control", "pieces"])
@@ -639,6 +641,6 @@ async def test_unexpected_exception_closes_only_affected_connection(
             next(reversed(one.pool._connections)).cancel()
             await trio.testing.wait_all_tasks_blocked(0.01)
         assert await one.echo(other) == "HI"
-        assert one.metrics.value("link_opened") == (2 if kind == "control" else 1)
-    assert one.metrics.value("background_bugs") == 1
+        assert one.metrics.value("connections_opened") == (2 if kind == "control" else 1)
+    assert one.metrics.value("background_internal_errors") == 1
     bugs.clear()

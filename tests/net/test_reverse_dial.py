@@ -262,7 +262,7 @@ async def test_reverse_dial_notification_requires_scheduler_role(
         peer = Peer(topology.client.node_id, b"", frozenset({"peer"}), 1, target.address)
         with pytest.raises(NotPermitted, match="only a scheduler"):
             await dialler.pool._on_dial_node(peer, notification)
-        assert target.metrics.value("link_opened") == 0
+        assert target.metrics.value("connections_opened") == 0
 
 
 async def test_reverse_dial_requests_are_rate_limited(
@@ -312,5 +312,5 @@ async def test_unsolicited_reverse_channel_is_closed() -> None:
         assert one.address is not None
         with trio.fail_after(TEST_TIMEOUT_S):
             await two.pool._serve_reverse_channel(one.node_id, one.address)
-            while not one.metrics.value("link_ended", error="protocol"):
+            while not one.metrics.value("connection_errors", error="protocol"):
                 await trio.testing.wait_all_tasks_blocked(0.001)

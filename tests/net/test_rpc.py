@@ -72,7 +72,7 @@ def test_cancelled_call_holds_slot_until_finished() -> None:
 def test_unknown_notification_is_dropped() -> None:
     rpc = make_protocol()
     notification = RpcNotification(body={"t": "future_message_type"})
-    assert rpc.receive(encode(notification)) == [MessageDropped("message")]
+    assert rpc.receive(encode(notification)) == [MessageDropped("malformed")]
     assert isinstance(rpc.receive(encode_request(1))[0], RequestReceived)
 
 
@@ -111,7 +111,7 @@ def test_outbound_call_limit_is_enforced_and_released(
         (response,) = server.send_response(first, EchoResponse(text="y"))
         assert isinstance(response, SendData)
         assert client.receive(response.data) == [ResponseReceived(first, EchoResponse(text="y"))]
-        assert client.receive(response.data) == [MessageDropped("late_answer")]
+        assert client.receive(response.data) == [MessageDropped("late_response")]
         assert client.has_active_calls
         assert isinstance(client.cancel_request(second)[0], SendData)
         assert client.cancel_request(first) == []

@@ -29,7 +29,7 @@ async def test_messages_over_byte_rate_are_throttled(
         for throttled in range(4):
             await far.send_all(encode_frame(bytes(950)))
             assert await stream.receive_message() == bytes(950)
-            assert metrics.value("link_throttled") == throttled
+            assert metrics.value("connections_throttled") == throttled
         nursery.cancel_scope.cancel()
     assert trio.current_time() - started_at > 2.8
 

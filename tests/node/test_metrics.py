@@ -35,9 +35,9 @@ def test_histograms_record_command_and_first_byte_latency() -> None:
 
         await world.run_on("n1", read_twice)
         timed = world.node("n0").metrics.histograms
-        assert sum(timed["verb_seconds", "import", "ok"].counts) == 1
+        assert sum(timed["command_duration_seconds", "import", "ok"].counts) == 1
         timed = world.node("n1").metrics.histograms
-        assert sum(timed["verb_seconds", "stat", "not_found"].counts) == 1
+        assert sum(timed["command_duration_seconds", "stat", "not_found"].counts) == 1
         assert sum(timed["first_byte_seconds",].counts) == 1
         assert 0 < timed["first_byte_seconds",].sum_s < 1
 
@@ -68,7 +68,7 @@ def test_gauge_counts_under_replicated_tasks() -> None:
         nodes = [world.node(name) for name in ("n0", "n1")]
 
         def short() -> float:
-            return sum(node.metrics.gauges["tasks_short_of_copies",] for node in nodes)
+            return sum(node.metrics.gauges["tasks_under_replicated",] for node in nodes)
 
         await world.wait_for("reviewed", lambda: True, 100.0)
         assert short() == 0

@@ -96,7 +96,7 @@ def test_accusation_with_forged_accuser_is_rejected() -> None:
             push = accusation_of(liar, seen(cluster, "n0"), "dead", cluster.node_id(other))
             await cluster.tell(liar.name, push)
         await trio.sleep(2.0)
-        assert cluster.metric("gossip_forged") >= 2
+        assert cluster.metric("gossip_invalid_signatures") >= 2
         assert cluster.states("n0") == {"alive"}
 
     governed(test)
@@ -129,7 +129,7 @@ def test_stolen_credentials_are_useless_without_private_key() -> None:
         await cluster.world.start(thief.name)
         await trio.sleep(20.0)
         assert cluster.states(thief.name) == {"unknown"}
-        assert cluster.metric("link_handshake_failed", error="other_cluster") > 0
+        assert cluster.metric("handshake_failures", error="other_cluster") > 0
 
     governed(test)
 
@@ -161,7 +161,7 @@ def test_unadmitted_node_cannot_join() -> None:
         await cluster.world.start(stranger.name)
         await trio.sleep(20.0)
         assert cluster.states(stranger.name) == {"unknown"}
-        assert cluster.metric("link_handshake_failed", error="other_cluster") > 0
+        assert cluster.metric("handshake_failures", error="other_cluster") > 0
 
     governed(test)
 
@@ -201,7 +201,7 @@ def test_accusations_from_unadmitted_keys_are_ignored() -> None:
             await trio.sleep(0.2)
             states |= cluster.states("n0")
         assert states == {"alive"}
-        assert cluster.metric("members_unadmitted") > 0
+        assert cluster.metric("members_unauthorized") > 0
 
     governed(test)
 

@@ -57,14 +57,14 @@ async def send(datagram: SendDatagram, node: SimNode) -> None:
 def test_invalid_member_records_exhaust_signature_budget() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
-        before = cluster.metric("gossip_forged")
+        before = cluster.metric("gossip_invalid_signatures")
         for page in range(20):
             push = SyncPush(records=void(liar, 100, 100 * page), accusations=())
             await cluster.tell(liar.name, push, ["n0"])
         assert isinstance(
             await cluster.ask(liar.name, "n0", TcpPingRequest(), TcpPingResponse), Busy
         )
-        checked = cluster.metric("gossip_forged") - before
+        checked = cluster.metric("gossip_invalid_signatures") - before
         assert VOIDS <= checked < VOIDS + 2 * SIGNATURE_CHECKS_PER_S / INVALID_SIGNATURE_COST
         # Other members are unaffected, and the attacker's budget refills over time.
         assert isinstance(
@@ -82,7 +82,7 @@ def test_invalid_member_records_exhaust_signature_budget() -> None:
 def test_invalid_gossip_datagrams_exhaust_signature_budget() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
-        before = cluster.metric("gossip_forged")
+        before = cluster.metric("gossip_invalid_signatures")
         for page in range(VOIDS):
             gossip = Gossip(
                 cluster_id=liar.cluster.cluster_id,
@@ -92,9 +92,9 @@ def test_invalid_gossip_datagrams_exhaust_signature_budget() -> None:
             datagram = SendDatagram(Address(cluster.world.machines["n0"].ip, PORT), gossip)
             await cluster.world.run_on(liar.name, partial(send, datagram))
         await trio.sleep(0.5)
-        checked = cluster.metric("gossip_forged") - before
+        checked = cluster.metric("gossip_invalid_signatures") - before
         assert VOIDS <= checked < 2 * VOIDS
-        assert cluster.metric("gossip_unchecked") > 0
+        assert cluster.metric("gossip_rate_limited") > 0
         await trio.sleep(20.0)
         await cluster.until_on_ring([*cluster.honest, liar.name])
 

@@ -49,7 +49,7 @@ def test_revocation_is_immediate_and_permanent() -> None:
         await cluster.world.export(fourth.name, CID)  # Opens connections to the other nodes.
         await cluster.decide("n0", revoked_nodes=[fourth.identity.node_id])
         assert cluster.states(fourth.name) == {"unknown"}
-        assert cluster.metric("link_revoked") > 0
+        assert cluster.metric("connections_revoked") > 0
         await cluster.until_on_ring(["n0", "n1", "n2"])
         await restarted(cluster, fourth.name)  # Its disk is intact.
         await trio.sleep(30.0)
@@ -166,7 +166,7 @@ def test_forged_and_replayed_policies_are_ignored() -> None:
         await cluster.tell(liar.name, own)
         await cluster.tell(liar.name, old)
         await trio.sleep(5.0)
-        assert cluster.metric("decisions_forged") == len(cluster.honest)
+        assert cluster.metric("policy_invalid_signatures") == len(cluster.honest)
         assert cluster.numbers() == {3}
 
     governed(test)

@@ -42,7 +42,7 @@ def announce(holder: Identity, replica: NodeId, *held: AnnouncedTask) -> Announc
 def test_member_record_with_invalid_address_is_rejected(target: Target, host: str) -> None:
     liar = key(1)
     record = member_record(liar, Address(host, 1))
-    before = target.victim.metric("gossip_forged")
+    before = target.victim.metric("gossip_invalid_signatures")
 
     async def push() -> None:
         async with linked(liar, target.victim) as (pool, victim):
@@ -52,13 +52,13 @@ def test_member_record_with_invalid_address_is_rejected(target: Target, host: st
                 await pool.request(victim, announce(liar, victim), AnnounceResponse, 5.0)
 
     trio.run(push)
-    assert target.victim.metric("gossip_forged") == before + 1
+    assert target.victim.metric("gossip_invalid_signatures") == before + 1
     target.victim.expect_members(2)
 
 
 def test_member_name_with_control_characters_is_rejected(target: Target) -> None:
     liar = key(2)
-    before = target.victim.metric("gossip_forged")
+    before = target.victim.metric("gossip_invalid_signatures")
     names = ("\x1b[2J", "two\nlines", "\u202e")
     records = tuple(member_record(liar, Address("127.0.0.1", 9), name) for name in names)
 
@@ -69,7 +69,7 @@ def test_member_name_with_control_characters_is_rejected(target: Target) -> None
                 await pool.request(victim, announce(liar, victim), AnnounceResponse, 5.0)
 
     trio.run(push)
-    assert target.victim.metric("gossip_forged") == before + 3
+    assert target.victim.metric("gossip_invalid_signatures") == before + 3
     target.victim.expect_members(2)
 
 
@@ -97,7 +97,7 @@ def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
 
 def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
     holder = Identity(target.friend.home.ensure_node_seed())
-    before = target.victim.metric("announcements_forged")
+    before = target.victim.metric("announcement_invalid_signatures")
 
     async def relay() -> None:
         async with linked(key(4), target.victim) as (pool, victim):
@@ -105,4 +105,4 @@ def test_replica_rejects_announcement_when_another_node_signed_it(target: Target
                 await pool.request(victim, announce(holder, victim), AnnounceResponse, LIMIT_S)
 
     trio.run(relay)
-    assert target.victim.metric("announcements_forged") == before + 1
+    assert target.victim.metric("announcement_invalid_signatures") == before + 1

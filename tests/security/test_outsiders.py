@@ -125,10 +125,10 @@ def known_to(node: Node) -> dict[tuple[str, ...], int]:
 
 
 def shoot_at_port(node: Node, port: int, datagram: bytes) -> None:
-    before = node.metric("datagrams_unsealed")
+    before = node.metric("datagram_decrypt_failures")
     with udp() as sender:
         sender.sendto(datagram, ("127.0.0.1", port))
-    wait_until(lambda: node.metric("datagrams_unsealed") > before, "the datagram is judged")
+    wait_until(lambda: node.metric("datagram_decrypt_failures") > before, "the datagram is judged")
 
 
 @pytest.mark.parametrize("others", [None, FakeCluster("another")], ids=["none", "another"])
@@ -177,15 +177,15 @@ def test_unauthenticated_datagrams_are_dropped_and_counted(sealed: Sealed) -> No
     cluster_id = sealed.cluster.cluster_id
     record = member_record(STRANGER, Address("127.0.0.1", 9), cluster_id=cluster_id)
     plain = gossip(STRANGER, record, cluster_id=cluster_id)
-    before = sealed.one.metric("datagrams_unsealed")
+    before = sealed.one.metric("datagram_decrypt_failures")
     for_another = boxes(STRANGER).encrypt_datagram(plain, key_of(sealed.two))
     bent = bytearray(sealed.tap.datagrams[0])
     bent[-1] ^= 1
     shoot(sealed.one, plain, for_another, bytes(bent), b"", b"x" * 80)
-    assert sealed.one.metric("datagrams_unsealed") == before + 5
-    refused = sealed.one.metric("members_unadmitted")
+    assert sealed.one.metric("datagram_decrypt_failures") == before + 5
+    refused = sealed.one.metric("members_unauthorized")
     shoot(sealed.one, boxes(STRANGER).encrypt_datagram(plain, key_of(sealed.one)))
-    assert sealed.one.metric("members_unadmitted") == refused + 1
+    assert sealed.one.metric("members_unauthorized") == refused + 1
     sealed.one.expect_members(2)
 
 

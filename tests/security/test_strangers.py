@@ -117,7 +117,7 @@ def test_udp_port_survives_malformed_datagrams(target: Target, what: str, is_sea
 
 
 def test_dropped_datagrams_are_counted(target: Target) -> None:
-    counted = ("datagrams_unsealed", "datagrams_malformed", "gossip_foreign")
+    counted = ("datagram_decrypt_failures", "datagrams_malformed", "gossip_cluster_mismatches")
     before = {name: target.victim.metric(name) for name in counted}
     sealing, receiver = boxes(STRANGER), key_of(target.victim)
     shoot(

@@ -34,7 +34,7 @@ async def test_a_loop_that_fails_runs_again_after_growing_pauses(
     pauses = [later - earlier for earlier, later in pairwise(begun_at)]
     assert pauses == [1, 2, 4, 8, 16, 32, MAX_RESTART_DELAY_S, MAX_RESTART_DELAY_S]
     assert begun_at[0] == start
-    assert metrics.value("background_refusals") == 8
+    assert metrics.value("background_errors") == 8
 
 
 def test_a_node_that_its_cluster_admits_no_more_has_no_bug(
@@ -43,7 +43,7 @@ def test_a_node_that_its_cluster_admits_no_more_has_no_bug(
     metrics = Metrics()
     with log_errors(metrics, "looking after deletions"):
         raise NotPermitted("the certificate was replaced")
-    assert metrics.value("background_bugs") == 0
+    assert metrics.value("background_internal_errors") == 0
     assert "looking after deletions stopped (the certificate was replaced" in caplog.text
 
 
@@ -75,7 +75,7 @@ async def test_a_bug_is_an_error_in_the_log_and_ends_nothing_else(bugs: list[str
         for number in range(3):
             nursery.start_soon(run_and_log_errors, metrics, "some work", work, number)
     assert sorted(done) == [0, 2]
-    assert metrics.value("background_bugs") == 1
+    assert metrics.value("background_internal_errors") == 1
     assert "ValueError: planted" in bugs.pop()
 
 

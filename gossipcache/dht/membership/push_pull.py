@@ -187,7 +187,7 @@ class PushPull:
                 self._mark_own_address(target)
         except GossipcacheError as error:
             if not isinstance(target, Address):
-                self._metrics.count("syncs_failed")
+                self._metrics.count("member_sync_failures")
             self._record_failure(seed or target, error)
         finally:
             self._in_flight.discard(target)
@@ -221,7 +221,7 @@ class PushPull:
                 if response.until and response.until <= start:
                     raise ProtocolError("push/pull range cursor did not advance")
                 start = response.until or None
-            self._metrics.count("syncs_done")
+            self._metrics.count("member_syncs")
             return
         raise TimedOut(f"push/pull timed out after {SYNC_TOTAL_TIMEOUT_S:g} s")
 

@@ -152,7 +152,7 @@ class DatagramTransport:
             if isinstance(message, Gossip) and message.sender != derive_node_id(key):
                 raise IntegrityError("datagram sender does not match its key")
         except IntegrityError:
-            self._metrics.count("datagrams_unsealed")
+            self._metrics.count("datagram_decrypt_failures")
         except ProtocolError:
             self._metrics.count("datagrams_malformed")
         else:

@@ -119,7 +119,7 @@ class MembershipState:
         try:
             member = self._verifier.verify_record(record)
         except NotPermitted:
-            self._metrics.count("members_unadmitted")
+            self._metrics.count("members_unauthorized")
             return
         if current is None:
             self._add_member(member, now, rebroadcast)
@@ -287,7 +287,7 @@ class MembershipState:
 
     def _remove_revoked(self, current: Member) -> None:
         node = current.node_id
-        self._metrics.count("members_expelled")
+        self._metrics.count("members_revoked")
         self._timers.cancel(("suspicion", node))
         self._timers.cancel(("forget", node))
         self.queue.discard(node)
@@ -318,7 +318,7 @@ class MembershipState:
             and self._members_per_invite[member.invite] >= _MAX_FRACTION_PER_INVITE * max_members
         )
         if is_invite_full or len(self.table) >= max_members:
-            self._metrics.count("members_refused")
+            self._metrics.count("members_over_limit")
             return
         self._store_member(member)
         self.table.add_probe_target(member.node_id)

@@ -150,7 +150,7 @@ class SwimCore:
         """Handle a decrypted and decoded datagram."""
         sender = NodeId(message.sender)
         if message.cluster_id != self._cluster_id:
-            self._metrics.count("gossip_foreign")
+            self._metrics.count("gossip_cluster_mismatches")
             return []
         if sender == self.table.me.node_id:
             return []
@@ -424,7 +424,7 @@ class SwimCore:
         )
         for item in items:
             if is_throttled:
-                self._metrics.count("gossip_unchecked")
+                self._metrics.count("gossip_rate_limited")
                 return
             count_before = self._verifier.verify_count
             try:
@@ -434,7 +434,7 @@ class SwimCore:
                     self.state.apply_accusation(item, now)
                 cost = self._verifier.verify_count - count_before
             except (IntegrityError, ProtocolError):
-                self._metrics.count("gossip_forged")
+                self._metrics.count("gossip_invalid_signatures")
                 cost = INVALID_SIGNATURE_COST
             if cost and sender is not None:
                 self._verify_limiter.charge(self._get_rate_limit_key(sender), cost, now)

@@ -40,7 +40,7 @@ class WriteAheadLog:
         try:
             await self._env.workers.run(self._load_journal)
         except IntegrityError:
-            self._metrics.count("record_journals_damaged")
+            self._metrics.count("record_journal_corruptions")
             await self._env.workers.run(self._load_journal)
 
     def _load_journal(self) -> None:

@@ -239,9 +239,9 @@ class Room:
             # `note_need` change the record.
             request = DeleteRequest(task, timeout_s=DELETE_S)
             await delete(self._node.services, request, record.version)
-            self._node.metrics.count("gateway_contents_released")
+            self._node.metrics.count("gateway_blobs_collected")
         except GossipcacheError:  # For example, only its publisher may delete it.
-            self._node.metrics.count("gateway_releases_failed")
+            self._node.metrics.count("gateway_gc_failures")
 
     async def is_needed(
         self,

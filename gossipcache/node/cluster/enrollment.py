@@ -78,7 +78,7 @@ class EnrollmentServer:
             try:
                 response = await self._handle_request(request)
             except GossipcacheError as error:
-                self._metrics.count("newcomers_refused")
+                self._metrics.count("enrollments_rejected")
                 is_busy = isinstance(error, Busy | NotReady)
                 response = HandshakeRefusal(
                     code="busy" if is_busy else "not_permitted", message=error.message[:256]
@@ -119,7 +119,7 @@ class EnrollmentServer:
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(signed.key, roles, token.invite)
         )
-        self._metrics.count("newcomers_admitted")
+        self._metrics.count("enrollments_accepted")
         assert trust.signed_keys is not None
         assert trust.signed_policy is not None
         return EnrollmentResponse(

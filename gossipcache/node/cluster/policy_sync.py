@@ -179,7 +179,7 @@ class PolicyService:
         if not self.trust.apply_update(signing_keys, policy):
             return False
         self._merge_revocations(before)
-        self._metrics.count("decisions_enacted")
+        self._metrics.count("policy_updates")
         self._on_change()
         self._broadcast_needed.set()
         self._policy_changed.set()
@@ -228,7 +228,7 @@ class PolicyService:
                 with suppress(GossipcacheError):
                     await self._fetch_policy(node)
         if number > self.trust.policy_number:
-            self._metrics.count("decisions_missed")
+            self._metrics.count("policy_fetch_failures")
             raise NotReady(f"cannot fetch policy {number} from other members")
 
     async def _fetch_policy(self, node: NodeId) -> None:
@@ -266,7 +266,7 @@ class PolicyService:
         try:
             await self.apply_update(message.signing_keys, message.policy)
         except (IntegrityError, ProtocolError):
-            self._metrics.count("decisions_forged")
+            self._metrics.count("policy_invalid_signatures")
             raise
 
     # Distributing the signing key

@@ -459,7 +459,7 @@ async def shown_copies(services: NodeContext, task_id: TaskId, count: int) -> li
         except GossipcacheError:
             return
         if answer.digest != _digest(question, node, parts):
-            services.metrics.count("copies_not_shown")
+            services.metrics.count("storage_proof_failures")
         elif len(shown) < count:
             shown.append(node)
             if len(shown) == count:

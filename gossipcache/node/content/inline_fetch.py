@@ -269,10 +269,10 @@ class Question:
         metrics = self._services.metrics
         tree = proven_tree(signed, content.data)
         if tree is None:
-            metrics.count("contents_bad")
+            metrics.count("inline_files_rejected")
             return None
-        metrics.count("contents_received")
-        metrics.count("content_received_bytes", len(content.data))
+        metrics.count("inline_files_received")
+        metrics.count("inline_received_bytes", len(content.data))
         return Small(signed, content.data, tree, source)
 
 
@@ -294,8 +294,8 @@ async def handle_get_contents(
                 if pace.is_limited:
                     await limits.throttle(pace, one.size)
             found = await services.env.workers.run(lambda: _read(services, stored))
-        metrics.count("contents_sent", len(found))
-        metrics.count("content_sent_bytes", sum(map(len, found.values())))
+        metrics.count("inline_files_sent", len(found))
+        metrics.count("inline_sent_bytes", sum(map(len, found.values())))
 
     def content(task_id: TaskId, one: StoredTask | None) -> InlineContentEntry:
         if one is not None and task_id in found:

@@ -241,7 +241,7 @@ async def _scrub(services: NodeContext, stored: StoredTask) -> None:
         announce(services, task_id)
     if not bad:
         return
-    services.metrics.count("pieces_rotten", len(bad))
+    services.metrics.count("pieces_corrupt", len(bad))
     fields = {"task": task_id, "pieces": len(bad)}
     _log.warning("stored pieces have rotted", extra={"fields": fields})
     if stored.complete or stored.suspect:

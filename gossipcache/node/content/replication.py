@@ -232,7 +232,7 @@ async def keep_copies(services: NodeContext) -> None:
         await for_each_concurrent(
             complete, partial(_review, services, short), limit=REVIEWS_AT_ONCE
         )
-        services.metrics.set("tasks_short_of_copies", len(short))
+        services.metrics.set("tasks_under_replicated", len(short))
         with trio.move_on_after(REVIEW_INTERVAL_S):
             await services.membership.wait_for_change(seen)
         await trio.sleep(SETTLE_S)
@@ -249,4 +249,4 @@ async def _review(services: NodeContext, short: set[TaskId], stored: StoredTask)
             if len(made.holders) < stored.copies:
                 short.add(stored.task_id)
     except GossipcacheError:
-        services.metrics.count("copy_reviews_failed")
+        services.metrics.count("replication_check_failures")

@@ -253,7 +253,7 @@ class Deliveries:
                 delivery.failure = None
             except (GossipcacheError, OSError) as error:
                 delivery.failure = normalize_error(error)
-                services.metrics.count("copies_not_kept")
+                services.metrics.count("replication_failures")
             self._end(delivery)
 
         await for_each_concurrent(tuple(deliveries), complete, limit=DOWNLOADS_AT_ONCE)

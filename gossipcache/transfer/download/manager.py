@@ -378,7 +378,7 @@ class DownloadManager:
         except Exception as error:
             outcome = unwrap_single_error(error)
             if shared.written is not None:
-                self._downloader.metrics.count("downloads_unsettled")
+                self._downloader.metrics.count("download_sync_failures")
                 fields = {"task": shared.signed.task_id, "cause": str(outcome)}
                 _log.warning("failed to sync completed download", extra={"fields": fields})
         finally:

@@ -612,7 +612,7 @@ class _DownloadRunner:
             if checked.valid:
                 self._record_piece(check)
             else:
-                self._metrics.count("pieces_bad")
+                self._metrics.count("pieces_rejected")
         except Exception as error:
             self._fail(error)
         self._dispatch(PieceChecked(check.request_id, checked.valid))

@@ -105,7 +105,7 @@ class PieceServer:
         oldest = next(iter(self._channels[greedy]))
         self._remove_channel(greedy, oldest)
         oldest.cancel()
-        self._metrics.count("piece_channels_displaced")
+        self._metrics.count("piece_channels_evicted")
         return True
 
     def _remove_channel(self, child: NodeId, scope: trio.CancelScope) -> None:

@@ -252,11 +252,11 @@ async def _inject_bad_signature(injection: Injection, fault: BadSignature) -> Hi
     accusation = forged_gossip.accuse_dead(attacker, victim)
     if third is not None:
         accusation = forged_gossip.impersonate(cluster.machines[third], accusation)
-    before = _sum_metric(injection, "gossip_forged")
+    before = _sum_metric(injection, "gossip_invalid_signatures")
     await forged_gossip.broadcast(
         cluster, attacker, (forged_gossip.forge_address(victim),), (accusation,)
     )
-    return lambda: _sum_metric(injection, "gossip_forged") - before
+    return lambda: _sum_metric(injection, "gossip_invalid_signatures") - before
 
 
 @fault_handler(ForgedSuspicion)
@@ -284,13 +284,13 @@ async def _inject_false_witnesses(injection: Injection, fault: FalseWitnesses) -
     others = [
         cluster.machines[n] for n in cluster.running_names() if n not in (fault.node, fault.victim)
     ][:2]
-    before = _sum_metric(injection, "gossip_forged")
+    before = _sum_metric(injection, "gossip_invalid_signatures")
     accusation = forged_gossip.accuse_dead(attacker, victim)
     forged = tuple(forged_gossip.impersonate(other, accusation) for other in others)
     stale = tuple(forged_gossip.accuse_dead(other, victim, before=True) for other in others)
     await forged_gossip.broadcast(cluster, attacker, (), forged)
     await forged_gossip.broadcast(cluster, attacker, (), stale)
-    return lambda: _sum_metric(injection, "gossip_forged") - before
+    return lambda: _sum_metric(injection, "gossip_invalid_signatures") - before
 
 
 @fault_handler(ForgedIncarnation)

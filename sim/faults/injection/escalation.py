@@ -55,10 +55,10 @@ async def _inject_minted_keys(injection: Injection, fault: MintedKeys) -> HitCou
             for key in keys
         ),
     )
-    before = _sum_metric(injection, "members_unadmitted")
+    before = _sum_metric(injection, "members_unauthorized")
     for target in _other_node_ids(injection, attacker):
         await cluster.run_on(fault.node, partial(_notify, target, push))
-    return lambda: _sum_metric(injection, "members_unadmitted") - before
+    return lambda: _sum_metric(injection, "members_unauthorized") - before
 
 
 @fault_handler(RivalManifest)
@@ -116,10 +116,10 @@ async def _inject_forged_policy(injection: Injection, fault: ForgedPolicy) -> Hi
     keys = cluster.node(fault.node).services.policy.trust.signed_keys
     assert keys is not None
     update = PolicyUpdate(signing_keys=keys, policy=sign_policy(forged, attacker.identity))
-    before = _sum_metric(injection, "decisions_forged")
+    before = _sum_metric(injection, "policy_invalid_signatures")
     for target in _other_node_ids(injection, attacker):
         await cluster.run_on(fault.node, partial(_notify, target, update))
-    return lambda: _sum_metric(injection, "decisions_forged") - before
+    return lambda: _sum_metric(injection, "policy_invalid_signatures") - before
 
 
 def _sum_metric(injection: Injection, metric: str) -> int:

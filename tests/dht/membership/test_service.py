@@ -426,7 +426,7 @@ async def test_node_without_admission_cannot_join(
         await nursery.start(outsider.run)
         await trio.sleep(5)
         assert [node.count_live() for node in nodes] == [2, 2]
-        assert nodes[0].metrics.value("members_unadmitted") > 0
+        assert nodes[0].metrics.value("members_unauthorized") > 0
 
 
 async def test_node_warns_when_configured_role_is_not_granted(
@@ -486,7 +486,7 @@ async def test_invalid_datagrams_are_dropped_and_counted(
         for data in (b"", b"x", bytes(500), sealed, bytes(3000)):
             await inbox.send((data, source))
         await trio.sleep(1)
-        assert nodes[0].metrics.value("datagrams_unsealed") == 3
+        assert nodes[0].metrics.value("datagram_decrypt_failures") == 3
         assert nodes[0].metrics.value("datagrams_malformed") == 2
         assert nodes[0].count_live() == 2
 
@@ -770,7 +770,7 @@ async def test_push_pull_times_out_when_pages_never_end(
         for number in (1, 2):
             with trio.fail_after(SYNC_TOTAL_TIMEOUT_S + 5):
                 await node.service._push_pull.sync(attacker.identity.node_id)
-            assert node.metrics.value("syncs_failed") == number
+            assert node.metrics.value("member_sync_failures") == number
 
 
 async def test_push_pull_aborts_when_cursor_does_not_advance(
@@ -790,7 +790,7 @@ async def test_push_pull_aborts_when_cursor_does_not_advance(
         attacker.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: stand_still}
         with trio.fail_after(1.0):
             await node.service._push_pull.sync(attacker.identity.node_id)
-        assert node.metrics.value("syncs_failed") == 1
+        assert node.metrics.value("member_sync_failures") == 1
 
 
 async def test_push_pull_rejects_wrong_sender_or_cluster(
@@ -818,7 +818,7 @@ async def test_datagrams_reach_new_node_that_reuses_live_members_address(
         await nursery.start(new.run)
         new.service.set_active()
         await wait_until(lambda: not nodes[0].service.is_alive(node_id(2)))
-        names = ("datagrams_received", "datagrams_unsealed")
+        names = ("datagrams_received", "datagram_decrypt_failures")
         before = [new.metrics.value(name) for name in names]
         await trio.sleep(20.0)
         received, lost = (

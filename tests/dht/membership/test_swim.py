@@ -600,7 +600,7 @@ def test_forged_record_is_dropped_and_counted() -> None:
     cluster.apply_effects(
         0, core.handle_datagram(make_gossip(1, records=(forged,)), SOURCE_ADDRESS, cluster.now)
     )
-    assert cluster.metrics.value("gossip_forged") == 1
+    assert cluster.metrics.value("gossip_invalid_signatures") == 1
     held = core.table.get(node_id(2))
     assert held is not None
     assert held.address == make_profile(2).address
@@ -662,7 +662,7 @@ def test_record_or_datagram_from_another_cluster_is_dropped() -> None:
         core.handle_datagram(Gossip(cluster_id=b"another!", sender=node_id(1)), SOURCE_ADDRESS, 0)
         == []
     )
-    assert cluster.metrics.value("gossip_foreign") == 1
+    assert cluster.metrics.value("gossip_cluster_mismatches") == 1
 
 
 def test_forged_accusation_is_dropped_and_counted() -> None:
@@ -674,7 +674,7 @@ def test_forged_accusation_is_dropped_and_counted() -> None:
     true = sign_accusation(identity(1), CLUSTER_ID, held.node_id, held.incarnation, "dead")
     forged = Accusation(true.subject, true.incarnation, true.verdict, node_id(2), true.signature)
     core.handle_datagram(make_gossip(1, accusations=(forged,)), SOURCE_ADDRESS, cluster.now)
-    assert cluster.metrics.value("gossip_forged") == 1
+    assert cluster.metrics.value("gossip_invalid_signatures") == 1
     assert cluster.get_state(0, 3) == "alive"
 
 
@@ -689,7 +689,7 @@ def test_signature_rate_limit_affects_only_sender_of_forgeries() -> None:
         1, accusations=(forged,) * (SIGNATURE_CHECK_BURST // INVALID_SIGNATURE_COST + 1)
     )
     core.handle_datagram(lies, make_profile(1).address, cluster.now)
-    assert cluster.metrics.value("gossip_unchecked") == 1
+    assert cluster.metrics.value("gossip_rate_limited") == 1
     newcomers = [
         make_profile(number).sign_record(identity(number), 5, "active") for number in (8, 9)
     ]
@@ -759,7 +759,7 @@ def test_member_table_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     core.merge_remote_state(records, [], cluster.now)
     assert len(core.table) == 10
-    assert cluster.metrics.value("members_refused") == 20
+    assert cluster.metrics.value("members_over_limit") == 20
 
 
 def test_one_invite_cannot_fill_member_table(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -215,7 +215,7 @@ def test_queued_copies_fail_quickly_when_holder_dies() -> None:
         assert await request_copies_then_crash(world, 200) == 0
         metrics = world.node("n1").metrics
         await world.expect_eventually(
-            "n1 has given up", lambda: metrics.value("copies_not_kept") == 200, within_s=80
+            "n1 has given up", lambda: metrics.value("replication_failures") == 200, within_s=80
         )
 
     run_in_cluster(test)

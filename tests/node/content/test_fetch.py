@@ -118,7 +118,7 @@ def test_small_file_is_fetched_inline_and_announced() -> None:
         assert result.sources[0].node == node_id(world, "n0")
         assert result.bytes_by_source == {node_id(world, "n0"): 4096}
         assert result.resumed_bytes == 0
-        assert value(world, "n0", "contents_sent") == 1
+        assert value(world, "n0", "inline_files_sent") == 1
         assert value(world, "n0", "piece_channels") == 0
         found = await world.stat("n2", "task 0")
         assert {holder.name for holder in found.holders if holder.complete} == {"n0", "n1"}
@@ -149,7 +149,7 @@ def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
             assert isinstance(outcome, ExportResult), outcome
             assert outcome.size == size
         assert read(world, "n1", "out 1") == content(1, size)
-        assert value(world, "n0", "contents_sent") == 2
+        assert value(world, "n0", "inline_files_sent") == 2
         assert value(world, "n0", "piece_channels") == 0
 
     run_in_cluster(test)
@@ -159,7 +159,7 @@ def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
         await export_one(world, "n1", 0)
-        assert value(world, "n0", "contents_sent") == 0
+        assert value(world, "n0", "inline_files_sent") == 0
         assert value(world, "n0", "piece_channels") > 0
 
     run_in_cluster(test)
@@ -176,7 +176,7 @@ def test_batch_export_fetches_inline_from_holder() -> None:
         assert [read(world, "n4", f"out {one}") for one in (0, 99, 199)] == [
             content(one) for one in (0, 99, 199)
         ]
-        assert value(world, "n0", "contents_sent") == 200
+        assert value(world, "n0", "inline_files_sent") == 200
         assert value(world, "n0", "piece_channels") == 0
         announced = world.node("n4").services.announcer
         await trio.sleep(1.0)
@@ -195,8 +195,8 @@ def test_corrupt_inline_content_is_discarded() -> None:
         for outcome in await export_all(world, "n2", 3):
             assert isinstance(outcome, ExportResult), outcome
         assert [read(world, "n2", f"out {one}") for one in range(3)] == list(map(content, range(3)))
-        assert value(world, "n1", "contents_bad") == 1
-        assert value(world, "n2", "contents_bad") >= 2
+        assert value(world, "n1", "inline_files_rejected") == 1
+        assert value(world, "n2", "inline_files_rejected") >= 2
         for machine in ("n1", "n2"):
             store = world.node(machine).services.store
             assert not [store.verify(task.task_id) for task in store.tasks() if not task.complete]
@@ -222,7 +222,7 @@ def test_inline_content_for_another_manifest_is_ignored() -> None:
 
         answering(world, "n0", of_old)
         await export_one(world, "n1", 0)
-        assert value(world, "n1", "contents_bad") == 0
+        assert value(world, "n1", "inline_files_rejected") == 0
         assert value(world, "n0", "piece_channels") > 0
 
     run_in_cluster(test)
@@ -274,7 +274,7 @@ def test_inline_fetch_falls_back_to_another_holder() -> None:
         answering(world, "n0", never)
         for number in range(8):
             await export_one(world, "n1", number)
-        assert value(world, "n1", "contents_received") == 8
+        assert value(world, "n1", "inline_files_received") == 8
 
     run_in_cluster(test)
 

@@ -39,7 +39,7 @@ def test_background_scrub_repairs_corruption(is_readable: bool, bad: int) -> Non
         else:
             disk.fail_next("read")
         await trio.sleep(150.0)
-        assert node.metrics.value("pieces_rotten") == bad
+        assert node.metrics.value("pieces_corrupt") == bad
         assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
 
     run_in_cluster(test, store=StoreConfig(scrub_age_s=100.0, gc_interval_s=10.0))

@@ -144,7 +144,7 @@ async def test_deletion_fails_all_consumers(bench: Bench, autojump_clock: MockCl
         for joined in (one, other):
             with pytest.raises(TaskNotFound):
                 await joined.wait_for_piece(20)
-    assert bench.child.metrics.value("downloads_unsettled") == 0
+    assert bench.child.metrics.value("download_sync_failures") == 0
 
 
 async def test_join_rejects_other_generation_during_download(
@@ -260,7 +260,7 @@ async def test_failed_sync_raises_from_wait_durable(
         with pytest.raises(OSError):
             await joined.wait_durable()
     assert not bench.child.store.require(TASK).complete
-    assert bench.child.metrics.value("downloads_unsettled") == 1
+    assert bench.child.metrics.value("download_sync_failures") == 1
 
 
 async def test_deletion_during_sync_is_not_undone(

@@ -242,7 +242,7 @@ async def test_corrupt_pieces_are_refetched_from_honest_parent(
     assert is_whole(child)
     assert set(outcome.bytes_by_source) == {honest.node_id}
     assert [parent for parent, _ in swarm.failures] == [liar.node_id]
-    assert child.metrics.value("pieces_bad") >= 1
+    assert child.metrics.value("pieces_rejected") >= 1
 
 
 async def test_forged_digest_page_is_detected(
