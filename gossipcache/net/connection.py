@@ -33,7 +33,14 @@ from gossipcache.net.interface import (
     TransportSecurity,
 )
 from gossipcache.net.websocket import WebSocketStream
-from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, PROTOCOL_MAX, Message, decode, encode
+from gossipcache.protocol.codec import (
+    MAX_MESSAGE_BYTES,
+    PROTOCOL_MAX,
+    Message,
+    decode,
+    encode,
+    encode_unchecked,
+)
 from gossipcache.protocol.messages.rpc import (
     MAX_GREETING_BYTES,
     REFUSAL_PREFIX,
@@ -265,7 +272,7 @@ class WebSocketPieceChannel:
 
 
 def _encode_channel_message(message: Message) -> bytes:
-    data = encode(message)
+    data = encode_unchecked(message)
     if len(data) > MAX_MESSAGE_BYTES:
         raise ProtocolError(f"message too large: {len(data)} bytes (limit {MAX_MESSAGE_BYTES})")
     return data

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
-import msgspec
 import trio
 from msgspec import Struct
 
@@ -32,6 +31,7 @@ from gossipcache.protocol.codec import (
     convert,
     decode_unsigned,
     encode_unsigned,
+    to_checked_builtins,
 )
 from gossipcache.protocol.messages.rpc import (
     RpcBody,
@@ -151,19 +151,19 @@ class RpcProtocol:
     def start_request(self, message: Message, response_type: type[Message]) -> tuple[int, bytes]:
         """Register an outbound request and return its call ID and encoded bytes.
 
-        Raises `Busy` if too many are outstanding, or `ProtocolError` if the message is too large.
+        Raises `Busy` if too many are outstanding, or `ProtocolError` if the message is invalid.
         """
         if len(self._outbound_calls) >= MAX_OUTBOUND_CALLS:
             raise Busy("too many outstanding requests to one node")
         call_id = self._last_id + 1
-        data = _encode_envelope(RpcRequest(id=call_id, body=_to_body(message)))
+        data = _encode_envelope(RpcRequest(id=call_id, body=to_checked_builtins(message)))
         self._last_id = call_id
         self._outbound_calls[call_id] = response_type
         return call_id, data
 
     def encode_notification(self, message: Message) -> bytes:
-        """Encode a notification, raising `ProtocolError` if it is too large."""
-        return _encode_envelope(RpcNotification(body=_to_body(message)))
+        """Encode a notification, raising `ProtocolError` if it is invalid or too large."""
+        return _encode_envelope(RpcNotification(body=to_checked_builtins(message)))
 
     def cancel_request(self, call_id: int) -> list[RpcEvent]:
         """Cancel an outbound request, unless it has already completed."""
@@ -178,7 +178,7 @@ class RpcProtocol:
                 call_id, GossipcacheError("request handler returned no response")
             )
         try:
-            data = _encode_envelope(RpcResponse(id=call_id, body=_to_body(message)))
+            data = _encode_envelope(RpcResponse(id=call_id, body=to_checked_builtins(message)))
         except ProtocolError as error:
             return self.send_error(call_id, error)
         return self._send_unless_cancelled(call_id, data)
@@ -253,11 +253,6 @@ class RpcProtocol:
 
     def _send_unless_cancelled(self, call_id: int, data: bytes) -> list[RpcEvent]:
         return [SendData(data)] if self._inbound_calls.get(call_id) else []
-
-
-def _to_body(message: Message) -> RpcBody:
-    body: RpcBody = msgspec.to_builtins(message, builtin_types=(bytes,))
-    return body
 
 
 def _encode_envelope(envelope: Message) -> bytes:

@@ -85,7 +85,15 @@ def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
 
 
 def encode(message: msgspec.Struct) -> bytes:
-    """Encode a message or record as canonical CBOR."""
+    """Encode a message or record as canonical CBOR.
+
+    Raises `ProtocolError` if a field is out of bounds, since the receiver would reject it.
+    """
+    return _encode_in_key_order(to_checked_builtins(message), _canonical_keys(type(message)))
+
+
+def encode_unchecked(message: msgspec.Struct) -> bytes:
+    """Encode like `encode`, but skip the bounds check. For hot paths and size estimates."""
     return _encode_in_key_order(_to_builtins(message), _canonical_keys(type(message)))
 
 
@@ -111,7 +119,7 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
 def encode_unsigned(message: msgspec.Struct) -> bytes:
     """Encode a message without sorting map keys, which is three times as fast as `encode`.
 
-    The result is not canonical, so it must not be signed or stored.
+    The result is not canonical, so it must not be signed or stored. Bounds are not checked.
     """
     return cbor2.dumps(_to_builtins(message))
 
@@ -130,6 +138,17 @@ def convert(plain: object, kind: type[T]) -> T:
         return msgspec.convert(plain, kind, builtin_types=(bytes,))
     except (msgspec.ValidationError, RecursionError) as error:
         raise ProtocolError(f"invalid message: {error}") from error
+
+
+def to_checked_builtins(message: msgspec.Struct) -> Any:
+    """Convert `message` to built-in values, raising `ProtocolError` if a field is out of bounds."""
+    plain = _to_builtins(message)
+    try:
+        # msgspec enforces constraints only when it builds a struct from untyped data.
+        msgspec.convert(plain, type(message), builtin_types=(bytes,))
+    except msgspec.ValidationError as error:
+        raise ProtocolError(f"cannot encode {type(message).__name__}: {error}") from error
+    return plain
 
 
 def _to_builtins(message: object) -> Any:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.codec import encode
+from gossipcache.protocol.codec import encode_unchecked
 from gossipcache.protocol.messages.schedule import (
     MAX_TOMBSTONES,
     AnnounceBatch,
@@ -267,7 +267,7 @@ class HolderIndex:
             proof = self._cluster.get_deletion_proof(task_id)
             if proof is None:
                 continue
-            size += len(encode(proof))
+            size += len(encode_unchecked(proof))
             if len(proofs) == MAX_TOMBSTONES or size > MAX_TOMBSTONE_BYTES:
                 break
             proofs.append(proof)

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from gossipcache.errors import Busy, ProtocolError
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import full_bitmap, runs_to_bitmap
-from gossipcache.protocol.codec import encode, take_page
+from gossipcache.protocol.codec import encode_unchecked, take_page
 from gossipcache.protocol.messages.diagnostics import MAX_LISTED_TRANSFERS, RunningTransfer
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.schedule import (
@@ -148,7 +148,7 @@ class Scheduler:
         """Return as many active downloads as fit in one response."""
         return take_page(
             islice(self._iter_transfers(), MAX_LISTED_TRANSFERS),
-            lambda transfer: len(encode(transfer)),
+            lambda transfer: len(encode_unchecked(transfer)),
         )
 
     def _iter_transfers(self) -> Iterator[RunningTransfer]:

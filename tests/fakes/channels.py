@@ -12,7 +12,7 @@ import trio
 from gossipcache.errors import NodeUnreachable, ProtocolError
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.interface import Peer, PieceCallback, Throttle
-from gossipcache.protocol.codec import Message, decode, encode
+from gossipcache.protocol.codec import Message, decode, encode_unchecked
 from gossipcache.protocol.messages.transfer import PieceMessage
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
@@ -70,7 +70,7 @@ class FakeChannel:
 
     async def send(self, message: Message) -> None:
         async with self._sending:
-            await self._send(encode(message))
+            await self._send(encode_unchecked(message))
         self.sent.append(message)
 
     def send_nowait(self, message: Message) -> bool:

@@ -192,7 +192,7 @@ async def test_unknown_mistyped_or_oversized_message_is_protocol_error() -> None
     async with run_nodes(one, two):
         with pytest.raises(ProtocolError, match=r"unsupported.*test_answer"):
             await one.pool.request(two.node_id, EchoResponse(text="?"), EchoResponse, 5)
-        with pytest.raises(ProtocolError, match="does not fit"):
+        with pytest.raises(ProtocolError, match=r"invalid message.*test_answer"):
             await one.pool.request(two.node_id, EchoRequest(text="x"), EchoRequest, 5)
         with pytest.raises(ProtocolError, match="limit"):
             await one.echo(two, "x" * 70_000)

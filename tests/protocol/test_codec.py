@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from gossipcache.errors import ProtocolError
-from gossipcache.protocol.codec import Message, decode, decode_unsigned, encode
+from gossipcache.protocol.codec import Message, decode, decode_unsigned, encode, encode_unchecked
 from gossipcache.protocol.messages.membership import (
     Accusation,
     Ack,
@@ -108,3 +108,14 @@ def test_a_number_is_an_integer(sequence: object) -> None:
     for canonical in (True, False):
         with pytest.raises(ProtocolError):
             decode(cbor2.dumps(said, canonical=canonical), Ack)
+
+
+def test_encode_rejects_out_of_bounds_field() -> None:
+    with pytest.raises(ProtocolError, match=r"Ack.*\$\.q"):
+        encode(Ack(cluster_id=b"cluster!", sender=b"n" * 16, sequence=2**32))
+
+
+def test_encode_unchecked_leaves_bounds_to_receiver() -> None:
+    data = encode_unchecked(Ack(cluster_id=b"cluster!", sender=b"n" * 16, sequence=2**32))
+    with pytest.raises(ProtocolError, match=r"\$\.q"):
+        decode(data, Ack)

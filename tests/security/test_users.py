@@ -102,7 +102,7 @@ def test_client_refuses_default_home_node_of_other_user(
     """This happens with `sudo -E`, which preserves HOME."""
     monkeypatch.setattr("gossipcache.client.http.get_peer_uid", lambda _option: 1000)
     unnamed = ControlClient(Home(fake.home.path, is_default=True))
-    with pytest.raises(NotPermitted, match="is that of user 1000"):
+    with pytest.raises(NotPermitted, match="user 1000"):
         unnamed.call("GET", "/health")
     assert ControlClient(fake.home).call("GET", "/health") == {"status": "ok"}
 

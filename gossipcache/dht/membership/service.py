@@ -47,7 +47,7 @@ from gossipcache.model.ids import Address, NodeId, derive_node_id
 from gossipcache.model.results import JoinFailure
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport, TransportSecurity
-from gossipcache.protocol.codec import Message, decode, encode
+from gossipcache.protocol.codec import Message, decode, encode_unchecked
 from gossipcache.protocol.messages.membership import (
     Datagram,
     Gossip,
@@ -112,7 +112,7 @@ class DatagramTransport:
         key = key or self._sender_keys.get(address)
         if self.datagrams is None or key is None:
             return
-        data = self._security.encrypt_datagram(encode(message), key)
+        data = self._security.encrypt_datagram(encode_unchecked(message), key)
         self._metrics.count("datagrams_sent")
         self._metrics.count("datagram_sent_bytes", len(data))
         try:

@@ -29,6 +29,7 @@ from gossipcache.protocol.codec import (
     decode_unsigned,
     encode,
     encode_plain,
+    encode_unchecked,
     take_page,
 )
 from gossipcache.protocol.manifest import Count
@@ -201,7 +202,9 @@ class Acceptor:
         if key == NEXT_RING_KEY:
             self._update_state(next_ring=register)
             return
-        self._pending_writes.append(PendingWrite(key, encode(register), self.registers.get(key)))
+        self._pending_writes.append(
+            PendingWrite(key, encode_unchecked(register), self.registers.get(key))
+        )
         self._put_in_memory(key, register)
 
     def _delete(self, key: TaskId) -> None:

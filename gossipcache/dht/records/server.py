@@ -49,7 +49,7 @@ from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPer
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
-from gossipcache.protocol.codec import Message, encode, take_page
+from gossipcache.protocol.codec import Message, encode_unchecked, take_page
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
 from gossipcache.protocol.messages.diagnostics import (
     MAX_CHANGED_TASKS,
@@ -401,7 +401,8 @@ class RecordServer:
             latest = nlargest(MAX_CHANGED_TASKS, latest)
             await trio.lowlevel.checkpoint()
         return take_page(
-            self._describe_changes(key for _, key in latest), lambda change: len(encode(change))
+            self._describe_changes(key for _, key in latest),
+            lambda change: len(encode_unchecked(change)),
         )
 
     def _describe_changes(self, keys: Iterable[TaskId]) -> Iterator[ChangedTask]:

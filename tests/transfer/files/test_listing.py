@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipcache.errors import ProtocolError
-from gossipcache.protocol.codec import decode, encode
+from gossipcache.protocol.codec import decode, encode_unchecked
 from gossipcache.transfer.files import listing as tree
 from gossipcache.transfer.files.listing import (
     MAX_ENTRIES,
@@ -73,7 +73,7 @@ def test_paths_form_valid_listing_unless_they_conflict(chosen: set[bytes]) -> No
 @pytest.mark.parametrize("kind", [a_file, DirectoryEntry, lambda path: SymlinkEntry(path, b"x")])
 def test_non_normalized_path_is_rejected(path: bytes, kind: type[DirectoryEntry]) -> None:
     with pytest.raises(ProtocolError):
-        decode_listing(encode(Listing(1, (kind(path),))))
+        decode_listing(encode_unchecked(Listing(1, (kind(path),))))
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_non_normalized_path_is_rejected(path: bytes, kind: type[DirectoryEntry]
 )
 def test_potentially_escaping_symlink_is_rejected(target: bytes) -> None:
     with pytest.raises(ProtocolError):
-        decode_listing(encode(Listing(1, (SymlinkEntry(b"link", target),))))
+        decode_listing(encode_unchecked(Listing(1, (SymlinkEntry(b"link", target),))))
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
@@ -89,7 +89,7 @@ def test_symlink_may_ascend_to_root_but_not_beyond(depth: int) -> None:
     path = b"folder/" * depth + b"link"
     build_listing([SymlinkEntry(path, b"../" * depth)])
     with pytest.raises(ProtocolError):
-        decode_listing(encode(Listing(1, (SymlinkEntry(path, b"../" * (depth + 1)),))))
+        decode_listing(encode_unchecked(Listing(1, (SymlinkEntry(path, b"../" * (depth + 1)),))))
 
 
 @pytest.mark.parametrize("target", [b"x", b"../x", b"..", b"../.", b"./x/y", b"../other/x"])
@@ -113,7 +113,7 @@ def test_conflicting_or_unsorted_entries_are_rejected(
     entries: tuple[TreeEntry, ...],
 ) -> None:
     with pytest.raises(ProtocolError):
-        decode_listing(encode(Listing(1, entries)))
+        decode_listing(encode_unchecked(Listing(1, entries)))
 
 
 def test_malformed_listing_is_rejected() -> None:
