@@ -1,4 +1,4 @@
-"""How all tests run."""
+"""Configuration and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-# The same examples on every run, however slow the machine is at them.
+# Generate the same examples on every run, and do not fail on slow machines.
 settings.register_profile(
     "steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -21,31 +21,33 @@ settings.load_profile("steady")
 os.environ["GOSSIPCACHE_STORE_MIN_FREE"] = "0"
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-    # A shell has programs in the background ignore Ctrl-C, and the programs of tests would too.
+    # Shells start background jobs with SIGINT ignored, which our subprocesses would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-class _Bugs(logging.Handler):
+class _ErrorCollector(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
-        self.found: list[str] = []
+        self.errors: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.found.append(self.format(record))
+        self.errors.append(self.format(record))
 
 
 @pytest.fixture(autouse=True)
 def bugs() -> Iterator[list[str]]:
-    """What failed in the background of a test, where the supervisor keeps the node running: each
-    bug fails the test. A test that plants one takes it off this list."""
-    handler, logger = _Bugs(), logging.getLogger("gossipcache.system.concurrency")
+    """Collect errors logged by supervised background tasks, and fail the test if any remain.
+
+    A test that raises such an error on purpose must remove it from the list.
+    """
+    handler, logger = _ErrorCollector(), logging.getLogger("gossipcache.system.concurrency")
     logger.addHandler(handler)
-    yield handler.found
+    yield handler.errors
     logger.removeHandler(handler)
-    assert not handler.found, handler.found[0]
+    assert not handler.errors, handler.errors[0]
 
 
 def pytest_collection_finish() -> None:
-    """Leaves all that is imported by now out of later garbage collections: they are quicker."""
+    """Freeze the objects created at import time to speed up later garbage collections."""
     gc.collect()
     gc.freeze()

@@ -1,4 +1,4 @@
-"""Which nodes take part: admissions, revocations, and a new signing key."""
+"""Tests for admissions, revocations and signing key rotation."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ ROOT, OLD, NODE = (Identity(bytes([number]) * 32) for number in (1, 2, 3))
 NEW = bytes([4]) * 32
 CLUSTER = ClusterIdentity(b"cluster!", ROOT.public_key)
 KEYS = SigningKeys(cluster_id=CLUSTER.cluster_id, number=1, keys=(OLD.public_key,))
-FIRST = initial_policy(CLUSTER.cluster_id)
+INITIAL_POLICY = initial_policy(CLUSTER.cluster_id)
 INVITE = b"12345"
-BOTH = frozenset(("peer", "scheduler"))
+ALL_ROLES = frozenset(("peer", "scheduler"))
 
 
 def admission(
     key: Identity = OLD, node: Identity = NODE, roles: tuple[Role, ...] = ("peer",)
 ) -> bytes:
-    made = Admission(CLUSTER.cluster_id, node.node_id, roles, INVITE)
-    return sign_admission(made, key)
+    unsigned = Admission(CLUSTER.cluster_id, node.node_id, roles, INVITE)
+    return sign_admission(unsigned, key)
 
 
 def signed(policy: Policy, key: Identity = OLD) -> Signed:
@@ -45,36 +45,34 @@ def signed(policy: Policy, key: Identity = OLD) -> Signed:
 @pytest.fixture
 def trust() -> TrustStore:
     trust = TrustStore(CLUSTER)
-    assert trust.apply_update(sign_signing_keys(KEYS, ROOT), signed(FIRST))
+    assert trust.apply_update(sign_signing_keys(KEYS, ROOT), signed(INITIAL_POLICY))
     return trust
 
 
-def test_a_node_gets_the_roles_that_it_was_admitted_with(trust: TrustStore) -> None:
-    assert trust.authorize_member(NODE.node_id, BOTH, admission()) == {"peer"}
-    assert TrustStore(LOOPBACK_CLUSTER).authorize_member(NODE.node_id, BOTH, b"") == BOTH
+def test_authorize_member_grants_only_admitted_roles(trust: TrustStore) -> None:
+    assert trust.authorize_member(NODE.node_id, ALL_ROLES, admission()) == {"peer"}
+    assert TrustStore(LOOPBACK_CLUSTER).authorize_member(NODE.node_id, ALL_ROLES, b"") == ALL_ROLES
 
 
 @pytest.mark.parametrize(
-    "shown", [b"", b"\xff", admission(ROOT), admission(NODE), admission(node=OLD)]
+    "presented", [b"", b"\xff", admission(ROOT), admission(NODE), admission(node=OLD)]
 )
-def test_an_admission_of_another_key_or_node_is_refused(trust: TrustStore, shown: bytes) -> None:
+def test_authorize_member_rejects_invalid_admission(trust: TrustStore, presented: bytes) -> None:
     with pytest.raises(NotPermitted, match="no valid admission"):
-        trust.authorize_member(NODE.node_id, BOTH, shown)
+        trust.authorize_member(NODE.node_id, ALL_ROLES, presented)
 
 
-def test_admissions_of_many_keys_do_not_fill_the_memory(
-    trust: TrustStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_admission_cache_is_bounded(trust: TrustStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trust_module, "MAX_CACHED_ADMISSIONS", 3)
     keys = [Identity(bytes([number]) * 32) for number in range(10, 20)]
     for key in keys:
-        trust.authorize_member(key.node_id, BOTH, admission(node=key))
+        trust.authorize_member(key.node_id, ALL_ROLES, admission(node=key))
     assert [trust.cached_claims(key.node_id) is not None for key in keys].count(True) == 3
-    assert trust.authorize_member(keys[0].node_id, BOTH, admission(node=keys[0])) == {"peer"}
+    assert trust.authorize_member(keys[0].node_id, ALL_ROLES, admission(node=keys[0])) == {"peer"}
 
 
 @pytest.mark.parametrize(
-    ("change", "is_out"),
+    ("change", "is_revoked"),
     [
         ({"revoked_nodes": [NODE.node_id]}, True),
         ({"revoked_invites": [INVITE]}, True),
@@ -82,86 +80,86 @@ def test_admissions_of_many_keys_do_not_fill_the_memory(
         ({"revoked_nodes": [OLD.node_id]}, False),
     ],
 )
-def test_a_revocation_names_a_node_or_an_invite(
-    trust: TrustStore, change: dict[str, list[bytes]], is_out: bool
+def test_revocation_applies_to_node_or_invite(
+    trust: TrustStore, change: dict[str, list[bytes]], is_revoked: bool
 ) -> None:
-    trust.apply_update(None, signed(amend_policy(FIRST, **change)))  # type: ignore[arg-type]
-    if is_out:
+    trust.apply_update(None, signed(amend_policy(INITIAL_POLICY, **change)))  # type: ignore[arg-type]
+    if is_revoked:
         with pytest.raises(NotPermitted, match="revoked"):
-            trust.authorize_member(NODE.node_id, BOTH, admission())
+            trust.authorize_member(NODE.node_id, ALL_ROLES, admission())
     else:
-        assert trust.authorize_member(NODE.node_id, BOTH, admission()) == {"peer"}
+        assert trust.authorize_member(NODE.node_id, ALL_ROLES, admission()) == {"peer"}
 
 
-def test_only_newer_policies_of_the_signing_key_count(trust: TrustStore) -> None:
-    second = amend_policy(FIRST, write="anyone")
+def test_apply_update_accepts_only_newer_validly_signed_policy(trust: TrustStore) -> None:
+    second = amend_policy(INITIAL_POLICY, write="anyone")
     assert not trust.may_write(NODE.node_id, OLD.node_id)
     assert trust.apply_update(None, signed(second))
     assert trust.may_write(NODE.node_id, OLD.node_id)
-    assert not trust.apply_update(None, signed(FIRST))
+    assert not trust.apply_update(None, signed(INITIAL_POLICY))
     assert not trust.apply_update(None, signed(second))
     with pytest.raises(IntegrityError):
         trust.apply_update(None, signed(amend_policy(second, write="publisher"), NODE))
     assert trust.policy == second
 
 
-def test_a_publisher_always_writes(trust: TrustStore) -> None:
+def test_publisher_may_write_own_tasks(trust: TrustStore) -> None:
     assert trust.may_write(NodeId(NODE.node_id), NodeId(NODE.node_id))
 
 
-def test_schedulers_free_the_names_that_a_revoked_node_has_taken(trust: TrustStore) -> None:
-    peer, scheduler, liar = (Identity(bytes([number]) * 32) for number in (7, 8, 9))
-    trust.authorize_member(peer.node_id, BOTH, admission(node=peer))
+def test_scheduler_may_write_tasks_of_revoked_publisher(trust: TrustStore) -> None:
+    peer, scheduler, publisher = (Identity(bytes([number]) * 32) for number in (7, 8, 9))
+    trust.authorize_member(peer.node_id, ALL_ROLES, admission(node=peer))
     trust.authorize_member(
-        scheduler.node_id, BOTH, admission(node=scheduler, roles=("peer", "scheduler"))
+        scheduler.node_id, ALL_ROLES, admission(node=scheduler, roles=("peer", "scheduler"))
     )
-    assert not trust.may_write(scheduler.node_id, liar.node_id)
-    revoked = amend_policy(FIRST, revoked_nodes=[liar.node_id])
+    assert not trust.may_write(scheduler.node_id, publisher.node_id)
+    revoked = amend_policy(INITIAL_POLICY, revoked_nodes=[publisher.node_id])
     trust.apply_update(None, signed(revoked))
-    assert trust.may_write(scheduler.node_id, liar.node_id)
-    assert not trust.may_write(peer.node_id, liar.node_id)
+    assert trust.may_write(scheduler.node_id, publisher.node_id)
+    assert not trust.may_write(peer.node_id, publisher.node_id)
     trust.apply_update(None, signed(amend_policy(revoked, revoked_nodes=[scheduler.node_id])))
-    assert not trust.may_write(scheduler.node_id, liar.node_id)
+    assert not trust.may_write(scheduler.node_id, publisher.node_id)
 
 
-def test_revocations_of_two_policies_are_joined() -> None:
-    one = amend_policy(FIRST, revoked_nodes=[b"1" * 16])
-    other = amend_policy(FIRST, revoked_invites=[INVITE])
+def test_merge_revocations_keeps_both_lists() -> None:
+    one = amend_policy(INITIAL_POLICY, revoked_nodes=[b"1" * 16])
+    other = amend_policy(INITIAL_POLICY, revoked_invites=[INVITE])
     both = merge_revocations(one, other)
     assert (both.revoked_nodes, both.revoked_invites) == ((b"1" * 16,), (INVITE,))
     assert both.number > one.number
     assert merge_revocations(both, one) is both
 
 
-def test_the_root_key_replaces_the_signing_key_in_two_steps(trust: TrustStore) -> None:
+def test_key_rotation_retires_old_key_after_transition(trust: TrustStore) -> None:
     new, key = rotate_signing_key(ROOT.seed, NEW, KEYS), Identity(NEW)
     old_admission, new_admission = admission(), admission(key)
     assert trust.apply_update(new.transitional_keys, None)
-    for shown in (old_admission, new_admission):
-        assert trust.authorize_member(NODE.node_id, BOTH, shown) == {"peer"}
+    for presented in (old_admission, new_admission):
+        assert trust.authorize_member(NODE.node_id, ALL_ROLES, presented) == {"peer"}
     assert trust.has_current_admission(NODE.node_id)
-    # What the old key signs now counts less than what the new one signs, whatever its number.
-    assert trust.apply_update(None, signed(amend_policy(FIRST, write="anyone"), key))
-    late = signed(amend_policy(amend_policy(amend_policy(FIRST)), write="publisher"))
+    # A policy signed with the new key outranks any signed with the old one, whatever its number.
+    assert trust.apply_update(None, signed(amend_policy(INITIAL_POLICY, write="anyone"), key))
+    late = signed(amend_policy(amend_policy(amend_policy(INITIAL_POLICY)), write="publisher"))
     assert not trust.apply_update(None, late)
     assert trust.apply_update(new.final_keys, None)
-    assert trust.authorize_member(NODE.node_id, BOTH, new_admission) == {"peer"}
+    assert trust.authorize_member(NODE.node_id, ALL_ROLES, new_admission) == {"peer"}
     with pytest.raises(NotPermitted):
-        trust.authorize_member(NODE.node_id, BOTH, old_admission)
+        trust.authorize_member(NODE.node_id, ALL_ROLES, old_admission)
     with pytest.raises(IntegrityError):
         trust.apply_update(None, late)
-    assert not trust.apply_update(new.transitional_keys, None), "the old key does not come back"
+    assert not trust.apply_update(new.transitional_keys, None), "the old key must stay retired"
 
 
-def test_new_keys_with_a_void_policy_are_not_accepted_halfway(trust: TrustStore) -> None:
-    """Or a thief could send the keys first, and nobody would notice their change."""
+def test_apply_update_rolls_back_keys_when_policy_is_invalid(trust: TrustStore) -> None:
+    """Otherwise an attacker could change the keys unnoticed by pairing them with a bad policy."""
     new = rotate_signing_key(ROOT.seed, NEW, KEYS)
     with pytest.raises(IntegrityError):
-        trust.apply_update(new.final_keys, signed(amend_policy(FIRST)))
-    assert trust.apply_update(new.final_keys, signed(amend_policy(FIRST), Identity(NEW)))
+        trust.apply_update(new.final_keys, signed(amend_policy(INITIAL_POLICY)))
+    assert trust.apply_update(new.final_keys, signed(amend_policy(INITIAL_POLICY), Identity(NEW)))
 
 
-def test_only_the_root_key_names_signing_keys(trust: TrustStore) -> None:
+def test_apply_update_rejects_keys_not_signed_by_root(trust: TrustStore) -> None:
     for thief in (OLD, NODE):
         with pytest.raises(IntegrityError):
             trust.apply_update(rotate_signing_key(thief.seed, NEW, KEYS).transitional_keys, None)

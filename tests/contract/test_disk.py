@@ -1,4 +1,4 @@
-"""The contract of `filesystem.Disk`, on the real file system and on the simulated one."""
+"""Contract tests for `filesystem.Disk`, run against the real and the simulated file system."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from sim.storage.disk import SimDisk
 
 
 @pytest.fixture(params=["real", "simulated"])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Disk, PurePath]]:
+def disk_and_home(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> Iterator[tuple[Disk, PurePath]]:
     if request.param == "real":
         before = os.umask(0o777)
         yield OsDisk(), tmp_path
@@ -30,16 +32,16 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Disk
 
 
 @pytest.fixture
-def disk(place: tuple[Disk, PurePath]) -> Disk:
-    return place[0]
+def disk(disk_and_home: tuple[Disk, PurePath]) -> Disk:
+    return disk_and_home[0]
 
 
 @pytest.fixture
-def home(place: tuple[Disk, PurePath]) -> PurePath:
-    return place[1]
+def home(disk_and_home: tuple[Disk, PurePath]) -> PurePath:
+    return disk_and_home[1]
 
 
-def written(disk: Disk, path: PurePath, data: bytes) -> DiskFile:
+def create_file(disk: Disk, path: PurePath, data: bytes) -> DiskFile:
     file = disk.open(path, "create")
     file.write_at(0, data)
     return file
@@ -54,16 +56,16 @@ def content(disk: Disk, path: PurePath) -> bytes:
 
 
 def put(disk: Disk, path: PurePath, data: bytes) -> None:
-    written(disk, path, data).close()
+    create_file(disk, path, data).close()
 
 
 def symlink(disk: Disk, target: str, path: PurePath) -> None:
-    with closing(disk.open_dir(path.parent)) as folder:
-        folder.symlink(target, path.name)
+    with closing(disk.open_dir(path.parent)) as directory:
+        directory.symlink(target, path.name)
 
 
-def test_a_file_reads_back_what_was_written(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "a", b"0123456789")
+def test_read_returns_written_data(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "a", b"0123456789")
     file.write_at(4, b"xx")
     file.sync()
     assert file.size() == 10
@@ -79,15 +81,15 @@ def test_a_file_reads_back_what_was_written(disk: Disk, home: PurePath) -> None:
         file.read_at(0, 1)
 
 
-def test_a_write_beyond_the_end_leaves_zeros(disk: Disk, home: PurePath) -> None:
+def test_write_past_eof_fills_gap_with_zeros(disk: Disk, home: PurePath) -> None:
     file = disk.open(home / "a", "create")
     file.write_at(3, b"x")
     assert file.read_at(0, 9) == b"\0\0\0x"
     file.close()
 
 
-def test_allocate_and_truncate_set_the_length(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "a", b"abc")
+def test_allocate_and_truncate_set_size(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "a", b"abc")
     file.allocate(10_000)
     assert file.size() == 10_000
     assert file.read_at(0, 5) == b"abc\0\0"
@@ -98,27 +100,27 @@ def test_allocate_and_truncate_set_the_length(disk: Disk, home: PurePath) -> Non
     file.close()
 
 
-def test_modes_ignore_the_umask(disk: Disk, home: PurePath) -> None:
+def test_modes_ignore_umask(disk: Disk, home: PurePath) -> None:
     disk.make_dirs(home / "p" / "q")
     put(disk, home / "p" / "q" / "f", b"")
     for path, mode in [("p", 0o700), ("p/q", 0o700), ("p/q/f", 0o600)]:
-        stamp = disk.stat(home / path)
-        assert stamp is not None
-        assert stamp.mode == mode
+        stat = disk.stat(home / path)
+        assert stat is not None
+        assert stat.mode == mode
     disk.set_mode(home / "p/q/f", 0o755)
-    stamp = disk.stat(home / "p/q/f")
-    assert stamp is not None
-    assert stamp.mode == 0o755
+    stat = disk.stat(home / "p/q/f")
+    assert stat is not None
+    assert stat.mode == 0o755
 
 
-def test_create_refuses_what_exists(disk: Disk, home: PurePath) -> None:
+def test_create_fails_when_file_exists(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"old")
     with pytest.raises(FileExistsError):
         disk.open(home / "a", "create")
     assert content(disk, home / "a") == b"old"
 
 
-def test_read_and_write_need_what_exists(disk: Disk, home: PurePath) -> None:
+def test_open_fails_when_file_is_missing(disk: Disk, home: PurePath) -> None:
     for mode in ("read", "write"):
         with pytest.raises(FileNotFoundError):
             disk.open(home / "a", mode)
@@ -127,7 +129,7 @@ def test_read_and_write_need_what_exists(disk: Disk, home: PurePath) -> None:
         disk.open(home / "f" / "x", "read")
 
 
-def test_a_file_opened_to_read_is_not_writable(disk: Disk, home: PurePath) -> None:
+def test_write_fails_when_opened_read_only(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"old")
     file = disk.open(home / "a", "read")
     with pytest.raises(OSError):
@@ -136,11 +138,11 @@ def test_a_file_opened_to_read_is_not_writable(disk: Disk, home: PurePath) -> No
     file.close()
 
 
-def test_open_never_follows_a_link_nor_opens_a_folder(disk: Disk, home: PurePath) -> None:
+def test_open_rejects_symlinks_and_directories(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"old")
     symlink(disk, "a", home / "link")
-    disk.make_dirs(home / "folder")
-    for name in ("link", "folder"):
+    disk.make_dirs(home / "directory")
+    for name in ("link", "directory"):
         for mode in ("read", "write"):
             with pytest.raises(OSError):
                 disk.open(home / name, mode)
@@ -149,21 +151,21 @@ def test_open_never_follows_a_link_nor_opens_a_folder(disk: Disk, home: PurePath
     assert disk.read_symlink(home / "link") == "a"
 
 
-def test_links_to_folders_are_followed_on_the_way(disk: Disk, home: PurePath) -> None:
-    disk.make_dirs(home / "folder")
-    put(disk, home / "folder" / "a", b"x")
-    symlink(disk, "folder", home / "link")
+def test_symlinks_in_parent_directories_are_followed(disk: Disk, home: PurePath) -> None:
+    disk.make_dirs(home / "directory")
+    put(disk, home / "directory" / "a", b"x")
+    symlink(disk, "directory", home / "link")
     assert content(disk, home / "link" / "a") == b"x"
     assert disk.list_dir(home / "link") == ["a"]
 
 
-def test_stamp_tells_kinds_and_changes(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "f", b"12345")
+def test_stat_reports_kind_and_detects_changes(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "f", b"12345")
     disk.make_dirs(home / "d")
     symlink(disk, "anywhere", home / "l")
-    stamps = [disk.stat(home / name) for name in "fdl"]
-    assert [stamp and stamp.kind for stamp in stamps] == ["file", "directory", "link"]
-    first = stamps[0]
+    stats = [disk.stat(home / name) for name in "fdl"]
+    assert [stat and stat.kind for stat in stats] == ["file", "directory", "link"]
+    first = stats[0]
     assert first is not None
     assert first.size == 5
     assert disk.stat(home / "f") == first
@@ -174,7 +176,7 @@ def test_stamp_tells_kinds_and_changes(disk: Disk, home: PurePath) -> None:
     file.close()
 
 
-def test_rename_replaces(disk: Disk, home: PurePath) -> None:
+def test_rename_replaces_existing_file(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"new")
     put(disk, home / "b", b"old")
     disk.rename(home / "a", home / "b")
@@ -184,7 +186,7 @@ def test_rename_replaces(disk: Disk, home: PurePath) -> None:
         disk.rename(home / "a", home / "b")
 
 
-def test_rename_moves_folders_but_onto_empty_ones_only(disk: Disk, home: PurePath) -> None:
+def test_rename_replaces_directory_only_when_empty(disk: Disk, home: PurePath) -> None:
     disk.make_dirs(home / "full")
     put(disk, home / "full" / "x", b"")
     disk.make_dirs(home / "empty")
@@ -196,87 +198,89 @@ def test_rename_moves_folders_but_onto_empty_ones_only(disk: Disk, home: PurePat
 
 
 @pytest.fixture
-def folder(disk: Disk, home: PurePath) -> Iterator[DirHandle]:
-    disk.make_dirs(home / "folder")
-    with closing(disk.open_dir(home / "folder")) as opened:
+def directory(disk: Disk, home: PurePath) -> Iterator[DirHandle]:
+    disk.make_dirs(home / "directory")
+    with closing(disk.open_dir(home / "directory")) as opened:
         yield opened
 
 
-def test_an_open_folder_stays_the_same_wherever_its_path_leads(
-    disk: Disk, home: PurePath, folder: DirHandle
+def test_dir_handle_survives_rename_of_its_path(
+    disk: Disk, home: PurePath, directory: DirHandle
 ) -> None:
-    disk.rename(home / "folder", home / "moved")
-    symlink(disk, "/", home / "folder")
-    folder.open("a", "create").close()
-    folder.make_dir("b").close()
-    assert disk.list_dir(home / "moved") == folder.list_names() == ["a", "b"]
-    assert folder.stat() == disk.stat(home / "moved")
-    assert folder.is_owned_by_user()
+    disk.rename(home / "directory", home / "moved")
+    symlink(disk, "/", home / "directory")
+    directory.open("a", "create").close()
+    directory.make_dir("b").close()
+    assert disk.list_dir(home / "moved") == directory.list_names() == ["a", "b"]
+    assert directory.stat() == disk.stat(home / "moved")
+    assert directory.is_owned_by_user()
 
 
-def test_an_open_folder_follows_no_link(disk: Disk, home: PurePath, folder: DirHandle) -> None:
+def test_dir_handle_does_not_follow_symlinks(
+    disk: Disk, home: PurePath, directory: DirHandle
+) -> None:
     put(disk, home / "precious", b"")
     disk.make_dirs(home / "other")
-    folder.symlink("../precious", "file")
-    folder.symlink("../other", "inner")
+    directory.symlink("../precious", "file")
+    directory.symlink("../other", "inner")
     before = disk.stat(home / "precious")
     for call in (
-        lambda: folder.open("file", "write"),
-        lambda: folder.open_dir("inner"),
-        lambda: folder.set_mode("file", 0o777),
-        lambda: folder.make_dir("inner"),
+        lambda: directory.open("file", "write"),
+        lambda: directory.open_dir("inner"),
+        lambda: directory.set_mode("file", 0o777),
+        lambda: directory.make_dir("inner"),
     ):
         with pytest.raises(OSError):
             call()
-    folder.clear()
-    assert folder.list_names() == []
+    directory.clear()
+    assert directory.list_names() == []
     assert disk.stat(home / "precious") == before
-    assert disk.list_dir(home) == ["folder", "other", "precious"]
+    assert disk.list_dir(home) == ["directory", "other", "precious"]
 
 
-def test_a_rename_between_open_folders_replaces_only_if_asked(
-    disk: Disk, home: PurePath, folder: DirHandle
+def test_dir_handle_rename_honors_replace_mode(
+    disk: Disk, home: PurePath, directory: DirHandle
 ) -> None:
-    with closing(folder.make_dir("inner")) as inner:
+    with closing(directory.make_dir("inner")) as inner:
         for name in ("a", "b", "c"):
-            put(disk, home / "folder" / "inner" / name, name.encode())
-        inner.rename("a", folder, "a", "new")
+            put(disk, home / "directory" / "inner" / name, name.encode())
+        inner.rename("a", directory, "a", "new")
         with pytest.raises(FileExistsError):
-            inner.rename("b", folder, "a", "new")
-        inner.rename("b", folder, "a", "exchange")
-        assert content(disk, home / "folder" / "inner" / "b") == b"a"
-        assert content(disk, home / "folder" / "a") == b"b"
-        inner.rename("c", folder, "a", "replace")
-        assert content(disk, home / "folder" / "a") == b"c"
+            inner.rename("b", directory, "a", "new")
+        inner.rename("b", directory, "a", "exchange")
+        assert content(disk, home / "directory" / "inner" / "b") == b"a"
+        assert content(disk, home / "directory" / "a") == b"b"
+        inner.rename("c", directory, "a", "replace")
+        assert content(disk, home / "directory" / "a") == b"c"
         with pytest.raises(FileNotFoundError):
-            inner.rename("c", folder, "a", "exchange")
+            inner.rename("c", directory, "a", "exchange")
         with pytest.raises(OSError):
-            inner.rename("b", folder, "inner", "replace")
+            inner.rename("b", directory, "inner", "replace")
         assert inner.list_names() == ["b"]
 
 
-def test_an_open_folder_removes_only_what_is_empty_but_clears_all(
-    disk: Disk, home: PurePath, folder: DirHandle
+def test_dir_handle_clear_is_recursive_but_remove_is_not(
+    disk: Disk, home: PurePath, directory: DirHandle
 ) -> None:
-    disk.make_dirs(home / "folder" / "a" / "b" / "c")
-    put(disk, home / "folder" / "a" / "b" / "f", b"")
+    disk.make_dirs(home / "directory" / "a" / "b" / "c")
+    put(disk, home / "directory" / "a" / "b" / "f", b"")
     with pytest.raises(OSError):
-        folder.remove("a")
-    folder.clear()
-    assert folder.list_names() == []
-    folder.make_dir("a").close()
+        directory.remove("a")
+    directory.clear()
+    assert directory.list_names() == []
+    directory.make_dir("a").close()
     with pytest.raises(FileExistsError):
-        folder.make_dir("a")
-    folder.remove("a")
-    folder.sync()
-    folder.close()
-    folder.close()
+        directory.make_dir("a")
+    directory.remove("a")
+    directory.sync()
+    directory.close()
+    directory.close()
     with pytest.raises(OSError):
-        folder.list_names()
+        directory.list_names()
 
 
-def test_a_hard_link_is_the_same_file(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "a", b"1")
+def test_hard_link_shares_content(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "a", b"1")
     disk.link(file, home / "b")
     file.write_at(0, b"2")
     disk.remove(home / "a")
@@ -289,8 +293,8 @@ def test_a_hard_link_is_the_same_file(disk: Disk, home: PurePath) -> None:
     file.close()
 
 
-def test_a_part_of_a_file_is_copied_without_its_holes(disk: Disk, home: PurePath) -> None:
-    source, copy = written(disk, home / "a", b"0123"), disk.open(home / "b", "create")
+def test_copy_from_copies_range_of_sparse_file(disk: Disk, home: PurePath) -> None:
+    source, copy = create_file(disk, home / "a", b"0123"), disk.open(home / "b", "create")
     source.truncate(3 * 2**20)
     source.write_at(2 * 2**20, b"45")
     copy.truncate(3 * 2**20)
@@ -302,8 +306,8 @@ def test_a_part_of_a_file_is_copied_without_its_holes(disk: Disk, home: PurePath
     copy.close()
 
 
-def test_clone_is_a_copy_of_its_own_or_nothing(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "a", b"data")
+def test_clone_creates_independent_copy_or_no_file(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "a", b"data")
     if disk.clone(file, home / "b"):
         changed = disk.open(home / "b", "write")
         changed.write_at(0, b"D")
@@ -315,7 +319,7 @@ def test_clone_is_a_copy_of_its_own_or_nothing(disk: Disk, home: PurePath) -> No
     file.close()
 
 
-def test_remove_takes_whole_folders_and_forgives_absence(disk: Disk, home: PurePath) -> None:
+def test_remove_is_recursive_and_ignores_missing_paths(disk: Disk, home: PurePath) -> None:
     disk.make_dirs(home / "d" / "e")
     put(disk, home / "d" / "e" / "f", b"")
     put(disk, home / "kept", b"kept")
@@ -326,14 +330,14 @@ def test_remove_takes_whole_folders_and_forgives_absence(disk: Disk, home: PureP
     assert disk.list_dir(home) == ["kept"]
 
 
-def test_an_open_file_outlives_its_name(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "a", b"still here")
+def test_open_file_stays_readable_after_unlink(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "a", b"still here")
     disk.remove(home / "a")
     assert file.read_at(0, 100) == b"still here"
     file.close()
 
 
-def test_folders_list_sorted_and_sync(disk: Disk, home: PurePath) -> None:
+def test_list_dir_returns_sorted_names(disk: Disk, home: PurePath) -> None:
     for name in ("b", "ä", "a b", "a"):
         put(disk, home / name, b"")
     assert disk.list_dir(home) == sorted(["b", "ä", "a b", "a"])
@@ -342,7 +346,7 @@ def test_folders_list_sorted_and_sync(disk: Disk, home: PurePath) -> None:
         disk.list_dir(home / "none")
 
 
-def test_many_files_and_folders_sync_at_once(disk: Disk, home: PurePath) -> None:
+def test_sync_all_accepts_files_and_directories(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"1")
     put(disk, home / "b", b"2")
     disk.sync_all([home / "a", home / "b", home])
@@ -352,49 +356,47 @@ def test_many_files_and_folders_sync_at_once(disk: Disk, home: PurePath) -> None
         disk.sync_all([home / "none"])
 
 
-def test_a_few_files_sync_at_the_same_moment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_all_syncs_files_concurrently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk, paths = OsDisk(), [tmp_path / str(number) for number in range(8)]
     for path in paths:
         put(disk, path, b"x")
-    together, sync = Barrier(len(paths), timeout=20), os.fsync
+    barrier, sync = Barrier(len(paths), timeout=20), os.fsync
 
-    def synced(descriptor: int) -> None:
-        together.wait()  # fails unless all are there
+    def fsync_at_barrier(descriptor: int) -> None:
+        barrier.wait()  # Times out unless all fsync calls are in flight concurrently.
         sync(descriptor)
 
-    monkeypatch.setattr(os, "fsync", synced)
+    monkeypatch.setattr(os, "fsync", fsync_at_barrier)
     disk.sync_all(paths)
 
 
-def test_a_sync_of_many_that_fails_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def failed(_descriptor: int) -> None:
+def test_sync_all_error_includes_file_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def failing_fsync(_descriptor: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
     disk = OsDisk()
     put(disk, tmp_path / "a", b"x")
-    monkeypatch.setattr(os, "fsync", failed)
-    with pytest.raises(OSError, match="Input/output error") as found:
+    monkeypatch.setattr(os, "fsync", failing_fsync)
+    with pytest.raises(OSError, match="Input/output error") as caught:
         disk.sync_all([tmp_path / "a", tmp_path])
-    assert found.value.filename == str(tmp_path / "a")
+    assert caught.value.filename == str(tmp_path / "a")
 
 
-def test_a_read_only_disk_refuses_to_remove_only_what_is_there(
+def test_remove_on_read_only_disk_fails_only_when_path_exists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refused(_path: PurePath) -> None:
+    def failing_unlink(_path: PurePath) -> None:
         raise OSError(errno.EROFS, "Read-only file system")
 
     disk = OsDisk()
     put(disk, tmp_path / "a", b"x")
-    monkeypatch.setattr(os, "unlink", refused)
+    monkeypatch.setattr(os, "unlink", failing_unlink)
     disk.remove(tmp_path / "none")
     with pytest.raises(OSError, match="Read-only"):
         disk.remove(tmp_path / "a")
 
 
-def test_making_a_folder_over_a_file_fails(disk: Disk, home: PurePath) -> None:
+def test_make_dirs_fails_when_path_is_file(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"")
     with pytest.raises(OSError):
         disk.make_dirs(home / "a")
@@ -402,12 +404,12 @@ def test_making_a_folder_over_a_file_fails(disk: Disk, home: PurePath) -> None:
         disk.make_dirs(home / "a" / "b")
 
 
-def test_there_is_room(disk: Disk, home: PurePath) -> None:
+def test_free_bytes_is_positive(disk: Disk, home: PurePath) -> None:
     assert disk.free_bytes(home) > 0
 
 
-def test_a_hole_reads_as_zeros_and_leaves_the_length(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "a", b"x" * 3 * 4096)
+def test_punch_hole_zeroes_range_and_keeps_size(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "a", b"x" * 3 * 4096)
     file.sync()
     hole = bytes(4096) if file.punch_hole(4096, 4096) else b"x" * 4096
     assert file.size() == 3 * 4096
@@ -417,8 +419,8 @@ def test_a_hole_reads_as_zeros_and_leaves_the_length(disk: Disk, home: PurePath)
     file.close()
 
 
-def test_a_hole_beyond_the_end_makes_nothing_longer(disk: Disk, home: PurePath) -> None:
-    file = written(disk, home / "a", b"")
+def test_punch_hole_past_eof_does_not_extend_file(disk: Disk, home: PurePath) -> None:
+    file = create_file(disk, home / "a", b"")
     file.punch_hole(0, 1)
     assert file.size() == 0
     file.close()

@@ -1,4 +1,4 @@
-"""The contract of `RpcTransport`, on the real pool of connections and on the one that tests use."""
+"""Contract tests for `RpcTransport`, run against the real and the in-memory implementation."""
 
 from __future__ import annotations
 
@@ -17,97 +17,103 @@ from tests.fakes.links import Switchboard
 from tests.net.harness import EchoRequest, EchoResponse, RpcNode, make_node, run_nodes
 
 
-class Unheard(Message, frozen=True, kw_only=True, tag="test_unheard"):
-    """A message that nobody handles."""
+class UnhandledRequest(Message, frozen=True, kw_only=True, tag="test_unhandled"):
+    """A message type with no registered handler."""
 
 
-class Two:
-    """The links of one node, and another node that it can reach."""
+class NodePair:
+    """One node's transport, and a second node that it can reach."""
 
     def __init__(
-        self, links: RpcTransport, other: RpcNode, other_links: RpcTransport, address: Address
+        self,
+        transport: RpcTransport,
+        other: RpcNode,
+        other_transport: RpcTransport,
+        address: Address,
     ) -> None:
-        self.links, self.other, self.other_links = links, other, other_links
+        self.transport, self.other, self.other_transport = transport, other, other_transport
         self.address = address
 
-    async def ask(self, text: str, timeout_s: float = 5.0) -> str:
-        answer = await self.links.request(
+    async def echo(self, text: str, timeout_s: float = 5.0) -> str:
+        response = await self.transport.request(
             self.other.node_id, EchoRequest(text=text), EchoResponse, timeout_s
         )
-        return answer.text
+        return response.text
 
 
 @pytest.fixture(params=["real", "fake"])
-async def two(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIterator[Two]:
+async def pair(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIterator[NodePair]:
     one, other = make_node(1), make_node(2)
     if request.param == "fake":
         board = Switchboard(nursery)
-        links, other_links = board.join(one.identity), board.join(other.identity)
-        other_links.register_handler(EchoRequest, other.handle_echo)
-        yield Two(links, other, other_links, other_links.me.remote)
+        transport, other_transport = board.join(one.identity), board.join(other.identity)
+        other_transport.register_handler(EchoRequest, other.handle_echo)
+        yield NodePair(transport, other, other_transport, other_transport.me.remote)
         return
     async with run_nodes(one, other):
         assert other.address is not None
-        yield Two(one.pool, other, other.pool, other.address)
+        yield NodePair(one.pool, other, other.pool, other.address)
 
 
-async def test_a_request_is_answered(two: Two) -> None:
-    assert await two.ask("hello") == "HELLO"
+async def test_request_returns_response(pair: NodePair) -> None:
+    assert await pair.echo("hello") == "HELLO"
 
 
-async def test_an_error_of_the_other_node_arrives_without_its_advice(two: Two) -> None:
+async def test_remote_error_propagates_without_its_hint(pair: NodePair) -> None:
     with pytest.raises(NotPermitted, match="this is forbidden") as caught:
-        await two.ask("forbidden")
+        await pair.echo("forbidden")
     assert caught.value.hint == NotPermitted("").hint
 
 
-async def test_a_request_ends_with_its_time(two: Two) -> None:
+async def test_request_times_out(pair: NodePair) -> None:
     with pytest.raises(TimedOut):
-        await two.ask("sleep", timeout_s=0.1)
+        await pair.echo("sleep", timeout_s=0.1)
 
 
-async def test_what_nobody_handles_is_refused(two: Two) -> None:
+async def test_request_fails_when_no_handler_is_registered(pair: NodePair) -> None:
     with pytest.raises(ProtocolError):
-        await two.links.request(two.other.node_id, Unheard(), EchoResponse, 5.0)
+        await pair.transport.request(pair.other.node_id, UnhandledRequest(), EchoResponse, 5.0)
 
 
-async def test_an_answer_of_another_kind_is_refused(two: Two) -> None:
+async def test_request_rejects_unexpected_response_type(pair: NodePair) -> None:
     with pytest.raises(ProtocolError):
-        await two.links.request(two.other.node_id, EchoRequest(text="hello"), Unheard, 5.0)
+        await pair.transport.request(
+            pair.other.node_id, EchoRequest(text="hello"), UnhandledRequest, 5.0
+        )
 
 
-async def test_an_unknown_node_is_unreachable(two: Two) -> None:
+async def test_unknown_node_is_unreachable(pair: NodePair) -> None:
     with pytest.raises(NodeUnreachable):
-        await two.links.request(node_id(3), EchoRequest(text="hello"), EchoResponse, 5.0)
+        await pair.transport.request(node_id(3), EchoRequest(text="hello"), EchoResponse, 5.0)
     with pytest.raises(NodeUnreachable):
-        await two.links.notify(node_id(3), EchoRequest(text="hello"))
+        await pair.transport.notify(node_id(3), EchoRequest(text="hello"))
     with pytest.raises(NodeUnreachable):
-        await two.links.open_channel(node_id(3))
+        await pair.transport.open_channel(node_id(3))
 
 
-async def test_who_listens_at_an_address_says_its_name(two: Two) -> None:
-    peer, answer = await two.links.request_address(
-        two.address, EchoRequest(text="who"), EchoResponse, 5.0
+async def test_request_address_returns_peer_identity(pair: NodePair) -> None:
+    peer, response = await pair.transport.request_address(
+        pair.address, EchoRequest(text="who"), EchoResponse, 5.0
     )
-    assert (peer.node_id, answer.text) == (two.other.node_id, "WHO")
+    assert (peer.node_id, response.text) == (pair.other.node_id, "WHO")
 
 
-async def test_the_sender_of_a_notice_hears_of_no_error(two: Two) -> None:
-    await two.links.notify(two.other.node_id, EchoRequest(text="forbidden"))
-    await two.links.notify(two.other.node_id, EchoRequest(text="noted"))
-    assert await two.ask("asked") == "ASKED"
-    assert two.other.received == ["noted", "asked"]
+async def test_notify_does_not_report_handler_errors(pair: NodePair) -> None:
+    await pair.transport.notify(pair.other.node_id, EchoRequest(text="forbidden"))
+    await pair.transport.notify(pair.other.node_id, EchoRequest(text="noted"))
+    assert await pair.echo("asked") == "ASKED"
+    assert pair.other.received == ["noted", "asked"]
 
 
-async def test_a_piece_channel_carries_messages_both_ways_and_ends_in_order(two: Two) -> None:
+async def test_piece_channel_is_bidirectional_and_closes_cleanly(pair: NodePair) -> None:
     async def serve(channel: PieceChannel) -> None:
         assert await channel.receive() == OpenTaskResponse(complete=True)
         await channel.send(TaskRefused(code="not_found"))
         await channel.aclose()
 
-    two.other_links.register_channel_handler(serve)
-    channel = await two.links.open_channel(two.other.node_id)
-    assert channel.peer.node_id == two.other.node_id
+    pair.other_transport.register_channel_handler(serve)
+    channel = await pair.transport.open_channel(pair.other.node_id)
+    assert channel.peer.node_id == pair.other.node_id
     await channel.send(OpenTaskResponse(complete=True))
     assert await channel.receive() == TaskRefused(code="not_found")
     with pytest.raises(trio.EndOfChannel):

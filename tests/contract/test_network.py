@@ -1,4 +1,4 @@
-"""The contract of `Network`, on real sockets and on the simulated network."""
+"""Contract tests for `Network`, run against real sockets and the simulated network."""
 
 from __future__ import annotations
 
@@ -28,46 +28,50 @@ from sim.storage.disk import SimDisk
 
 
 @dataclass
-class Two:
-    """Two hosts, and a folder for files to send."""
+class HostPair:
+    """Two hosts, and a directory for files to send."""
 
     a: Network
     b: Network
-    at_a: Address
-    at_b: Address
+    address_a: Address
+    address_b: Address
     disk: Disk
     home: PurePath
 
     @asynccontextmanager
     async def ports(self) -> AsyncIterator[tuple[BoundPort, BoundPort]]:
-        one, other = await self.a.bind(self.at_a), await self.b.bind(self.at_b)
+        one, other = await self.a.bind(self.address_a), await self.b.bind(self.address_b)
         try:
             yield one, other
         finally:
             await one.aclose()
             await other.aclose()
 
-    async def connected(self) -> tuple[ByteStream, ByteStream]:
-        port = await self.b.bind(self.at_b)
-        dialled = await self.a.dial(port.address)
-        accepted = await port.accept()
+    async def connect(self) -> tuple[ByteStream, ByteStream]:
+        port = await self.b.bind(self.address_b)
+        client = await self.a.dial(port.address)
+        server = await port.accept()
         await port.aclose()
-        return dialled, accepted
+        return client, server
 
 
-def on_both(body: Callable[[Two], Awaitable[None]]) -> Callable[[str], None]:
-    """Makes a test of `body` that runs on real sockets (v4 and v6) and in the simulator."""
+def on_all_networks(body: Callable[[HostPair], Awaitable[None]]) -> Callable[[str], None]:
+    """Turn `body` into a test that runs over IPv4, IPv6 and the simulated network."""
 
     async def real(host: str) -> None:
         address = Address(host, 0)
         with tempfile.TemporaryDirectory() as home, trio.fail_after(20):
-            await body(Two(TrioNetwork(), TrioNetwork(), address, address, OsDisk(), Path(home)))
+            await body(
+                HostPair(TrioNetwork(), TrioNetwork(), address, address, OsDisk(), Path(home))
+            )
 
     async def simulated(clock: SimClock, streams: RandomStreams) -> None:
         fabric = Fabric(clock, streams, Trace(clock))
         a, b = Address("10.0.0.1", 0), Address("10.0.0.2", 0)
         await body(
-            Two(fabric.add_host(a.host), fabric.add_host(b.host), a, b, SimDisk(), PurePath("/"))
+            HostPair(
+                fabric.add_host(a.host), fabric.add_host(b.host), a, b, SimDisk(), PurePath("/")
+            )
         )
 
     @pytest.mark.parametrize("kind", ["127.0.0.1", "::1", "simulated"])
@@ -82,13 +86,13 @@ def on_both(body: Callable[[Two], Awaitable[None]]) -> Callable[[str], None]:
     return test
 
 
-@on_both
-async def test_streams_keep_trios_contract(two: Two) -> None:
+@on_all_networks
+async def test_stream_conforms_to_trio_half_closeable_stream(hosts: HostPair) -> None:
     async def make() -> tuple[ByteStream, ByteStream]:
-        return await two.connected()
+        return await hosts.connect()
 
     async def make_clogged() -> tuple[ByteStream, ByteStream]:
-        one, other = await two.connected()
+        one, other = await hosts.connect()
         for stream in (one, other):
             await clog(stream)
         return one, other
@@ -97,7 +101,7 @@ async def test_streams_keep_trios_contract(two: Two) -> None:
 
 
 async def clog(stream: ByteStream) -> None:
-    """Sends until the stream takes no more."""
+    """Write to `stream` until its send buffer is full."""
     while True:
         with trio.move_on_after(0.05) as waiting:
             await stream.wait_send_all_might_not_block()
@@ -105,25 +109,25 @@ async def clog(stream: ByteStream) -> None:
             break
         with trio.move_on_after(0.05):
             await stream.send_all(bytes(1 << 16))
-    while stream.send_nowait(bytes(1 << 16)):  # the kernel has more room than it owns to
+    while stream.send_nowait(bytes(1 << 16)):  # An unwritable socket can still accept some data.
         pass
 
 
-@on_both
-async def test_both_ends_know_both_addresses(two: Two) -> None:
-    port = await two.b.bind(two.at_b)
-    dialled = await two.a.dial(port.address)
-    accepted = await port.accept()
-    assert dialled.remote == accepted.local == port.address
-    assert dialled.local == accepted.remote
-    assert dialled.local.host == two.at_a.host
-    for each in (dialled, accepted, port):
-        await each.aclose()
+@on_all_networks
+async def test_stream_reports_local_and_remote_addresses(hosts: HostPair) -> None:
+    port = await hosts.b.bind(hosts.address_b)
+    client = await hosts.a.dial(port.address)
+    server = await port.accept()
+    assert client.remote == server.local == port.address
+    assert client.local == server.remote
+    assert client.local.host == hosts.address_a.host
+    for resource in (client, server, port):
+        await resource.aclose()
 
 
-@on_both
-async def test_receive_into_fills_the_callers_buffer(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_receive_into_fills_buffer(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
     await one.send_all(b"abcdef")
     await one.send_eof()
     buffer = bytearray(10)
@@ -137,9 +141,9 @@ async def test_receive_into_fills_the_callers_buffer(two: Two) -> None:
         await other.receive_into(memoryview(buffer))
 
 
-@on_both
-async def test_what_follows_may_come_along_and_is_counted(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_receive_into_counts_bytes_in_overflow_buffer(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
     await one.send_all(b"piecehead")
     await one.send_eof()
     buffer, spare = memoryview(bytearray(5)), memoryview(bytearray(2))
@@ -152,11 +156,11 @@ async def test_what_follows_may_come_along_and_is_counted(two: Two) -> None:
     await other.aclose()
 
 
-@on_both
-async def test_what_is_sent_now_keeps_its_place_and_what_is_not_is_left_to_the_caller(
-    two: Two,
+@on_all_networks
+async def test_send_nowait_preserves_order_and_returns_bytes_sent(
+    hosts: HostPair,
 ) -> None:
-    one, other = await two.connected()
+    one, other = await hosts.connect()
     sent = one.send_nowait(b"first")
     await one.send_all(b"first"[sent:] + b"second")
     await one.send_eof()
@@ -168,22 +172,22 @@ async def test_what_is_sent_now_keeps_its_place_and_what_is_not_is_left_to_the_c
     await other.aclose()
 
 
-@on_both
-async def test_sending_now_never_waits_for_a_remote_that_does_not_read(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_send_nowait_does_not_block_when_peer_stops_reading(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
     data = bytes(1 << 20)
     for _ in range(64):
         if one.send_nowait(data) < len(data):
             break
     else:
-        raise AssertionError("the stream took 64 MiB that nobody reads")
+        raise AssertionError("the stream buffered 64 MiB without backpressure")
     await one.aclose()
     await other.aclose()
 
 
-@on_both
-async def test_receive_into_can_be_cancelled_without_loss(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_receive_into_loses_no_data_when_cancelled(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
     buffer = memoryview(bytearray(10))
     with trio.move_on_after(0.01) as scope:
         await other.receive_into(buffer)
@@ -194,9 +198,9 @@ async def test_receive_into_can_be_cancelled_without_loss(two: Two) -> None:
     await other.aclose()
 
 
-@on_both
-async def test_much_is_received_without_loss_whenever_it_is_cancelled(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_bulk_receive_loses_no_data_when_repeatedly_cancelled(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
     content = bytes(range(256)) * 16_384
     buffer, done = memoryview(bytearray(len(content))), 0
 
@@ -215,9 +219,9 @@ async def test_much_is_received_without_loss_whenever_it_is_cancelled(two: Two) 
     await other.aclose()
 
 
-@on_both
-async def test_few_bytes_for_a_large_buffer_come_soon_and_so_does_what_follows(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_receive_into_returns_short_reads_promptly(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
     buffer = memoryview(bytearray(1 << 20))
     with trio.fail_after(5):
         await one.send_all(b"piece")
@@ -232,9 +236,9 @@ async def test_few_bytes_for_a_large_buffer_come_soon_and_so_does_what_follows(t
     await other.aclose()
 
 
-@on_both
-async def test_a_single_byte_for_any_buffer_comes_soon_after_a_pause_too(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_receive_into_returns_single_byte_after_idle_period(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
 
     async def send_late() -> None:
         await trio.sleep(2 * LOW_WATERMARK_TIMEOUT_S)
@@ -249,11 +253,11 @@ async def test_a_single_byte_for_any_buffer_comes_soon_after_a_pause_too(two: Tw
     await other.aclose()
 
 
-@on_both
-async def test_closing_ends_whoever_moves_much(two: Two) -> None:
-    file = two.disk.open(two.home / "file", "create")
+@on_all_networks
+async def test_aclose_interrupts_bulk_send_and_receive(hosts: HostPair) -> None:
+    file = hosts.disk.open(hosts.home / "file", "create")
     file.write_at(0, bytes(8 << 20))
-    one, other = await two.connected()
+    one, other = await hosts.connect()
 
     ends: list[str] = []
 
@@ -275,15 +279,15 @@ async def test_closing_ends_whoever_moves_much(two: Two) -> None:
     await other.aclose()
 
 
-@on_both
-async def test_send_file_sends_exactly_the_range(two: Two) -> None:
+@on_all_networks
+async def test_send_file_sends_exact_range(hosts: HostPair) -> None:
     content = bytes(range(256)) * 20_000
-    file = two.disk.open(two.home / "file", "create")
+    file = hosts.disk.open(hosts.home / "file", "create")
     file.write_at(0, content)
-    if (descriptor := file.fileno()) is not None:  # part of it comes from the disk
+    if (descriptor := file.fileno()) is not None:  # Evict part of the file from the page cache.
         file.sync()
         os.posix_fadvise(descriptor, 2_000_000, 2_000_000, os.POSIX_FADV_DONTNEED)
-    one, other = await two.connected()
+    one, other = await hosts.connect()
     received = bytearray()
 
     async def receive() -> None:
@@ -302,11 +306,11 @@ async def test_send_file_sends_exactly_the_range(two: Two) -> None:
     await other.aclose()
 
 
-@on_both
-async def test_send_file_says_when_the_file_is_too_short(two: Two) -> None:
-    file = two.disk.open(two.home / "file", "create")
+@on_all_networks
+async def test_send_file_fails_when_file_is_too_short(hosts: HostPair) -> None:
+    file = hosts.disk.open(hosts.home / "file", "create")
     file.write_at(0, b"short")
-    one, other = await two.connected()
+    one, other = await hosts.connect()
     with pytest.raises(OSError, match="5 bytes missing"):
         await one.send_file(file, 0, 10)
     file.close()
@@ -314,57 +318,57 @@ async def test_send_file_says_when_the_file_is_too_short(two: Two) -> None:
     await other.aclose()
 
 
-@on_both
-async def test_send_file_to_a_peer_that_went_is_a_broken_stream(two: Two) -> None:
-    file = two.disk.open(two.home / "file", "create")
+@on_all_networks
+async def test_send_file_raises_broken_resource_when_peer_closed(hosts: HostPair) -> None:
+    file = hosts.disk.open(hosts.home / "file", "create")
     file.write_at(0, bytes(1 << 20))
-    one, other = await two.connected()
+    one, other = await hosts.connect()
     await other.aclose()
 
-    async def send_on() -> None:
+    async def send_forever() -> None:
         while True:
             await one.send_file(file, 0, 1 << 20)
             await trio.sleep(0.01)
 
     with pytest.raises(trio.BrokenResourceError):
-        await send_on()
+        await send_forever()
     file.close()
     await one.aclose()
 
 
-@on_both
-async def test_a_dial_where_nobody_listens_is_refused(two: Two) -> None:
-    port = await two.b.bind(two.at_b)
+@on_all_networks
+async def test_dial_is_refused_when_port_is_closed(hosts: HostPair) -> None:
+    port = await hosts.b.bind(hosts.address_b)
     await port.aclose()
     with pytest.raises(ConnectionRefusedError):
-        await two.a.dial(port.address)
+        await hosts.a.dial(port.address)
 
 
-@on_both
-async def test_one_port_number_serves_streams_and_datagrams(two: Two) -> None:
-    async with two.ports() as (one, other):
+@on_all_networks
+async def test_bind_uses_same_port_for_tcp_and_udp(hosts: HostPair) -> None:
+    async with hosts.ports() as (one, other):
         assert one.address.port > 0
         with pytest.raises(OSError, match="in use"):
-            await two.a.bind(one.address)
+            await hosts.a.bind(one.address)
         one.datagrams.send_to(b"to you", other.address)
         assert await other.datagrams.receive() == (b"to you", one.address)
-        stream = await two.a.dial(other.address)
+        stream = await hosts.a.dial(other.address)
         await (await other.accept()).aclose()
         await stream.aclose()
 
 
-@on_both
-async def test_accepted_streams_outlive_their_port(two: Two) -> None:
-    one, other = await two.connected()
+@on_all_networks
+async def test_accepted_stream_outlives_listener(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
     await one.send_all(b"still")
     assert await other.receive_some() == b"still"
     await one.aclose()
     await other.aclose()
 
 
-@on_both
-async def test_closing_a_port_wakes_who_waits_on_it(two: Two) -> None:
-    port = await two.b.bind(two.at_b)
+@on_all_networks
+async def test_closing_port_wakes_blocked_tasks(hosts: HostPair) -> None:
+    port = await hosts.b.bind(hosts.address_b)
 
     async def expect_closed(work: Callable[[], Awaitable[object]]) -> None:
         with pytest.raises(trio.ClosedResourceError):
@@ -379,40 +383,40 @@ async def test_closing_a_port_wakes_who_waits_on_it(two: Two) -> None:
     await expect_closed(port.datagrams.receive)
 
 
-@on_both
-async def test_a_refused_datagram_is_told_to_its_sender_at_once(two: Two) -> None:
-    async with two.ports() as (one, other):
-        gone = await two.b.bind(two.at_b)
-        await gone.aclose()
-        one.datagrams.send_to(b"anyone?", gone.address)
+@on_all_networks
+async def test_datagram_refusal_is_reported_to_sender(hosts: HostPair) -> None:
+    async with hosts.ports() as (one, other):
+        closed = await hosts.b.bind(hosts.address_b)
+        await closed.aclose()
+        one.datagrams.send_to(b"anyone?", closed.address)
         with pytest.raises(DatagramRefused) as refusal:
             await one.datagrams.receive()
-        assert refusal.value.address == gone.address
+        assert refusal.value.address == closed.address
         one.datagrams.send_to(b"hello", other.address)
         assert await other.datagrams.receive() == (b"hello", one.address)
         other.datagrams.send_to(b"and back", one.address)
         assert await one.datagrams.receive() == (b"and back", other.address)
 
 
-@on_both
-async def test_a_refusal_is_told_at_once_also_if_another_datagram_follows(two: Two) -> None:
-    async with two.ports() as (one, other), trio.open_nursery() as nursery:
-        gone = {(await two.b.bind(two.at_b)) for _ in range(2)}
-        for port in gone:
+@on_all_networks
+async def test_datagram_refusal_is_reported_when_another_send_follows(hosts: HostPair) -> None:
+    async with hosts.ports() as (one, other), trio.open_nursery() as nursery:
+        closed = {(await hosts.b.bind(hosts.address_b)) for _ in range(2)}
+        for port in closed:
             await port.aclose()
 
-        async def be_refused() -> None:
+        async def expect_refusals() -> None:
             refused = set()
-            for _ in gone:
+            for _ in closed:
                 with pytest.raises(DatagramRefused) as refusal:
                     await one.datagrams.receive()
                 refused.add(refusal.value.address)
-            assert refused == {port.address for port in gone}
+            assert refused == {port.address for port in closed}
             nursery.cancel_scope.cancel()
 
-        nursery.start_soon(be_refused)
+        nursery.start_soon(expect_refusals)
         await trio.testing.wait_all_tasks_blocked()
-        for port in gone:
+        for port in closed:
             one.datagrams.send_to(b"anyone?", port.address)
         one.datagrams.send_to(b"hello", other.address)
         assert (await other.datagrams.receive())[0] == b"hello"
@@ -420,17 +424,17 @@ async def test_a_refusal_is_told_at_once_also_if_another_datagram_follows(two: T
             await trio.sleep_forever()
 
 
-@on_both
-async def test_datagrams_that_wait_are_all_received_and_so_is_a_refusal_among_them(
-    two: Two,
+@on_all_networks
+async def test_datagram_refusal_does_not_drop_queued_datagrams(
+    hosts: HostPair,
 ) -> None:
-    async with two.ports() as (one, other):
-        gone = await two.b.bind(two.at_b)
-        await gone.aclose()
+    async with hosts.ports() as (one, other):
+        closed = await hosts.b.bind(hosts.address_b)
+        await closed.aclose()
         sent = [bytes([number]) for number in range(40)]
         for data in sent[:20]:
             other.datagrams.send_to(data, one.address)
-        one.datagrams.send_to(b"anyone?", gone.address)
+        one.datagrams.send_to(b"anyone?", closed.address)
         for data in sent[20:]:
             other.datagrams.send_to(data, one.address)
         received: list[bytes] = []
@@ -441,12 +445,12 @@ async def test_datagrams_that_wait_are_all_received_and_so_is_a_refusal_among_th
             except DatagramRefused as refusal:
                 refused.append(refusal.address)
         assert sorted(received) == sent
-        assert refused == [gone.address]
+        assert refused == [closed.address]
 
 
-@on_both
-async def test_a_datagram_too_large_is_an_error(two: Two) -> None:
-    async with two.ports() as (one, other):
+@on_all_networks
+async def test_oversized_datagram_raises_os_error(hosts: HostPair) -> None:
+    async with hosts.ports() as (one, other):
         with pytest.raises(OSError):
             one.datagrams.send_to(bytes(70_000), other.address)
         one.datagrams.send_to(bytes(1400), other.address)
@@ -454,7 +458,7 @@ async def test_a_datagram_too_large_is_an_error(two: Two) -> None:
 
 
 @pytest.mark.parametrize("host", ["", "\0", "127.0.0.1\0", "..", "x" * 64, "é" * 100, "\ud800"])
-def test_what_is_no_address_is_an_os_error(host: str) -> None:
+def test_invalid_host_raises_os_error(host: str) -> None:
     async def main() -> None:
         network = TrioNetwork()
         port = await network.bind(Address("127.0.0.1", 0))
@@ -467,11 +471,11 @@ def test_what_is_no_address_is_an_os_error(host: str) -> None:
     trio.run(main)
 
 
-@pytest.mark.parametrize("anywhere", ["0.0.0.0", "::"])
-def test_a_port_on_any_address_says_one_that_can_be_dialled(anywhere: str) -> None:
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])
+def test_wildcard_bind_reports_reachable_address(wildcard: str) -> None:
     async def main() -> None:
         network = TrioNetwork()
-        port = await network.bind(Address(anywhere, 0))
+        port = await network.bind(Address(wildcard, 0))
         assert not ipaddress.ip_address(port.address.host).is_unspecified
         async with await network.dial(port.address), await port.accept():
             pass

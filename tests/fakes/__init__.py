@@ -1,1 +1,1 @@
-"""Small verified stand-ins for the seams."""
+"""Test doubles and builders of test data, shared across the test suite."""

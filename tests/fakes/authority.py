@@ -1,4 +1,4 @@
-"""A cluster for tests, whose nodes have real certificates."""
+"""A test cluster that issues real certificates."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossipcache.protocol.signing import Identity, Signed
 
 
 class FakeCluster:
-    """Gives credentials to any key. `name` makes its keys."""
+    """A cluster that issues credentials to any node. Its keys are derived from `name`."""
 
     def __init__(self, name: str = "cluster") -> None:
         root, signing = (f"{name} {key}".encode().ljust(32, b".") for key in ("root", "signing"))
@@ -35,7 +35,7 @@ class FakeCluster:
         return authority
 
     def credentials(self, node: Identity, **settings: Any) -> Credentials:
-        """Those of a scheduler that knows a policy with these `settings`."""
+        """Issue scheduler credentials whose policy is amended with `settings`."""
         signing_key = self.authority.signing_key
         policy = decode(decode(self._first.policy, Signed).payload, Policy)
         return issue_own_credentials(

@@ -1,4 +1,4 @@
-"""Piece channels in memory. Every message is encoded on its way."""
+"""In-memory piece channels that encode and decode every message."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Item = bytes | tuple[int, bytes]
 
 @dataclass(frozen=True)
 class PieceArrived:
-    """What `FakeChannel.receive` gives for a piece of which nobody wants to be told."""
+    """The result of `FakeChannel.receive` for a piece that was expected without a callback."""
 
     request_id: int
     size: int
@@ -32,16 +32,16 @@ class PieceArrived:
 
 @dataclass
 class Wire:
-    """How one node's sending is disturbed. `tamper` changes the bytes of a piece."""
+    """Faults to inject into a node's outgoing traffic. `tamper` transforms each piece."""
 
     piece_s: float = 0.0
-    """How long one piece takes."""
+    """The time that it takes to send one piece."""
     tamper: Callable[[bytes], bytes] = bytes
     frozen: bool = False
 
 
 def peer_of(node: NodeId) -> Peer:
-    """`node` as the other end of a channel sees it."""
+    """Return the `Peer` that represents `node` to the other end of a channel."""
     return Peer(node, bytes(32), frozenset(("peer",)), 1, Address("127.0.0.1", 1))
 
 
@@ -59,13 +59,13 @@ class FakeChannel:
         self.received_bytes = 0
         self.sent: list[Message] = []
         self.pieces_sent: list[int] = []
-        """Request ids, in order."""
+        """The request IDs of the pieces sent, in order."""
         self._wire = wire
         self._outgoing = outgoing
         self._incoming = incoming
         self._expected: dict[int, tuple[memoryview, PieceCallback | None]] = {}
-        self._forgotten: set[int] = set()
-        self._posted: list[Message] = []
+        self._cancelled: set[int] = set()
+        self._queued: list[Message] = []
         self._sending = trio.Lock()
 
     async def send(self, message: Message) -> None:
@@ -74,12 +74,12 @@ class FakeChannel:
         self.sent.append(message)
 
     def send_nowait(self, message: Message) -> bool:
-        self._posted.append(message)
+        self._queued.append(message)
         return False
 
     async def flush(self) -> None:
-        while self._posted:
-            await self.send(self._posted.pop(0))
+        while self._queued:
+            await self.send(self._queued.pop(0))
 
     async def _send(self, item: Item) -> None:
         if self._wire.frozen:
@@ -87,28 +87,28 @@ class FakeChannel:
         try:
             await self._outgoing.send(item)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise NodeUnreachable("the channel broke") from error
+            raise NodeUnreachable("channel closed") from error
 
     async def receive(self) -> Any:
         while True:
             try:
                 item = await self._incoming.receive()
             except trio.ClosedResourceError as error:
-                raise NodeUnreachable("the channel broke") from error
+                raise NodeUnreachable("channel closed") from error
             self.received_bytes += len(item)
             if isinstance(item, bytes):
                 message: Message = decode(item, _MESSAGES)
                 return message
-            if (arrived := self._take(*item)) is not None:
+            if (arrived := self._accept_piece(*item)) is not None:
                 return arrived
 
-    def _take(self, request_id: int, data: bytes) -> PieceArrived | None:
-        if request_id in self._forgotten:
-            self._forgotten.remove(request_id)
+    def _accept_piece(self, request_id: int, data: bytes) -> PieceArrived | None:
+        if request_id in self._cancelled:
+            self._cancelled.remove(request_id)
             return None
         buffer, arrived = self._expected.pop(request_id, (b"", None))
         if not isinstance(buffer, memoryview) or len(buffer) != len(data):
-            raise ProtocolError("a piece that was not asked for")
+            raise ProtocolError("unsolicited piece")
         buffer[:] = data
         if arrived is None:
             return PieceArrived(request_id, len(data))
@@ -122,7 +122,7 @@ class FakeChannel:
 
     def cancel_piece(self, request_id: int) -> None:
         if self._expected.pop(request_id, None) is not None:
-            self._forgotten.add(request_id)
+            self._cancelled.add(request_id)
 
     async def send_piece(
         self,
@@ -154,7 +154,7 @@ class FakeChannel:
 def channel_pair(
     child: NodeId, parent: NodeId, wire: Wire | None = None
 ) -> tuple[FakeChannel, FakeChannel]:
-    """The child's and the parent's end of a channel; `wire` is the parent's."""
+    """Return the child's and the parent's end of a new channel. `wire` applies to the parent."""
     up_send, up_receive = trio.open_memory_channel[Item](math.inf)
     down_send, down_receive = trio.open_memory_channel[Item](1)
     return (

@@ -1,4 +1,4 @@
-"""The machine of a node in a test: neither network nor threads, time and chance that repeat."""
+"""A deterministic `Env` for tests, without a network or threads."""
 
 from __future__ import annotations
 
@@ -16,26 +16,23 @@ from gossipcache.transfer.files.chunks import inline_worker
 
 R = TypeVar("R")
 START_S = 1_800_000_000.0
-"""Wall time when the clock of a test stands at 0, in seconds since 1970."""
+"""The Unix time that corresponds to 0 on the Trio clock."""
 
 
 class InlineWorkers:
-    """`gossipcache.system.env.WorkerPool`: runs work at once, after letting others run."""
+    """A `WorkerPool` that runs work on the event loop, after a checkpoint."""
 
     async def run(self, work: Callable[[], R]) -> R:
-        """Runs `work`."""
         await trio.lowlevel.checkpoint()
         return work()
 
     async def drain_queue(
         self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
     ) -> None:
-        """Runs all that stands in `queue`."""
         while queue:
             on_result(await self.run(queue.popleft()))
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
-        """Nothing runs beside anything."""
         return inline_worker()
 
 
@@ -45,7 +42,7 @@ def fake_env(
     seed: int = 1,
     wall_time: Callable[[], float] = lambda: START_S + trio.current_time(),
 ) -> Env:
-    """A machine with this disk, if the test needs one."""
+    """Create an `Env` with seeded randomness and, optionally, a disk."""
     rng = random.Random(seed)
     absent: Any = None
     return Env(

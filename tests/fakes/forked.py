@@ -1,4 +1,4 @@
-"""A forked child, such as a worker of `multiprocessing` or of a data loader."""
+"""A stand-in for a forked worker process, such as one started by `multiprocessing`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def forked_child() -> Iterator[None]:
-    """A child of this process that does nothing, and lives as long as the block."""
+    """Fork an idle child process, and kill it when the block exits."""
     pid = os.fork()
     if not pid:
         signal.pause()

@@ -1,4 +1,4 @@
-"""The keys of nodes, by number."""
+"""Deterministic node identities, indexed by number."""
 
 from __future__ import annotations
 
@@ -11,10 +11,8 @@ from gossipcache.protocol.signing import Identity
 
 @cache
 def identity(number: int) -> Identity:
-    """The key of node `number`."""
     return Identity(hashlib.blake2b(b"key %d" % number, digest_size=32).digest())
 
 
 def node_id(number: int) -> NodeId:
-    """The id of node `number`."""
     return identity(number).node_id

@@ -1,13 +1,13 @@
-"""Connections between the nodes of a test, in memory.
+"""An in-memory `RpcTransport` for tests with several nodes.
 
-    board = Switchboard()
-    one, two = board.join(ONE), board.join(TWO)
-    two.handle(Ask, answer)
-    await one.request(TWO.node_id, Ask(text="hi"), Answer, timeout_s=5.0)
+    network = Switchboard()
+    client, server = network.join(identity(1)), network.join(identity(2))
+    server.register_handler(EchoRequest, handle_echo)
+    await client.request(node_id(2), EchoRequest(text="hi"), EchoResponse, timeout_s=5.0)
 
-Every message is encoded and decoded on its way. `refuse(node)` makes a node dead at once
-(connections break and are refused), `silence(node)` frozen (requests time out), `revive(node)`
-undoes both. Such a node reaches nobody either.
+Every message is encoded and decoded in transit. `refuse(node)` simulates a crash, in which
+connections break and new ones are refused. `silence(node)` simulates a hang, in which requests time
+out. Both apply in either direction until `revive(node)`.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ LATENCY_S = 0.001
 
 
 class Switchboard:
-    """All the nodes that can reach each other. Piece channels are served in `nursery`."""
+    """A set of nodes that can reach each other. Piece channel handlers run in `nursery`."""
 
     def __init__(self, nursery: trio.Nursery | None = None) -> None:
         self.nursery = nursery
         self.sent: list[tuple[NodeId, NodeId, Message]] = []
-        """Every message that was delivered: from, to, message."""
+        """Every delivered message, as (sender, receiver, message)."""
         self.dialled: list[NodeId] = []
-        """To whom somebody tried to open a piece channel."""
+        """The target of every attempt to open a piece channel."""
         self.channels: list[tuple[FakeChannel, FakeChannel]] = []
         """Both ends of every piece channel."""
         self._nodes: dict[Address, FakeLinks] = {}
@@ -54,7 +54,7 @@ class Switchboard:
         self._silent: set[NodeId] = set()
 
     def join(self, identity: Identity, roles: frozenset[str] = frozenset()) -> FakeLinks:
-        """The links of one node; joining again takes the place of an earlier life."""
+        """Add a node and return its transport. Joining again simulates a restart."""
         address = Address("127.0.0.1", len(self._addresses) + 1)
         address = self._addresses.setdefault(identity.node_id, address)
         links = FakeLinks(self, identity, address, roles)
@@ -62,11 +62,11 @@ class Switchboard:
         return links
 
     def connect(self, links: FakeLinks) -> None:
-        """The node listens at its address from now on."""
+        """Start accepting connections at the transport's address."""
         self._nodes[links.me.remote] = links
 
     def disconnect(self, links: FakeLinks) -> None:
-        """Nobody listens there any more."""
+        """Stop accepting connections at the transport's address."""
         del self._nodes[links.me.remote]
 
     def refuse(self, node: NodeId) -> None:
@@ -84,29 +84,29 @@ class Switchboard:
         self._silent.difference_update(nodes)
 
     def address_of(self, node: NodeId) -> Address | None:
-        """Where a node is that has joined."""
+        """Return the address of `node`, or None if it has not joined."""
         return self._addresses.get(node)
 
     async def dial(self, caller: Peer, address: Address | None) -> FakeLinks:
-        """The node that answers `caller` at `address`. Raises `NodeUnreachable`."""
+        """Return the transport listening at `address`, or raise `NodeUnreachable`."""
         await trio.sleep(LATENCY_S)
         target = None if address is None else self._nodes.get(address)
         if target is None or self.is_cut(caller, target.me):
-            raise NodeUnreachable("the connection was refused")
+            raise NodeUnreachable("connection refused")
         if {caller.node_id, target.me.node_id} & self._silent:
             await trio.sleep_forever()
         return target
 
     def is_cut(self, one: Peer, other: Peer) -> bool:
-        """Whether one of the two is dead."""
+        """Return whether either node has been taken down with `refuse`."""
         return bool({one.node_id, other.node_id} & self._refusing)
 
 
 class FakeLinks:
-    """Implements `RpcTransport`.
+    """An in-memory `RpcTransport`.
 
-    `resolve` and `on_refused` are what a real pool of connections is given: the address of a node,
-    and who hears that a connection was refused.
+    As in the real one, `resolve` looks up a node's address and `on_refused` is called when a
+    connection is refused.
     """
 
     def __init__(
@@ -120,15 +120,15 @@ class FakeLinks:
     ) -> None:
         self.me = Peer(identity.node_id, identity.public_key, roles, 1, address)
         self.handlers: dict[type[Message], Callable[[Peer, Any], Awaitable[Message | None]]] = {}
-        """A test that plays a liar changes them."""
+        """Tests can replace these to simulate a malicious node."""
         self.wire = Wire()
-        """How the pieces that this node sends are disturbed."""
+        """The faults injected into the pieces that this node sends."""
         self._board = board
         self._resolve, self._on_refused = resolve or board.address_of, on_refused
         self._serve_channel: ChannelHandler | None = None
 
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
-        assert message_type not in self.handlers, f"{message_type} is handled twice"
+        assert message_type not in self.handlers, f"duplicate handler for {message_type}"
         self.handlers[message_type] = handler
 
     def register_channel_handler(self, handler: ChannelHandler) -> None:
@@ -138,66 +138,66 @@ class FakeLinks:
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
         with trio.move_on_after(timeout_s):
-            return await self._ask(await self._reach(node), message, response_type)
-        raise TimedOut("no answer in time")
+            return await self._request(await self._connect(node), message, response_type)
+        raise TimedOut("request timed out")
 
     async def request_address(
         self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         with trio.move_on_after(timeout_s):
             target = await self._board.dial(self.me, address)
-            return target.me, await self._ask(target, message, response_type)
-        raise TimedOut("no answer in time")
+            return target.me, await self._request(target, message, response_type)
+        raise TimedOut("request timed out")
 
     def is_reachable(self, node: NodeId) -> bool:
         return False
 
     async def notify(self, node: NodeId, message: Message) -> None:
-        target = await self._reach(node)
-        with suppress(GossipcacheError):  # What the other node thinks of it, nobody hears.
+        target = await self._connect(node)
+        with suppress(GossipcacheError):  # Notifications do not report handler errors.
             await self._send(target, message)
 
     async def open_channel(self, node: NodeId) -> FakeChannel:
         self._board.dialled.append(node)
-        target = await self._reach(node)
+        target = await self._connect(node)
         if target._serve_channel is None:
-            raise NodeUnreachable("the node serves no pieces")
+            raise NodeUnreachable("node does not serve pieces")
         child, parent = pair = channel_pair(self.me.node_id, node, target.wire)
         self._board.channels.append(pair)
         assert self._board.nursery is not None
         self._board.nursery.start_soon(target._serve_channel, parent)
         return child
 
-    async def _reach(self, node: NodeId) -> FakeLinks:
+    async def _connect(self, node: NodeId) -> FakeLinks:
         try:
             target = await self._board.dial(self.me, self._resolve(node))
         except NodeUnreachable:
             self._on_refused(node)
             raise
         if target.me.node_id != node:
-            raise NodeUnreachable("another node answers at this address")
+            raise NodeUnreachable("a different node is listening at this address")
         return target
 
-    async def _ask(self, target: FakeLinks, message: Message, reply: type[R]) -> R:
-        answer = await self._send(target, message)
-        assert answer is not None
-        if not isinstance(answer, reply):
-            raise ProtocolError(f"answered with {type(answer).__name__}")
-        return _copied(answer)
+    async def _request(self, target: FakeLinks, message: Message, response_type: type[R]) -> R:
+        response = await self._send(target, message)
+        assert response is not None
+        if not isinstance(response, response_type):
+            raise ProtocolError(f"unexpected response type: {type(response).__name__}")
+        return _round_trip(response)
 
     async def _send(self, target: FakeLinks, message: Message) -> Message | None:
         self._board.sent.append((self.me.node_id, target.me.node_id, message))
         handler = target.handlers.get(type(message))
         if handler is None:
-            raise ProtocolError(f"nobody handles {type(message).__name__}")
+            raise ProtocolError(f"no handler for {type(message).__name__}")
         try:
-            answer = await handler(self.me, _copied(message))
+            response = await handler(self.me, _round_trip(message))
         except GossipcacheError as error:
             raise from_code(error.code, error.message) from None
         if self._board.is_cut(self.me, target.me):
-            raise NodeUnreachable("the connection broke")
-        return answer
+            raise NodeUnreachable("connection lost")
+        return response
 
 
-def _copied(message: M) -> M:
+def _round_trip(message: M) -> M:
     return cast(M, decode(encode(message), cast(type[msgspec.Struct], type(message))))

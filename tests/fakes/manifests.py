@@ -1,4 +1,4 @@
-"""Tasks to test with: content, its digest tree, signed manifests and tombstones."""
+"""Builders for test content, digest trees, signed manifests and tombstones."""
 
 from __future__ import annotations
 
@@ -20,17 +20,16 @@ from gossipcache.transfer.merkle import DigestTree, piece_digest
 
 PUBLISHER = Identity(b"p" * 32)
 PIECE = 1000
-"""Size of a piece in bytes."""
+"""The piece size in bytes."""
 TASK = derive_task_id("a cid", "")
 
 
 def content_of(size: int, seed: int = 0) -> bytes:
-    """`size` bytes that depend on `seed`."""
+    """Return `size` pseudorandom bytes, determined by `seed`."""
     return random.Random(seed).randbytes(size)
 
 
 def tree_of(content: bytes, piece_size: int = PIECE) -> DigestTree:
-    """The digest tree of `content`."""
     return DigestTree(
         b"".join(
             piece_digest(content[at : at + piece_size]) for at in range(0, len(content), piece_size)
@@ -46,9 +45,8 @@ def manifest_named(
     publisher: Identity = PUBLISHER,
     **fields: Any,
 ) -> SignedManifest:
-    """The manifest of a file whose content does not matter. `fields` are those of `Manifest` that
-    are to be different."""
-    usual: dict[str, Any] = {
+    """Sign a manifest with placeholder digests. `fields` overrides fields of `Manifest`."""
+    defaults: dict[str, Any] = {
         "cluster_id": LOOPBACK_CLUSTER.cluster_id,
         "generation": 1,
         "kind": "file",
@@ -59,22 +57,22 @@ def manifest_named(
         "digest": f"blake3:{'0' * 64}",
         "created_at": 0,
     }
-    manifest = Manifest(task_id=derive_task_id(cid, tag), cid=cid, tag=tag, **(usual | fields))
+    manifest = Manifest(task_id=derive_task_id(cid, tag), cid=cid, tag=tag, **(defaults | fields))
     return sign_manifest(manifest, publisher)
 
 
 def manifest_for(content: bytes, **options: Any) -> SignedManifest:
-    """The manifest of `content`; `options` as of `manifest_named`."""
-    true: dict[str, Any] = {
+    """Sign a manifest that matches `content`. `options` are passed to `manifest_named`."""
+    actual: dict[str, Any] = {
         "size": len(content),
         "root": tree_of(content).root,
         "digest": f"blake3:{piece_digest(content).hex()}",
     }
-    return manifest_named(**(true | options))
+    return manifest_named(**(actual | options))
 
 
 def manifest_of(ingested: IngestResult, **options: Any) -> SignedManifest:
-    """The manifest of what was read into a store; `options` as of `manifest_named`."""
+    """Sign a manifest for ingested content. `options` are passed to `manifest_named`."""
     return manifest_named(
         kind="tree" if ingested.listing_digest else "file",
         size=ingested.size,
@@ -87,5 +85,5 @@ def manifest_of(ingested: IngestResult, **options: Any) -> SignedManifest:
 
 
 def tombstone_of(manifest: SignedManifest, deleted_at: int = 0) -> SignedTombstone:
-    """The deletion of a task by its publisher."""
+    """Sign a tombstone for `manifest` as the default publisher."""
     return sign_tombstone(manifest, PUBLISHER, policy_number=0, deleted_at=deleted_at)

@@ -1,4 +1,4 @@
-"""A node that keeps its tasks in memory: for tests of the control API."""
+"""An in-memory node for testing the control API."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ CHUNK_BYTES = 1000
 
 
 class FakeReader(TaskReader):
-    """Reads one task; `fail_after` bytes it meets a bad piece."""
+    """A task reader that raises `IntegrityError` after `fail_after` bytes, if that is set."""
 
     waits_for = ""
 
@@ -131,7 +131,7 @@ class FakeReader(TaskReader):
 
 
 class FakeNode(Node):
-    """The verbs over a dict. `hang` makes export wait for ever; `cancelled` tells that it was."""
+    """A node backed by a dict. If `hang` is set, exports block until cancelled."""
 
     def __init__(self) -> None:
         self.metrics = Metrics()
@@ -140,9 +140,9 @@ class FakeNode(Node):
         self.requests: list[object] = []
         self.hang = False
         self.hang_at_end = False
-        """Whether all content comes, but never the word that it is whole."""
+        """Whether a read delivers all content but then blocks instead of completing."""
         self.is_full = False
-        """Whether the store has no room for fetched content."""
+        """Whether to simulate a store with no space for downloads."""
         self.publisher = NODE_ID
         self.importing = trio.Event()
         self.cluster_view = ClusterInfo("63" * 8, 1, "publisher", "on", "open", True, (), (), ())
@@ -154,13 +154,11 @@ class FakeNode(Node):
         self.read_ended = trio.Event()
         self.fail_after: int | None = None
         self.kind: Literal["file", "tree"] = "file"
-        """Of all tasks that are read."""
+        """The kind reported for every task."""
         self.listing_size = 0
-        self.hang_at_end = False
-        """Whether all content comes, but never the word that it is whole."""
         self.pending: tuple[str, ...] = ()
         self.sole: list[str] = []
-        """The cids of tasks that no other node has or can take."""
+        """The cids of tasks that have no other copy and cannot be replicated."""
         self.holder_answers = True
         self.reached: tuple[Reachability, ...] = ()
         self.known_problems: tuple[JoinFailure, ...] = ()
@@ -199,8 +197,8 @@ class FakeNode(Node):
             progress(Progress("hash", len(data), len(data)))
             await trio.lowlevel.checkpoint()
         return ImportResult(
-            cid, request.tag, derive_task_id(cid, request.tag).hex(), len(data), "blake3:" + "0" * 64,
-            4096, 1, NODE_ID, 3, known, 0.5,
+            cid, request.tag, derive_task_id(cid, request.tag).hex(), len(data),
+            "blake3:" + "0" * 64, 4096, 1, NODE_ID, 3, known, 0.5,
         )  # fmt: skip
 
     def _data(self, task: TaskQuery) -> bytes:
@@ -226,15 +224,15 @@ class FakeNode(Node):
         self, requests: Sequence[tuple[int, FetchRequest]]
     ) -> dict[int, tuple[bytes, FetchResult]]:
         await trio.lowlevel.checkpoint()
-        if self.hang:  # No content can be had at once.
+        if self.hang:  # Force callers onto the regular export path, which blocks.
             return {}
         return {
-            number: (data, self._told(data))
+            number: (data, self._make_fetch_result(data))
             for number, request in requests
             if (data := self.tasks.get((request.task.cid, request.task.tag))) is not None
         }
 
-    def _told(self, data: bytes) -> FetchResult:
+    def _make_fetch_result(self, data: bytes) -> FetchResult:
         digest = f"{'blake3' if self.kind == 'file' else 'tree'}:00"
         source = NamedSource(NODE_ID, "fake", len(data))
         listing_size = 0 if self.kind == "file" else self.listing_size
@@ -258,10 +256,10 @@ class FakeNode(Node):
         return HistoryResult(task.cid, task.tag, (last,))
 
     async def diagnose(self, task: TaskQuery) -> TaskDiagnosis:
-        asked = ProbedNode(NODE_ID, "fake", "127.0.0.1:1", "")
-        gone = ProbedNode("cd" * 16, "gone", "127.0.0.1:2", "it is offline")
+        reachable = ProbedNode(NODE_ID, "fake", "127.0.0.1:1", "")
+        offline = ProbedNode("cd" * 16, "gone", "127.0.0.1:2", "it is offline")
         failed = FailedExport(0, "unreachable", "gone has the only copy", "start it")
-        return TaskDiagnosis((asked,), (asked, gone), failed)
+        return TaskDiagnosis((reachable,), (reachable, offline), failed)
 
     async def wait_for_version(
         self, task: TaskQuery, after: int = 0, *, timeout_s: float = 0.0
@@ -294,10 +292,10 @@ class FakeNode(Node):
                 raise NoSpace("the store is full")
             fallback_file.write_at(0, data)
             file = fallback_file
-        told = replace(self._told(data), may_link=request.link)
+        result = replace(self._make_fetch_result(data), may_link=request.link)
         is_tree = self.kind == "tree"
-        content = ContentFile(file, len(data), told.listing_size, is_tree, file is fallback_file)
-        return Provided(content, told)
+        content = ContentFile(file, len(data), result.listing_size, is_tree, file is fallback_file)
+        return Provided(content, result)
 
     @asynccontextmanager
     async def open_reader(
@@ -352,7 +350,7 @@ class FakeNode(Node):
     async def list_cluster(
         self, prefix: str = "", after: tuple[str, str] | None = None
     ) -> ClusterTasks:
-        """One task a page."""
+        """List tasks with a page size of one, to exercise pagination."""
         me = NamedNode(NODE_ID, "fake")
         silent = tuple(NamedNode(node, node) for node in self.pending)
         left = sorted(name for name in self.tasks if name[0].startswith(prefix))
@@ -376,8 +374,8 @@ class FakeNode(Node):
         return GcResult(("00",), 10, 1, dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:
-        rotten = (CorruptTask(cid, "v1", "00", bad, False) for cid, bad in self.bad.items())
-        return VerifyResult(len(self.tasks), self.bad, {}, tuple(rotten), self.unchecked)
+        corrupt = (CorruptTask(cid, "v1", "00", bad, False) for cid, bad in self.bad.items())
+        return VerifyResult(len(self.tasks), self.bad, {}, tuple(corrupt), self.unchecked)
 
     def members(self) -> tuple[MemberInfo, ...]:
         return (MemberInfo(NODE_ID, "fake", "127.0.0.1:1", "alive", ("peer",), 7),)

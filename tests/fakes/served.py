@@ -1,4 +1,4 @@
-"""A fake node behind the real control API, in a thread of its own, for synchronous clients."""
+"""A `FakeNode` behind the real control API, run in a thread for testing synchronous clients."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.fakes.node import FakeNode
 
 
 class Served:
-    """The running fake; `on_loop` calls into its event loop."""
+    """A running control server and its fake node. Use `on_loop` to call into its event loop."""
 
     def __init__(self, home: Home) -> None:
         self.home = home
@@ -44,7 +44,7 @@ class Served:
         trio.from_thread.run_sync(call, trio_token=self._token)
 
     def wait_for(self, event: trio.Event) -> None:
-        """Waits, from another thread, for an event of the fake."""
+        """Block the calling thread until `event` is set on the server's event loop."""
         assert self._token is not None
 
         async def wait() -> None:
@@ -54,7 +54,7 @@ class Served:
         trio.from_thread.run(wait, trio_token=self._token)
 
     def wait_settled(self) -> None:
-        """Waits, from another thread, until the fake waits for others in all it does."""
+        """Block the calling thread until all of the server's tasks are blocked."""
         assert self._token is not None
         trio.from_thread.run(trio.testing.wait_all_tasks_blocked, 0.01, trio_token=self._token)
 
@@ -71,7 +71,7 @@ class Served:
 
 @contextmanager
 def served(home: Home, http: TcpEndpoint | None = None) -> Iterator[Served]:
-    """Serves a fake node on `home`."""
+    """Serve a fake node from `home` for the duration of the block."""
     home.prepare()
     fake = Served(home)
     thread = fake.start(http)

@@ -1,4 +1,4 @@
-"""Selecting nodes by id or by name."""
+"""Tests for selecting nodes by ID or name."""
 
 from gossipcache.model.ids import matches_node
 

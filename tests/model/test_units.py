@@ -1,4 +1,4 @@
-"""Sizes, durations and times as people read them."""
+"""Tests for parsing and formatting sizes, rates and times."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ NOW = 1_800_000_000.0
 
 
 @pytest.mark.parametrize("at", [-1e18, 2.0**40, 2.0**62])
-def test_a_time_that_has_no_date_is_shown_as_the_nearest_one(at: float) -> None:
+def test_format_time_clamps_out_of_range_timestamps(at: float) -> None:
     assert len(format_time(at, NOW)) == len("2026-01-31 12:03")
     assert format_utc(at) in ("1970-01-01 00:00:00Z", "9999-12-31 00:00:00Z")
 
 
-def test_a_rate_counts_bytes_or_bits_as_networks_do() -> None:
+def test_parse_rate_accepts_byte_and_bit_units() -> None:
     assert parse_rate("100MiB/s") == parse_rate("100M") == 100 * 2**20
     assert parse_rate("25Gbit") == parse_rate("25 Gbit/s") == 3_125_000_000
 
 
-def test_rate_counts_bits_when_b_is_lowercase() -> None:
+def test_parse_rate_counts_bits_when_b_is_lowercase() -> None:
     assert parse_rate("100Mb/s") == parse_rate("100Mbps") == 12_500_000
     assert parse_rate("100MB/s") == 100_000_000
 
 
-def test_a_rate_without_its_unit_is_not_taken_for_no_limit() -> None:
+def test_parse_rate_rejects_less_than_one_byte_per_second() -> None:
     with pytest.raises(UsageError, match="out of range"):
         parse_rate("0.5")
 

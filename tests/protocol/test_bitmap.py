@@ -14,7 +14,7 @@ totals_and_pieces = st.integers(0, 70).flatmap(
 
 
 @given(totals_and_pieces)
-def test_it_is_the_set_it_was_made_of(case: tuple[int, set[int]]) -> None:
+def test_piece_set_behaves_like_set(case: tuple[int, set[int]]) -> None:
     total, pieces = case
     have = PieceSet.empty(total).with_pieces(pieces)
     assert set(have) == pieces
@@ -26,11 +26,11 @@ def test_it_is_the_set_it_was_made_of(case: tuple[int, set[int]]) -> None:
     assert have.with_pieces(range(total)) == PieceSet.full(total)
 
 
-def test_an_empty_file_has_all_its_pieces() -> None:
+def test_piece_set_of_empty_file_is_complete() -> None:
     assert PieceSet.empty(0).complete
 
 
-def test_runs_and_bitmaps_say_the_same() -> None:
+def test_runs_round_trip_through_bitmap() -> None:
     runs = [PieceRun(0, 2), PieceRun(4, 1), PieceRun(7, 3)]
     assert bitmap_to_runs(0b11_1001_0011) == runs
     assert runs_to_bitmap(runs, 10) == 0b11_1001_0011

@@ -1,4 +1,4 @@
-"""Messages as bytes: one way to write each, and nothing else is read."""
+"""Tests for canonical CBOR encoding and strict decoding."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ PING = Ping(
 OPEN = SyncOpenRequest(cluster_id=b"cluster!", digest=b"d" * 16, record=RECORD, decision=300)
 
 
-class Holds(Message, frozen=True, kw_only=True, tag="holds"):
-    """Holds a map, whose keys are in no order that its class could tell."""
+class MapMessage(Message, frozen=True, kw_only=True, tag="holds"):
+    """A message containing a map, whose key order cannot be precomputed from the schema."""
 
     later: dict[str, int]
     e: int = 0
@@ -45,7 +45,7 @@ class Holds(Message, frozen=True, kw_only=True, tag="holds"):
 
 MESSAGES: list[msgspec.Struct] = [
     PING, OPEN, RECORD, SyncEntry(b"n" * 16, 5, "dead"), Register(version=300),
-    Holds(later={"long": 1, "a": 2}),
+    MapMessage(later={"long": 1, "a": 2}),
 ]  # fmt: skip
 
 
@@ -54,19 +54,19 @@ def plain(message: msgspec.Struct) -> Any:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_is_its_canonical_cbor(message: msgspec.Struct) -> None:
+def test_encode_produces_canonical_cbor(message: msgspec.Struct) -> None:
     data = encode(message)
     assert data == cbor2.dumps(plain(message), canonical=True)
     assert decode(data, type(message)) == message
 
 
-def test_what_has_a_default_may_be_left_out() -> None:
+def test_decode_fills_in_omitted_defaults() -> None:
     data = cbor2.dumps({"c": b"cluster!", "q": 1, "s": b"n" * 16, "t": "k"}, canonical=True)
     assert decode(data, Ack) == Ack(cluster_id=b"cluster!", sender=b"n" * 16, sequence=1)
     assert decode(cbor2.dumps([3, 5]), Ballot) == Ballot(ring=3, counter=5)
 
 
-def test_what_a_newer_version_adds_is_ignored() -> None:
+def test_decode_ignores_unknown_fields() -> None:
     old = encode(PING)
     newer = cbor2.dumps(cbor2.loads(old) | {"mood": "new"}, canonical=True)
     assert decode(newer, Ping) == decode_unsigned(newer, Ping) == PING
@@ -74,9 +74,9 @@ def test_what_a_newer_version_adds_is_ignored() -> None:
 
 
 GOSSIP = {"t": "g", "c": b"cluster!", "s": b"n" * 16}
-VOID = {
+INVALID_ENCODINGS = {
     "keys out of order": cbor2.dumps(GOSSIP),
-    "a longer form of a length": cbor2.dumps(GOSSIP, canonical=True).replace(
+    "non-minimal length": cbor2.dumps(GOSSIP, canonical=True).replace(
         b"\x48cluster!", b"\x58\x08cluster!"
     ),
     "no sender": cbor2.dumps({"t": "g", "c": b"cluster!"}, canonical=True),
@@ -85,29 +85,29 @@ VOID = {
 }
 
 
-@pytest.mark.parametrize("what", VOID)
-def test_nothing_else_is_read(what: str) -> None:
+@pytest.mark.parametrize("defect", INVALID_ENCODINGS)
+def test_decode_rejects_invalid_encoding(defect: str) -> None:
     with pytest.raises(ProtocolError):
-        decode(VOID[what], Gossip)
+        decode(INVALID_ENCODINGS[defect], Gossip)
 
 
-def test_the_keys_of_what_nobody_signs_stand_in_any_order() -> None:
-    found = decode_unsigned(VOID["keys out of order"], Gossip)
+def test_decode_unsigned_accepts_unsorted_keys() -> None:
+    found = decode_unsigned(INVALID_ENCODINGS["keys out of order"], Gossip)
     assert found == Gossip(cluster_id=b"cluster!", sender=b"n" * 16)
 
 
-@pytest.mark.parametrize("what", ["no sender", "text for bytes"])
-def test_what_nobody_signs_is_still_checked(what: str) -> None:
+@pytest.mark.parametrize("defect", ["no sender", "text for bytes"])
+def test_decode_unsigned_validates_schema(defect: str) -> None:
     with pytest.raises(ProtocolError):
-        decode_unsigned(VOID[what], Gossip)
+        decode_unsigned(INVALID_ENCODINGS[defect], Gossip)
 
 
 @pytest.mark.parametrize("sequence", [1.0, True], ids=["a float", "a boolean"])
-def test_a_number_is_an_integer(sequence: object) -> None:
-    said = {"c": b"cluster!", "q": sequence, "s": b"n" * 16, "t": "k"}
+def test_decode_rejects_float_or_bool_for_integer(sequence: object) -> None:
+    fields = {"c": b"cluster!", "q": sequence, "s": b"n" * 16, "t": "k"}
     for canonical in (True, False):
         with pytest.raises(ProtocolError):
-            decode(cbor2.dumps(said, canonical=canonical), Ack)
+            decode(cbor2.dumps(fields, canonical=canonical), Ack)
 
 
 def test_encode_rejects_out_of_bounds_field() -> None:

@@ -1,4 +1,4 @@
-"""What a manifest may say. Anybody in the cluster can sign one."""
+"""Tests for the limits on manifests, which any member can sign."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TREE = {"kind": "tree", "digest": f"tree:{'0' * 64}", "piece_size": 2**20}
 
 
 @pytest.mark.parametrize(
-    ("fields", "one_more"),
+    ("fields", "over_limit"),
     [
         ({"size": 4096, "piece_size": 1}, {"size": 4097}),
         ({"size": MAX_PIECES * 2**16, "piece_size": 2**16}, {"size": MAX_PIECES * 2**16 + 1}),
@@ -26,12 +26,11 @@ TREE = {"kind": "tree", "digest": f"tree:{'0' * 64}", "piece_size": 2**20}
     ],
     ids=["small pieces", "pieces", "listing"],
 )
-def test_it_has_no_more_than_a_node_can_keep_in_mind(
-    fields: dict[str, Any], one_more: dict[str, Any]
+def test_verify_manifest_enforces_size_limits(
+    fields: dict[str, Any], over_limit: dict[str, Any]
 ) -> None:
-    """A task of billions of pieces once stopped each node that looked at it for a minute. One of
-    millions kept a node busy for half an hour."""
-    largest, larger = manifest_named(**fields), manifest_named(**fields | one_more)
+    """Without these limits, a manifest with millions of pieces could stall every node."""
+    largest, larger = manifest_named(**fields), manifest_named(**fields | over_limit)
     assert verify_manifest(largest.signed, LOOPBACK_CLUSTER.cluster_id).manifest == largest.manifest
     with pytest.raises(ProtocolError):
         verify_manifest(larger.signed, LOOPBACK_CLUSTER.cluster_id)

@@ -1,4 +1,4 @@
-"""Statements signed alone, and together."""
+"""Tests for plain and batch signatures."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from gossipcache.protocol.signing import (
 )
 
 DOMAIN = b"test/1"
-ME = Identity(b"m" * 32)
+SIGNER = Identity(b"m" * 32)
 
 
-def payloads(count: int) -> list[bytes]:
+def make_payloads(count: int) -> list[bytes]:
     return [f"payload {number}".encode() for number in range(count)]
 
 
@@ -31,79 +31,83 @@ def payloads(count: int) -> list[bytes]:
     "count",
     [0, 1, 2, 3, 5, MAX_SIGNATURE_BATCH, MAX_SIGNATURE_BATCH + 1, 2 * MAX_SIGNATURE_BATCH + 3],
 )
-def test_each_that_was_signed_together_is_verified_alone(count: int) -> None:
-    signed = ME.sign_batch(DOMAIN, payloads(count))
-    assert [verify_batched(one, DOMAIN) for one in signed] == payloads(count)
-    assert {one.signer for one in signed} <= {ME.node_id}
-    signatures = {one.signature[:64] for one in signed}
+def test_batch_signed_payloads_verify_independently(count: int) -> None:
+    signed = SIGNER.sign_batch(DOMAIN, make_payloads(count))
+    assert [verify_batched(statement, DOMAIN) for statement in signed] == make_payloads(count)
+    assert {statement.signer for statement in signed} <= {SIGNER.node_id}
+    signatures = {statement.signature[:64] for statement in signed}
     assert len(signatures) == -(-count // MAX_SIGNATURE_BATCH)
 
 
-def test_one_alone_has_an_ordinary_signature() -> None:
-    assert ME.sign_batch(DOMAIN, [b"x"]) == [ME.sign(DOMAIN, b"x")]
-    assert verify_batched(ME.sign(DOMAIN, b"x"), DOMAIN) == b"x"
+def test_batch_of_one_uses_plain_signature() -> None:
+    assert SIGNER.sign_batch(DOMAIN, [b"x"]) == [SIGNER.sign(DOMAIN, b"x")]
+    assert verify_batched(SIGNER.sign(DOMAIN, b"x"), DOMAIN) == b"x"
 
 
-def test_a_shared_signature_is_void_where_none_may_be_shared() -> None:
-    for one in ME.sign_batch(DOMAIN, payloads(3)):
+def test_verify_rejects_batch_signature() -> None:
+    for statement in SIGNER.sign_batch(DOMAIN, make_payloads(3)):
         with pytest.raises(IntegrityError):
-            verify(one, DOMAIN)
+            verify(statement, DOMAIN)
 
 
-def refused(signed: Signed, domain: bytes = DOMAIN) -> None:
+def assert_rejected(signed: Signed, domain: bytes = DOMAIN) -> None:
     with pytest.raises(IntegrityError):
         verify_batched(signed, domain)
 
 
-def test_nothing_else_is_proven_by_it() -> None:
-    signed = ME.sign_batch(DOMAIN, payloads(5))
-    for one in signed:
-        verify_batched(one, DOMAIN)
-        refused(one, b"other/1")
-        refused(replace(one, payload=b"payload 7"))
-        refused(replace(one, key=Identity(b"o" * 32).public_key))
-    refused(replace(signed[0], signature=signed[1].signature))
-    refused(replace(signed[1], payload=bytes(32)))
+def test_verify_batched_rejects_wrong_domain_payload_or_key() -> None:
+    signed = SIGNER.sign_batch(DOMAIN, make_payloads(5))
+    for statement in signed:
+        verify_batched(statement, DOMAIN)
+        assert_rejected(statement, b"other/1")
+        assert_rejected(replace(statement, payload=b"payload 7"))
+        assert_rejected(replace(statement, key=Identity(b"o" * 32).public_key))
+    assert_rejected(replace(signed[0], signature=signed[1].signature))
+    assert_rejected(replace(signed[1], payload=bytes(32)))
 
 
 @given(st.integers(0, 4), st.integers(0, 8 * (64 + 1 + 3 * 32) - 1))
-def test_no_bit_of_it_can_be_another(which: int, bit: int) -> None:
-    one = ME.sign_batch(DOMAIN, payloads(5))[which]
-    altered = bytearray(one.signature)
+def test_verify_batched_rejects_any_flipped_bit(which: int, bit: int) -> None:
+    statement = SIGNER.sign_batch(DOMAIN, make_payloads(5))[which]
+    altered = bytearray(statement.signature)
     altered[bit // 8] ^= 1 << bit % 8
-    refused(replace(one, signature=bytes(altered)))
+    assert_rejected(replace(statement, signature=bytes(altered)))
 
 
 @given(st.binary(min_size=0, max_size=200))
-def test_a_way_of_any_other_form_is_refused(way: bytes) -> None:
-    one = ME.sign_batch(DOMAIN, payloads(2))[0]
-    if way != one.signature[64:]:
-        refused(replace(one, signature=one.signature[:64] + way))
+def test_verify_batched_rejects_arbitrary_proof(proof: bytes) -> None:
+    statement = SIGNER.sign_batch(DOMAIN, make_payloads(2))[0]
+    if proof != statement.signature[64:]:
+        assert_rejected(replace(statement, signature=statement.signature[:64] + proof))
 
 
-def test_an_inner_node_is_no_statement() -> None:
-    signed = ME.sign_batch(DOMAIN, payloads(4))
+def test_verify_batched_rejects_inner_node_as_payload() -> None:
+    signed = SIGNER.sign_batch(DOMAIN, make_payloads(4))
     first, second = signed[0], signed[1]
-    left = leaf(first.payload) + leaf(second.payload)
-    beside = first.signature[-32:]
-    refused(replace(first, payload=left, signature=first.signature[:64] + b"\0" + beside))
+    left = hash_leaf(first.payload) + hash_leaf(second.payload)
+    sibling = first.signature[-32:]
+    assert_rejected(replace(first, payload=left, signature=first.signature[:64] + b"\0" + sibling))
 
 
-def test_it_is_as_documented() -> None:
-    one = ME.sign_batch(DOMAIN, payloads(3))[2]
-    signature, place, way = one.signature[:64], one.signature[64], one.signature[65:]
-    assert place == 2
-    assert way == bytes(32) + node(leaf(b"payload 0"), leaf(b"payload 1"))
-    root = node(way[32:], node(leaf(one.payload), way[:32]))
+def test_batch_signature_matches_documented_format() -> None:
+    statement = SIGNER.sign_batch(DOMAIN, make_payloads(3))[2]
+    signature, index, proof = (
+        statement.signature[:64],
+        statement.signature[64],
+        statement.signature[65:],
+    )
+    assert index == 2
+    assert proof == bytes(32) + hash_node(hash_leaf(b"payload 0"), hash_leaf(b"payload 1"))
+    root = hash_node(proof[32:], hash_node(hash_leaf(statement.payload), proof[:32]))
     domain = b"gossipcache/batch/1"
     message = len(domain).to_bytes(2, "big") + domain + root
-    nacl.signing.VerifyKey(one.key).verify(message, signature)
+    nacl.signing.VerifyKey(statement.key).verify(message, signature)
 
 
-def leaf(payload: bytes) -> bytes:
+def hash_leaf(payload: bytes) -> bytes:
     message = len(DOMAIN).to_bytes(2, "big") + DOMAIN + payload
     return blake2b(message, digest_size=32, person=b"gossipcache/leaf").digest()
 
 
-def node(left: bytes, right: bytes) -> bytes:
+def hash_node(left: bytes, right: bytes) -> bytes:
     return blake2b(left + right, digest_size=32, person=b"gossipcache/node").digest()

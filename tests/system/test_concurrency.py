@@ -1,4 +1,4 @@
-"""Background work goes on whatever fails in it, and no bug stays hidden."""
+"""Tests for restarting background tasks and logging their errors."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from gossipcache.system.concurrency import (
 from gossipcache.system.metrics import Metrics
 
 
-async def test_a_loop_that_fails_runs_again_after_growing_pauses(
+async def test_supervise_restarts_with_exponential_backoff(
     autojump_clock: MockClock,
 ) -> None:
-    metrics, begun_at = Metrics(), list[float]()
+    metrics, started_at = Metrics(), list[float]()
 
     async def loop() -> None:
-        begun_at.append(trio.current_time())
-        if len(begun_at) <= 8:
+        started_at.append(trio.current_time())
+        if len(started_at) <= 8:
             raise OSError(errno.ENOSPC, "full")
 
     start = trio.current_time()
     await supervise(metrics, "a loop", loop)
-    pauses = [later - earlier for earlier, later in pairwise(begun_at)]
-    assert pauses == [1, 2, 4, 8, 16, 32, MAX_RESTART_DELAY_S, MAX_RESTART_DELAY_S]
-    assert begun_at[0] == start
+    delays = [later - earlier for earlier, later in pairwise(started_at)]
+    assert delays == [1, 2, 4, 8, 16, 32, MAX_RESTART_DELAY_S, MAX_RESTART_DELAY_S]
+    assert started_at[0] == start
     assert metrics.value("background_errors") == 8
 
 
-def test_a_node_that_its_cluster_admits_no_more_has_no_bug(
+def test_log_errors_does_not_count_not_permitted_as_bug(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     metrics = Metrics()
@@ -47,22 +47,22 @@ def test_a_node_that_its_cluster_admits_no_more_has_no_bug(
     assert "looking after deletions stopped (the certificate was replaced" in caplog.text
 
 
-async def test_after_a_good_time_the_pauses_are_short_again(autojump_clock: MockClock) -> None:
-    ended_at, begun_at = list[float](), list[float]()
+async def test_supervise_resets_backoff_after_healthy_run(autojump_clock: MockClock) -> None:
+    ended_at, started_at = list[float](), list[float]()
 
     async def loop() -> None:
-        begun_at.append(trio.current_time())
-        if len(begun_at) == 5:
+        started_at.append(trio.current_time())
+        if len(started_at) == 5:
             return
-        await trio.sleep(2 * MAX_RESTART_DELAY_S if len(begun_at) == 4 else 0.0)
+        await trio.sleep(2 * MAX_RESTART_DELAY_S if len(started_at) == 4 else 0.0)
         ended_at.append(trio.current_time())
         raise NoSpace("full")
 
     await supervise(Metrics(), "a loop", loop)
-    assert begun_at[-1] - ended_at[-1] == 1
+    assert started_at[-1] - ended_at[-1] == 1
 
 
-async def test_a_bug_is_an_error_in_the_log_and_ends_nothing_else(bugs: list[str]) -> None:
+async def test_unexpected_error_is_logged_without_cancelling_siblings(bugs: list[str]) -> None:
     metrics = Metrics()
 
     async def work(number: int) -> None:
@@ -79,7 +79,7 @@ async def test_a_bug_is_an_error_in_the_log_and_ends_nothing_else(bugs: list[str
     assert "ValueError: planted" in bugs.pop()
 
 
-async def test_a_cancellation_that_meets_a_failure_goes_on(bugs: list[str]) -> None:
+async def test_supervise_propagates_cancellation_when_cleanup_fails(bugs: list[str]) -> None:
     async def fail() -> None:
         try:
             await trio.sleep_forever()
@@ -97,6 +97,6 @@ async def test_a_cancellation_that_meets_a_failure_goes_on(bugs: list[str]) -> N
     assert "planted" in bugs.pop()
 
 
-def test_an_error_that_must_end_the_node_does() -> None:
+def test_log_errors_reraises_fatal_errors() -> None:
     with pytest.raises(UnsupportedVersion), log_errors(Metrics(), "work", (UnsupportedVersion,)):
         raise UnsupportedVersion("newer")

@@ -1,4 +1,4 @@
-"""What only the real network has to mind; tests/contract says what every network does."""
+"""Tests specific to real sockets. Behaviour shared with the simulator is in tests/contract."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ from sim.storage.disk import SimDisk
 from tests.fakes.forked import forked_child
 
 
-async def test_a_socket_keeps_its_number_while_a_thread_reads_from_it(
+async def test_aclose_keeps_descriptor_open_during_threaded_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    begun, released = threading.Event(), threading.Event()
-    numbers: list[bool] = []
+    started, released = threading.Event(), threading.Event()
+    fd_was_open: list[bool] = []
 
     def slow_readv(descriptor: int, buffers: Sequence[memoryview]) -> int:
-        begun.set()
+        started.set()
         released.wait(10)
-        numbers.append(os.path.exists(f"/proc/self/fd/{descriptor}"))
+        fd_was_open.append(os.path.exists(f"/proc/self/fd/{descriptor}"))
         return os.preadv(descriptor, buffers, -1)
 
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
@@ -57,27 +57,27 @@ async def test_a_socket_keeps_its_number_while_a_thread_reads_from_it(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(receive)
         await sender.send_all(b"piece")
-        await trio.to_thread.run_sync(begun.wait)
+        await trio.to_thread.run_sync(started.wait)
         nursery.start_soon(receiver.aclose)
         await trio.testing.wait_all_tasks_blocked()
         released.set()
-    assert (numbers, received) == ([True], [5])
+    assert (fd_was_open, received) == ([True], [5])
     await sender.aclose()
     await port.aclose()
 
 
-async def test_a_socket_closes_after_the_last_thread_that_uses_it() -> None:
+async def test_aclose_waits_for_all_threads_using_descriptor() -> None:
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     stream = await TrioNetwork().dial(port.address)
     released = threading.Event()
     found: list[bool] = []
 
-    def look_later(descriptor: int) -> None:
+    def check_fd_later(descriptor: int) -> None:
         released.wait(10)
         found.append(os.path.exists(f"/proc/self/fd/{descriptor}"))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(stream.run_with_fd, look_later)
+        nursery.start_soon(stream.run_with_fd, check_fd_later)
         await stream.run_with_fd(lambda _descriptor: None)
         nursery.start_soon(stream.aclose)
         await trio.testing.wait_all_tasks_blocked()
@@ -86,7 +86,7 @@ async def test_a_socket_closes_after_the_last_thread_that_uses_it() -> None:
     await port.aclose()
 
 
-async def test_a_file_without_a_descriptor_that_is_too_short_is_an_error(tmp_path: Path) -> None:
+async def test_send_file_fallback_fails_when_file_is_too_short(tmp_path: Path) -> None:
     disk = SimDisk()
     disk.make_dirs(tmp_path)
     with closing(disk.open(tmp_path / "file", "create")) as file:
@@ -100,7 +100,7 @@ async def test_a_file_without_a_descriptor_that_is_too_short_is_an_error(tmp_pat
         await end.aclose()
 
 
-async def test_a_receiver_wakes_once_for_a_piece_that_comes_in_many_parts(
+async def test_receiver_wakes_once_for_fragmented_piece(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sockets, "LOW_WATERMARK_TIMEOUT_S", 60)
@@ -123,7 +123,7 @@ async def test_a_receiver_wakes_once_for_a_piece_that_comes_in_many_parts(
 
 
 @pytest.mark.parametrize("has_descriptor", [False, True])
-async def test_a_file_of_which_the_kernel_sends_nothing_is_sent_whole(
+async def test_send_file_falls_back_when_sendfile_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_descriptor: bool
 ) -> None:
     def refuse(*_arguments: int) -> int:
@@ -149,7 +149,7 @@ async def test_a_file_of_which_the_kernel_sends_nothing_is_sent_whole(
         await end.aclose()
 
 
-async def test_the_head_of_a_file_is_sent_whole_however_little_the_kernel_takes_at_once(
+async def test_send_file_completes_header_after_partial_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_bytes(b"piece")
@@ -166,7 +166,7 @@ async def test_the_head_of_a_file_is_sent_whole_however_little_the_kernel_takes_
         await end.aclose()
 
 
-async def test_the_event_loop_does_not_wait_for_a_file_that_comes_from_the_disk(
+async def test_send_file_reads_uncached_pages_in_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = os.urandom(2 * SEND_CHUNK_BYTES + 1000)
@@ -174,18 +174,18 @@ async def test_the_event_loop_does_not_wait_for_a_file_that_comes_from_the_disk(
     file, pread = OsDisk().open(tmp_path / "file", "read"), os.pread
     read: list[int] = []
 
-    def look(_descriptor: int, _buffers: object, offset: int, _flags: int) -> int:
-        if not any(there <= offset < there + READ_CHUNK_BYTES for there in read):
+    def fake_preadv(_descriptor: int, _buffers: object, offset: int, _flags: int) -> int:
+        if not any(start <= offset < start + READ_CHUNK_BYTES for start in read):
             raise BlockingIOError
         return 1
 
-    def fetch(descriptor: int, count: int, offset: int) -> bytes:
+    def fake_pread(descriptor: int, count: int, offset: int) -> bytes:
         assert threading.current_thread() is not threading.main_thread()
         read.append(offset)
         return pread(descriptor, count, offset)
 
-    monkeypatch.setattr(os, "preadv", look)
-    monkeypatch.setattr(os, "pread", fetch)
+    monkeypatch.setattr(os, "preadv", fake_preadv)
+    monkeypatch.setattr(os, "pread", fake_pread)
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     sender = await TrioNetwork().dial(port.address)
     receiver, received = await port.accept(), bytearray()
@@ -200,7 +200,7 @@ async def test_the_event_loop_does_not_wait_for_a_file_that_comes_from_the_disk(
     file.close()
 
 
-async def test_if_one_address_of_a_name_does_not_answer_the_next_is_dialled(
+async def test_dial_tries_next_address_when_first_hangs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def two_hosts(_address: Address) -> list[tuple[int, str]]:
@@ -210,7 +210,7 @@ async def test_if_one_address_of_a_name_does_not_answer_the_next_is_dialled(
     monkeypatch.setattr(sockets, "resolve_host", two_hosts)
     monkeypatch.setattr(sockets, "CONNECT_FALLBACK_DELAY_S", 0.01)
     silent = "127.0.0.2", port.address.port
-    # The kernel answers nobody when the queue is full.
+    # With a full backlog, the kernel drops SYNs, so connecting to this address hangs.
     with socket.create_server(silent, backlog=0), socket.create_connection(silent):
         with trio.fail_after(5):
             stream = await TrioNetwork().dial(Address("a name", port.address.port))
@@ -219,7 +219,7 @@ async def test_if_one_address_of_a_name_does_not_answer_the_next_is_dialled(
     await port.aclose()
 
 
-async def test_a_dial_that_failed_leaves_no_socket_open() -> None:
+async def test_failed_dial_does_not_leak_socket() -> None:
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     await port.aclose()
     before = len(os.listdir("/proc/self/fd"))
@@ -228,12 +228,12 @@ async def test_a_dial_that_failed_leaves_no_socket_open() -> None:
         try:
             await TrioNetwork().dial(port.address)
         except ConnectionRefusedError as error:
-            failures.append(error)  # it holds the socket, which nothing else closes
+            failures.append(error)  # Keep the traceback, so that GC cannot close a leaked socket.
     assert len(failures) == 3
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
-async def test_a_connection_that_was_reset_before_it_was_accepted_is_passed_over() -> None:
+async def test_accept_skips_connection_reset_in_backlog() -> None:
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     with socket.create_connection(("127.0.0.1", port.address.port)) as gone:
         gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", True, 0))
@@ -244,7 +244,7 @@ async def test_a_connection_that_was_reset_before_it_was_accepted_is_passed_over
         await end.aclose()
 
 
-async def test_without_free_descriptors_a_connection_waits(
+async def test_accept_retries_when_out_of_descriptors(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
@@ -257,10 +257,10 @@ async def test_without_free_descriptors_a_connection_waits(
 
     monkeypatch.setattr(port._listener, "accept", refuse_first)
     sender = await TrioNetwork().dial(port.address)
-    begun_at = trio.current_time()
+    started_at = trio.current_time()
     receiver = await port.accept()
     assert not refusals
-    assert trio.current_time() - begun_at >= 0.2, "the machine has other work meanwhile"
+    assert trio.current_time() - started_at >= 0.2, "accept should back off between retries"
     refusals.append(errno.EINVAL)
     with pytest.raises(OSError, match="refused"):
         await port.accept()
@@ -268,7 +268,7 @@ async def test_without_free_descriptors_a_connection_waits(
         await end.aclose()
 
 
-async def test_a_forked_child_holds_neither_port_nor_connection() -> None:
+async def test_forked_child_does_not_keep_sockets_open() -> None:
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     sender = await TrioNetwork().dial(port.address)
     receiver = await port.accept()
@@ -285,12 +285,12 @@ async def _bind_when_free(address: Address) -> TrioPort:
     while True:
         try:
             return await TrioNetwork().bind(address)
-        except OSError:  # the child may not have closed its copy yet
+        except OSError:  # The child may not have closed its copy yet.
             await trio.sleep(0.001)
 
 
 @pytest.mark.parametrize(
-    ("any_host", "outward", "named"),
+    ("any_host", "external_ip", "advertised"),
     [
         ("0.0.0.0", "192.0.2.7", "192.0.2.7"),
         ("0.0.0.0", None, "127.0.0.1"),
@@ -298,15 +298,15 @@ async def _bind_when_free(address: Address) -> TrioPort:
         ("127.0.0.1", "192.0.2.7", "127.0.0.1"),
     ],
 )
-def test_a_node_on_any_address_names_one_that_others_can_dial(
-    monkeypatch: pytest.MonkeyPatch, any_host: str, outward: str | None, named: str
+def test_advertised_address_replaces_wildcard_host(
+    monkeypatch: pytest.MonkeyPatch, any_host: str, external_ip: str | None, advertised: str
 ) -> None:
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: outward)
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: external_ip)
     family = socket.AF_INET6 if ":" in any_host else socket.AF_INET
-    assert sockets.advertised_address(Address(any_host, 7), family) == Address(named, 7)
+    assert sockets.advertised_address(Address(any_host, 7), family) == Address(advertised, 7)
 
 
-def test_the_address_on_the_way_to_other_networks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_advertised_address_uses_default_route(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket.socket, "connect", lambda _socket, _address: None)
     monkeypatch.setattr(socket.socket, "getsockname", lambda _socket: ("192.0.2.7", 1))
     assert sockets.advertised_address(Address("0.0.0.0", 7), socket.AF_INET) == Address(
@@ -314,17 +314,17 @@ def test_the_address_on_the_way_to_other_networks_is_named(monkeypatch: pytest.M
     )
 
 
-@pytest.mark.parametrize(("family", "sign"), [(socket.AF_INET, "."), (socket.AF_INET6, ":")])
-def test_the_way_is_looked_for_in_the_family_of_the_address(
-    monkeypatch: pytest.MonkeyPatch, family: int, sign: str
+@pytest.mark.parametrize(("family", "separator"), [(socket.AF_INET, "."), (socket.AF_INET6, ":")])
+def test_route_lookup_uses_family_of_bound_address(
+    monkeypatch: pytest.MonkeyPatch, family: int, separator: str
 ) -> None:
-    beyond: list[str] = []
-    monkeypatch.setattr(socket.socket, "connect", lambda _, address: beyond.append(address[0]))
-    sockets.advertised_address(Address("::" if sign == ":" else "0.0.0.0", 7), family)
-    assert sign in beyond[0]
+    targets: list[str] = []
+    monkeypatch.setattr(socket.socket, "connect", lambda _, address: targets.append(address[0]))
+    sockets.advertised_address(Address("::" if separator == ":" else "0.0.0.0", 7), family)
+    assert separator in targets[0]
 
 
-def test_without_a_default_route_the_address_of_an_interface_is_named(
+def test_advertised_address_uses_interface_without_default_route(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refuse(_socket: socket.socket, _address: object) -> None:
@@ -338,30 +338,30 @@ def test_without_a_default_route_the_address_of_an_interface_is_named(
     )
 
 
-async def test_a_node_names_another_address_only_after_its_machine_lost_the_last_one(
+async def test_advertised_address_changes_only_when_old_one_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: outward)
-    outward: str | None = "192.0.2.7"
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: external_ip)
+    external_ip: str | None = "192.0.2.7"
     port = await TrioNetwork().bind(Address("0.0.0.0", 0))
-    outward = "192.0.2.8"
+    external_ip = "192.0.2.8"
     with monkeypatch.context() as patch:
         patch.setattr(socket.socket, "bind", lambda _socket, _address: None)
-        assert port.address.host == "192.0.2.7", "a VPN has begun"
+        assert port.address.host == "192.0.2.7", "a new route, such as a VPN, should be ignored"
     assert port.address.host == "192.0.2.8"
-    outward = None
-    assert port.address.host == "192.0.2.8", "a cable was pulled"
+    external_ip = None
+    assert port.address.host == "192.0.2.8", "the address should survive a network outage"
     await port.aclose()
 
 
-async def test_a_node_that_began_without_a_network_names_its_address_once_there_is_one(
+async def test_advertised_address_leaves_loopback_when_network_appears(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: outward)
-    outward: str | None = None
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: external_ip)
+    external_ip: str | None = None
     port = await TrioNetwork().bind(Address("0.0.0.0", 0))
     assert port.address.host == "127.0.0.1"
-    outward = "192.0.2.7"
+    external_ip = "192.0.2.7"
     assert port.address.host == "192.0.2.7"
     await port.aclose()
 
@@ -369,7 +369,7 @@ async def test_a_node_that_began_without_a_network_names_its_address_once_there_
 @pytest.mark.parametrize(
     ("number", "taken", "tries"), [(0, 3, 4), (0, 1000, sockets._MAX_BIND_ATTEMPTS), (7000, 3, 1)]
 )
-async def test_only_a_port_that_the_caller_did_not_choose_is_replaced_if_it_is_taken(
+async def test_bind_retries_only_for_ephemeral_port(
     monkeypatch: pytest.MonkeyPatch, number: int, taken: int, tries: int
 ) -> None:
     tried: list[int] = []
