@@ -17,6 +17,7 @@ from gossipcache.dht.membership.member import (
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import Address
 from gossipcache.model.setting_types import MAX_ZONE_BYTES
+from gossipcache.protocol.codec import encode_unchecked
 from gossipcache.protocol.policy import MAX_ADMISSION_BYTES
 from gossipcache.protocol.signing import Signed
 from tests.dht.membership.harness import CLUSTER_ID, make_profile
@@ -101,7 +102,7 @@ def test_verify_record_rejects_control_characters_in_name() -> None:
             VERIFIER.verify_record(member.sign_record(identity(1), 1, "active").record)
 
 
-def test_verify_record_validates_zone() -> None:
+def test_verify_record_validates_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     def read(zone: str) -> str:
         made = MemberProfile(CLUSTER_ID, "n", Address("10.0.0.1", 1), frozenset(), zone=zone)
         return VERIFIER.verify_record(made.sign_record(identity(1), 1, "active").record).zone
@@ -110,6 +111,8 @@ def test_verify_record_validates_zone() -> None:
     assert read("") == ""
     with pytest.raises(IntegrityError, match="printable"):
         read("\x1b[2J")
+    # Bypass the sender's bounds check, so that the receiver's is exercised.
+    monkeypatch.setattr("gossipcache.dht.membership.member.encode", encode_unchecked)
     with pytest.raises(ProtocolError):
         read("z" * (MAX_ZONE_BYTES + 1))
 

@@ -129,8 +129,8 @@ async def test_scheduler_slots_are_reused_after_pending_ttl(autojump_clock: Mock
 @pytest.mark.parametrize(
     ("asked", "settings", "reason"),
     [
-        (make_request(ends_at=NOW - 1), {}, "ended"),
-        (make_request(key=JOINING_NODE), {}, "not valid"),
+        (make_request(ends_at=NOW - 1), {}, "expired"),
+        (make_request(key=JOINING_NODE), {}, "no longer valid"),
         (make_request(cluster=bytes(32)), {}, "different cluster"),
         (make_request(), {"closed_invites": [b"12345"]}, "revoked"),
         (make_request(), {"revoked_nodes": [JOINING_NODE.node_id]}, "revoked"),
