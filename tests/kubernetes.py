@@ -24,12 +24,12 @@ PROGRAMS = ("etcd", "kube-apiserver", "kubectl", "helm")
 
 
 @pytest.fixture(scope="module")
-def settings_file(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def kubeconfig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Start a local API server and yield a kubeconfig for it."""
     if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")
-    folder = tmp_path_factory.mktemp("kubernetes")
-    key, tokens, settings = folder / "key.pem", folder / "tokens", folder / "kubeconfig"
+    directory = tmp_path_factory.mktemp("kubernetes")
+    key, tokens, settings = directory / "key.pem", directory / "tokens", directory / "kubeconfig"
     key.write_bytes(
         ec.generate_private_key(ec.SECP256R1()).private_bytes(
             serialization.Encoding.PEM,
@@ -51,19 +51,19 @@ def settings_file(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     }))  # fmt: skip
     commands = [
         [
-            "etcd", f"--data-dir={folder / 'etcd'}",
+            "etcd", f"--data-dir={directory / 'etcd'}",
             f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}",
             f"--listen-peer-urls=http://127.0.0.1:{peer}",
         ],
         [
-            "kube-apiserver", f"--etcd-servers={etcd}", f"--cert-dir={folder}",
+            "kube-apiserver", f"--etcd-servers={etcd}", f"--cert-dir={directory}",
             "--bind-address=127.0.0.1", f"--secure-port={port}",
             "--service-cluster-ip-range=10.96.0.0/16", f"--token-auth-file={tokens}",
             f"--service-account-issuer={server}", f"--service-account-key-file={key}",
             f"--service-account-signing-key-file={key}",
         ],
     ]  # fmt: skip
-    with ExitStack() as stack, open(folder / "log", "w") as log:
+    with ExitStack() as stack, open(directory / "log", "w") as log:
         for command in commands:
             process = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
             stack.callback(process.kill)
@@ -101,12 +101,12 @@ def run(*command: str | Path) -> str:
 
 @pytest.mark.parametrize("values", VALUES, ids=["defaults", "all values"])
 def test_api_server_accepts_chart(
-    settings_file: Path, tmp_path: Path, values: dict[str, object]
+    kubeconfig: Path, tmp_path: Path, values: dict[str, object]
 ) -> None:
     given, made = tmp_path / "values.yaml", tmp_path / "made.yaml"
     given.write_text(json.dumps(values))  # JSON is valid YAML.
     made.write_text(run("helm", "template", "cache", CHART, "--values", given))
-    here = f"--kubeconfig={settings_file}"
+    here = f"--kubeconfig={kubeconfig}"
     run("kubectl", "apply", "--server-side", "--warnings-as-errors", "-f", made, here)
     run("kubectl", "delete", "-f", made, here)
     run("helm", "install", "cache", CHART, "--values", given, here)

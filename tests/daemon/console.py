@@ -11,8 +11,8 @@ import pytest
 from gossipcache.home.directory import parse_ready_line
 from gossipcache.testing import cluster
 from tests.browser import Page, open_browser
-from tests.e2e.cluster import Node, cluster_in, wait_until
-from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, Door, write_token_file
+from tests.e2e.cluster import Node, create_cluster, wait_until
+from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write_token_file
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 WIDE, NARROW = (1200, 640), (390, 700)
@@ -24,7 +24,7 @@ ZONES = {"gpu-01": "oslo", "gpu-02": "oslo", "gpu-03": "oslo", "build-1": "rome"
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]:
     """Start five nodes in two zones with sample files. The first node runs a gateway."""
     directory = tmp_path_factory.mktemp("nodes")
-    with cluster_in(directory) as cluster:
+    with create_cluster(directory) as cluster:
         found: dict[str, Node] = {}
         for name, zone in ZONES.items():
             node = found[name] = Node(directory, name, {})
@@ -179,7 +179,7 @@ def test_token_determines_available_actions(window: Page, tmp_path: Path) -> Non
     write_token_file(tmp_path / "tokens")
     tokens = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tmp_path / "tokens")}
     with cluster(nodes=1, settings=tokens) as (node,):
-        window.open(f"http://{Door(node).address}/ui/")
+        window.open(f"http://{GatewayClient(node).address}/ui/")
         for token, may_write in ((READ_TOKEN, False), (WRITE_TOKEN, True)):
             window.wait_for_text("Sign in")
             window.fill("token", "wrong")

@@ -41,7 +41,7 @@ from gossipcache.requests import (
     TaskQuery,
 )
 from gossipcache.system.concurrency import unwrap_single_error
-from tests.e2e.cluster import open_links
+from tests.e2e.cluster import list_open_files
 from tests.fakes.node import FakeNode, FakeReader
 from tests.fakes.served import Served, served
 
@@ -457,11 +457,11 @@ def test_passed_descriptor_is_closed_before_response(
     path = tmp_path / "f"
     path.write_bytes(b"data")
     client.import_path(ImportRequest(path, "x"))
-    assert str(path) not in open_links(os.getpid())
+    assert str(path) not in list_open_files(os.getpid())
     fake.node.is_full = True
     with path.open("r+b") as room:
         assert client.fetch(FETCH, None, room.fileno())[1] is None
-        assert open_links(os.getpid()).count(str(path)) == 1
+        assert list_open_files(os.getpid()).count(str(path)) == 1
 
 
 def test_stop_request_shuts_down_node(fake: Served, client: ControlClient) -> None:

@@ -11,33 +11,39 @@ from urllib.parse import urlencode
 import pytest
 
 from gossipcache.testing import cluster
-from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, Answer, Door, write_token_file
+from tests.gateway.conftest import (
+    READ_TOKEN,
+    WRITE_TOKEN,
+    GatewayClient,
+    GatewayResponse,
+    write_token_file,
+)
 
 OCTETS = {"Content-Type": "application/octet-stream"}
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 @pytest.fixture(scope="module")
-def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
+def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayClient]:
     """Start a gateway that requires a read or write token."""
     tokens = tmp_path_factory.mktemp("console") / "tokens"
     write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
     with cluster(nodes=1, settings=settings) as (node,):
-        yield Door(node)
+        yield GatewayClient(node)
 
 
 def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
-def parse_last_line(response: Answer) -> dict[str, Any]:
+def parse_last_line(response: GatewayResponse) -> dict[str, Any]:
     """Parse the last line of a response as JSON."""
     found: dict[str, Any] = json.loads(response.body.splitlines()[-1])
     return found
 
 
-def test_static_files_are_public_with_strict_csp(gateway: Door) -> None:
+def test_static_files_are_public_with_strict_csp(gateway: GatewayClient) -> None:
     assert gateway("GET", "/ui").headers["location"] == "ui/"
     page = gateway("GET", "/ui/")
     assert (page.status, page.headers["content-type"]) == (200, "text/html; charset=utf-8")
@@ -49,7 +55,7 @@ def test_static_files_are_public_with_strict_csp(gateway: Door) -> None:
     assert gateway("GET", "/ui/..%2Fapi.py").status == 404
 
 
-def test_api_requires_token_without_triggering_browser_prompt(gateway: Door) -> None:
+def test_api_requires_token_without_triggering_browser_prompt(gateway: GatewayClient) -> None:
     refused = gateway("GET", "/ui/api/members")
     assert (refused.status, parse_last_line(refused)["error"]["code"]) == (401, "token")
     assert "www-authenticate" not in refused.headers
@@ -62,7 +68,7 @@ def test_api_requires_token_without_triggering_browser_prompt(gateway: Door) -> 
     assert [member["name"] for member in members] == ["node-1"]
 
 
-def test_read_token_cannot_write(gateway: Door) -> None:
+def test_read_token_cannot_write(gateway: GatewayClient) -> None:
     path = "/ui/api/tasks?cid=mine"
     refused = gateway("POST", path, b"data", OCTETS | bearer(READ_TOKEN))
     assert refused.status == 403
@@ -72,14 +78,14 @@ def test_read_token_cannot_write(gateway: Door) -> None:
     assert gateway("DELETE", "/ui/api/tasks/mine", headers=bearer(WRITE_TOKEN)).status == 200
 
 
-def test_error_in_streamed_response_is_sent_as_last_line(gateway: Door) -> None:
+def test_error_in_streamed_response_is_sent_as_last_line(gateway: GatewayClient) -> None:
     headers = OCTETS | bearer(WRITE_TOKEN)
     gateway("POST", "/ui/api/tasks?cid=taken", b"first", headers)
     again = gateway("POST", "/ui/api/tasks?cid=taken", b"other", headers)
     assert parse_last_line(again)["error"]["code"] == "conflict"
 
 
-def test_download_accepts_token_in_form_body(gateway: Door) -> None:
+def test_download_accepts_token_in_form_body(gateway: GatewayClient) -> None:
     path = "/ui/api/tasks?" + urlencode({"cid": "dir/ä.bin", "tag": "v1"})
     gateway("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
     fields = {"cid": "dir/ä.bin", "tag": "v1"}
@@ -92,11 +98,11 @@ def test_download_accepts_token_in_form_body(gateway: Door) -> None:
 
 
 @pytest.mark.parametrize("path", ["stop", "drain", "gc", "invites", "tasks/x/content"])
-def test_other_control_routes_are_not_exposed(gateway: Door, path: str) -> None:
+def test_other_control_routes_are_not_exposed(gateway: GatewayClient, path: str) -> None:
     assert gateway("POST", f"/ui/api/{path}", b"{}", bearer(WRITE_TOKEN)).status == 404
 
 
-def test_cross_origin_requests_are_rejected(gateway: Door) -> None:
+def test_cross_origin_requests_are_rejected(gateway: GatewayClient) -> None:
     headers = bearer(WRITE_TOKEN) | {"Origin": "https://elsewhere.example"}
     assert gateway("POST", "/ui/save", b"cid=x&token=reading", headers).status == 403
     assert gateway("GET", "/ui/api/members", headers=headers).status == 403
@@ -110,7 +116,7 @@ def test_api_is_forbidden_on_system_wide_node_without_tokens(tmp_path: Path) -> 
     }
     with cluster(nodes=1, settings=settings) as (node,):
         node.import_bytes(b"content", "of-alice")
-        door = Door(node)
+        door = GatewayClient(node)
         assert door("GET", "/ui/api/tasks/of-alice").status == 403
         assert door("POST", "/ui/save", b"cid=of-alice", FORM).status == 403
         assert door("DELETE", "/ui/api/tasks/of-alice").status == 403

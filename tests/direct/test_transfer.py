@@ -83,13 +83,13 @@ def ignore(_event: object) -> None:
     pass
 
 
-class Side:
+class ListeningSide:
     """The listening side of a transfer, running in a thread."""
 
     def __init__(
         self, session: SessionFunc[Any], ttl_s: float = LIMIT_S, at_once: float = math.inf
     ) -> None:
-        self.said: list[str] = []
+        self.messages: list[str] = []
         self._codes: queue.Queue[TransferCode] = queue.Queue()
         self._result: Any = None
         self._thread = threading.Thread(target=self._run, args=(session, ttl_s, at_once))
@@ -101,7 +101,7 @@ class Side:
             self._result = listen_and_run(
                 "127.0.0.1:0",
                 session,
-                self.said.append,
+                self.messages.append,
                 self._codes.put,
                 ttl_s,
                 max_sessions=at_once,
@@ -122,9 +122,9 @@ class Side:
         return self._result
 
 
-def send(path: Path, progress: Progress = ignore, **options: Any) -> Side:
-    parcel = SendSource(str(path), follow_links=False)
-    return Side(partial(run_sender, source=parcel, progress=progress), **options)
+def send(path: Path, progress: Progress = ignore, **options: Any) -> ListeningSide:
+    send_source = SendSource(str(path), follow_links=False)
+    return ListeningSide(partial(run_sender, source=send_source, progress=progress), **options)
 
 
 def get(
@@ -142,7 +142,7 @@ def get(
     return connect_and_run(parse_transfer_code(str(code)), session, ignore, "", home=home)
 
 
-def stop_at(parts: int) -> Progress:
+def interrupt_after(parts: int) -> Progress:
     """Return a progress callback that simulates Ctrl-C after `parts` parts."""
 
     def progress(event: dict[str, Any]) -> None:
@@ -152,7 +152,7 @@ def stop_at(parts: int) -> Progress:
     return progress
 
 
-def made_file(path: Path, size: int) -> bytes:
+def write_random_file(path: Path, size: int) -> bytes:
     data = os.urandom(size)
     path.write_bytes(data)
     return data
@@ -160,7 +160,7 @@ def made_file(path: Path, size: int) -> bytes:
 
 @pytest.mark.parametrize("size", [0, 1, PART_BYTES, 2 * PART_BYTES + 1])
 def test_file_is_transferred_and_code_is_single_use(tmp_path: Path, size: int) -> None:
-    data = made_file(tmp_path / "program", size)
+    data = write_random_file(tmp_path / "program", size)
     (tmp_path / "program").chmod(0o755)
     sender = send(tmp_path / "program")
     result = get(sender.code, tmp_path / "copy")
@@ -192,7 +192,7 @@ def test_directory_is_received_into_existing_output_directory(tmp_path: Path) ->
     photos, target = tmp_path / "photos", tmp_path / "target"
     (photos / "empty").mkdir(parents=True)
     (photos / "2024").mkdir()
-    data = made_file(photos / "2024" / "large", PART_BYTES + 5)
+    data = write_random_file(photos / "2024" / "large", PART_BYTES + 5)
     (photos / "none").touch()
     (photos / "link").symlink_to("2024/large")
     target.mkdir()
@@ -204,7 +204,7 @@ def test_directory_is_received_into_existing_output_directory(tmp_path: Path) ->
 
 
 def test_dotdot_in_output_is_resolved_after_symlink(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 10)
+    data = write_random_file(tmp_path / "file", 10)
     (tmp_path / "other" / "deep").mkdir(parents=True)
     (tmp_path / "link").symlink_to("other/deep")
     get(send(tmp_path / "file").code, tmp_path / "link" / ".." / "out")
@@ -214,13 +214,13 @@ def test_dotdot_in_output_is_resolved_after_symlink(tmp_path: Path) -> None:
 def test_conflicts_are_reported_before_content_is_transferred(tmp_path: Path) -> None:
     photos, target = tmp_path / "photos", tmp_path / "target"
     photos.mkdir()
-    made_file(photos / "a", 4 * PART_BYTES)
+    write_random_file(photos / "a", 4 * PART_BYTES)
     (target / "photos").mkdir(parents=True)
     (target / "photos" / "a").write_text("mine")
     (target / "photos" / "b").write_text("mine")
     sender = send(photos)
     with pytest.raises(Conflict, match="a already exists"):
-        get(sender.code, target / "photos", stop_at(3), merge=True)
+        get(sender.code, target / "photos", interrupt_after(3), merge=True)
     assert sorted(os.listdir(target / "photos")) == ["a", "b"]
     result = get(sender.code, target / "photos", overwrite=True, merge=True)
     assert result["resumed_bytes"] < 3 * PART_BYTES
@@ -229,7 +229,7 @@ def test_conflicts_are_reported_before_content_is_transferred(tmp_path: Path) ->
 
 
 def test_existing_output_is_kept_and_code_stays_valid(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 10)
+    data = write_random_file(tmp_path / "file", 10)
     (tmp_path / "copy").write_text("mine")
     sender = send(tmp_path / "file")
     with pytest.raises(Conflict, match="exists"):
@@ -241,23 +241,23 @@ def test_existing_output_is_kept_and_code_stays_valid(tmp_path: Path) -> None:
 
 
 def test_interrupted_get_resumes(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 6 * PART_BYTES + 7)
+    data = write_random_file(tmp_path / "file", 6 * PART_BYTES + 7)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
-        get(sender.code, tmp_path / "copy", stop_at(4))
+        get(sender.code, tmp_path / "copy", interrupt_after(4))
     assert not (tmp_path / "copy").exists()
     result = get(sender.code, tmp_path / "copy")
     assert result["resumed_bytes"] >= 3 * PART_BYTES
     assert (tmp_path / "copy").read_bytes() == data
     assert sender.result() == "127.0.0.1"
-    assert "disconnected early" in sender.said[0]
+    assert "disconnected early" in sender.messages[0]
 
 
 def test_resume_from_new_sender_refetches_changed_parts(tmp_path: Path) -> None:
-    data = bytearray(made_file(tmp_path / "file", 6 * PART_BYTES))
+    data = bytearray(write_random_file(tmp_path / "file", 6 * PART_BYTES))
     first = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
-        get(first.code, tmp_path / "copy", stop_at(5))
+        get(first.code, tmp_path / "copy", interrupt_after(5))
     data[2 * PART_BYTES] ^= 1
     (tmp_path / "file").write_bytes(data)
     result = get(send(tmp_path / "file").code, tmp_path / "copy")
@@ -271,7 +271,7 @@ def test_resume_from_new_sender_refetches_changed_parts(tmp_path: Path) -> None:
 
 def test_source_change_is_reported_for_non_utf8_name(tmp_path: Path) -> None:
     file = tmp_path / os.fsdecode(b"caf\xe9")
-    made_file(file, 4 * PART_BYTES)
+    write_random_file(file, 4 * PART_BYTES)
 
     def change(event: dict[str, Any]) -> None:
         if event["phase"] == "send":
@@ -285,16 +285,16 @@ def test_source_change_is_reported_for_non_utf8_name(tmp_path: Path) -> None:
 
 
 def test_fully_received_content_is_not_sent_again(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 2 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 2 * PART_BYTES)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
-        get(sender.code, tmp_path / "copy", stop_at(2))
+        get(sender.code, tmp_path / "copy", interrupt_after(2))
     assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 2 * PART_BYTES
     assert (tmp_path / "copy").read_bytes() == data
 
 
 def test_receiver_reconnects_after_connection_loss(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 4 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 4 * PART_BYTES)
     breaks = iter([True])
 
     def break_once(event: dict[str, Any]) -> None:
@@ -309,7 +309,7 @@ def test_receiver_reconnects_after_connection_loss(tmp_path: Path) -> None:
 def test_full_disk_fails_get_and_leaves_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made_file(tmp_path / "file", 3 * PART_BYTES)
+    write_random_file(tmp_path / "file", 3 * PART_BYTES)
     sender = send(tmp_path / "file")
     monkeypatch.setattr(OsDisk, "free_bytes", lambda *_: PART_BYTES)
     with pytest.raises(NoSpace, match=r"12\.0 MiB"):
@@ -329,7 +329,7 @@ def test_full_disk_fails_get_and_leaves_no_files(
 
 
 def test_wrong_code_is_rejected(tmp_path: Path) -> None:
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     wrong = TransferCode(bytes(16), sender.code.addresses)
     with pytest.raises(NotPermitted, match="no longer valid"):
@@ -340,7 +340,7 @@ def test_wrong_code_is_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("protocol", ["gossipcache-pieces/1", "gossipcache-join/1"])
 def test_client_without_code_receives_no_data(tmp_path: Path, protocol: str) -> None:
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -358,7 +358,7 @@ def test_client_without_code_receives_no_data(tmp_path: Path, protocol: str) -> 
 
 
 def test_idle_connections_do_not_block_valid_receiver(tmp_path: Path) -> None:
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     (address,) = sender.code.addresses
     with ExitStack() as crowd:
@@ -382,7 +382,7 @@ def test_staging_directory_is_removed_on_nfs(
         remove(folder, name)
 
     monkeypatch.setattr(OsDirHandle, "remove", remove_on_nfs)
-    data = made_file(tmp_path / "file", 10)
+    data = write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     get(sender.code, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == data
@@ -393,7 +393,7 @@ def test_staging_directory_is_removed_on_nfs(
 def test_foreign_directory_at_staging_path_is_not_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     (tmp_path / "moved").mkdir()
     (tmp_path / "moved" / "work").write_text("of the receiver")
     sender = send(tmp_path / "file")
@@ -406,17 +406,17 @@ def test_foreign_directory_at_staging_path_is_not_removed(
 
 
 def test_code_expires_after_ttl(tmp_path: Path) -> None:
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file", ttl_s=0.0)
     with pytest.raises(TimedOut):
         sender.result()
 
 
 def test_sender_connects_to_listening_receiver(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 10)
+    data = write_random_file(tmp_path / "file", 10)
     options = OutputOptions(umask=0o022)
     output = str(tmp_path / "copy")
-    receiver = Side(partial(run_receiver, output=output, options=options, progress=ignore))
+    receiver = ListeningSide(partial(run_receiver, output=output, options=options, progress=ignore))
     session = partial(
         run_sender, source=SendSource(str(tmp_path / "file"), follow_links=False), progress=ignore
     )
@@ -426,7 +426,7 @@ def test_sender_connects_to_listening_receiver(tmp_path: Path) -> None:
 
 
 def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 4 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 4 * PART_BYTES)
     breaks = iter([True])
 
     def break_once(event: dict[str, Any]) -> None:
@@ -435,19 +435,19 @@ def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
 
     options = OutputOptions(umask=0o022)
     output = str(tmp_path / "copy")
-    receiver = Side(
+    receiver = ListeningSide(
         partial(run_receiver, output=output, options=options, progress=ignore), at_once=1
     )
-    parcel = SendSource(str(tmp_path / "file"), follow_links=False)
+    send_source = SendSource(str(tmp_path / "file"), follow_links=False)
     connect_and_run(
-        receiver.code, partial(run_sender, source=parcel, progress=break_once), ignore, ""
+        receiver.code, partial(run_sender, source=send_source, progress=break_once), ignore, ""
     )
     assert receiver.result()["resumed_bytes"] >= PART_BYTES
     assert (tmp_path / "copy").read_bytes() == data
 
 
 def test_only_one_of_concurrent_receivers_succeeds(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 4 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 4 * PART_BYTES)
     sender = send(tmp_path / "file")
     failures: list[GossipcacheError] = []
 
@@ -468,7 +468,7 @@ def test_only_one_of_concurrent_receivers_succeeds(tmp_path: Path) -> None:
 
 
 def test_connect_tries_all_addresses(tmp_path: Path) -> None:
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     (good,) = sender.code.addresses
     others = (Address("127.0.0.1", 1), Address("host.invalid", 1), Address("::1", 1))
@@ -487,8 +487,8 @@ def test_output_defaults_to_name_from_sender(
     here = tmp_path / "here"
     here.mkdir()
     monkeypatch.chdir(here)
-    made_file(tmp_path / "file", 10)
-    made_file(tmp_path / ".bashrc", 10)
+    write_random_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / ".bashrc", 10)
     assert get(send(tmp_path / "file").code, None)["path"] == str(here / "file")
     again = send(tmp_path / "file")
     with pytest.raises(Conflict, match="file already exists"):
@@ -504,10 +504,10 @@ def test_output_defaults_to_name_from_sender(
 
 @pytest.mark.parametrize("name", [b"..", b"a/b", b"a\0"])
 def test_path_traversal_in_offered_name_is_rejected(tmp_path: Path, name: bytes) -> None:
-    made_file(tmp_path / "file", 10)
-    parcel = SendSource(str(tmp_path / "file"), follow_links=False)
-    parcel.offer = msgspec.structs.replace(parcel.offer, name=name)
-    sender = Side(partial(run_sender, source=parcel, progress=ignore), ttl_s=0.5)
+    write_random_file(tmp_path / "file", 10)
+    send_source = SendSource(str(tmp_path / "file"), follow_links=False)
+    send_source.offer = msgspec.structs.replace(send_source.offer, name=name)
+    sender = ListeningSide(partial(run_sender, source=send_source, progress=ignore), ttl_s=0.5)
     with pytest.raises(ProtocolError, match="invalid file name"):
         get(sender.code, tmp_path)
     assert os.listdir(tmp_path) == ["file"]
@@ -532,15 +532,15 @@ def interrupt_get(source: Path, output: Path) -> None:
 def test_code_refuses_second_receiver_when_first_is_unfinished(
     tmp_path: Path, key_directory: Path
 ) -> None:
-    data = made_file(tmp_path / "file", 6 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 6 * PART_BYTES)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
-        get(sender.code, tmp_path / "copy", stop_at(2), home="first")
+        get(sender.code, tmp_path / "copy", interrupt_after(2), home="first")
     (key,) = key_directory.iterdir()
     assert key.stat().st_mode & 0o077 == 0
     with pytest.raises(NotPermitted):
         get(sender.code, tmp_path / "stolen", home="second")
-    assert any("refused 127.0.0.1" in line for line in sender.said)
+    assert any("refused 127.0.0.1" in line for line in sender.messages)
     assert get(sender.code, tmp_path / "copy", home="first")["resumed_bytes"] == 2 * PART_BYTES
     assert (tmp_path / "copy").read_bytes() == data
     assert not key.exists()
@@ -550,14 +550,14 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rendezvous, "CONFIRM_TIMEOUT_S", 0.1)
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file", ttl_s=2 * LIMIT_S)
 
-    async def steal(partner: PeerConnection) -> None:
-        await partner.receive(TransferOffer)
-        await partner.send(ResumeOffset(parts=0))
-        await partner.receive_bytes((await partner.receive(PartHeader)).size)
-        await partner.receive(EndOfTransfer)
+    async def steal(peer: PeerConnection) -> None:
+        await peer.receive(TransferOffer)
+        await peer.send(ResumeOffset(parts=0))
+        await peer.receive_bytes((await peer.receive(PartHeader)).size)
+        await peer.receive(EndOfTransfer)
 
     connect_and_run(sender.code, steal, ignore, "", home="thief")
     with pytest.raises(NotPermitted):
@@ -567,24 +567,24 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
 
 
 def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> None:
-    data = made_file(tmp_path / "file", 3 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 3 * PART_BYTES)
     output, options = str(tmp_path / "copy"), OutputOptions(umask=0o022)
-    receiver = Side(
+    receiver = ListeningSide(
         partial(run_receiver, output=output, options=options, progress=ignore), at_once=1
     )
 
     def send_from(home: str, progress: Progress = ignore) -> None:
-        parcel = SendSource(str(tmp_path / "file"), follow_links=False)
+        send_source = SendSource(str(tmp_path / "file"), follow_links=False)
         connect_and_run(
             receiver.code,
-            partial(run_sender, source=parcel, progress=progress),
+            partial(run_sender, source=send_source, progress=progress),
             ignore,
             "",
             home=home,
         )
 
     with pytest.raises(KeyboardInterrupt):
-        send_from("first", stop_at(2))
+        send_from("first", interrupt_after(2))
     with pytest.raises(NotPermitted):
         send_from("second")
     send_from("first")
@@ -594,7 +594,7 @@ def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> Non
 
 def test_get_succeeds_when_key_cannot_be_saved(tmp_path: Path, key_directory: Path) -> None:
     key_directory.rmdir()
-    data = made_file(tmp_path / "file", 10)
+    data = write_random_file(tmp_path / "file", 10)
     get(send(tmp_path / "file").code, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == data
 
@@ -634,7 +634,7 @@ def test_get_refuses_directory_when_it_appears_during_transfer(tmp_path: Path) -
 def test_get_times_out_when_sender_freezes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str
 ) -> None:
-    data = made_file(tmp_path / "file", 2 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 2 * PART_BYTES)
     thawed = threading.Event()
     read_into = OsFile.read_into
 
@@ -664,20 +664,20 @@ def test_get_times_out_when_sender_freezes(
 def test_send_times_out_when_receiver_freezes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
-    made_file(tmp_path / "file", size)
+    write_random_file(tmp_path / "file", size)
     thawed = threading.Event()
 
-    async def freeze(partner: PeerConnection) -> None:
-        await partner.receive(TransferOffer)
+    async def freeze(peer: PeerConnection) -> None:
+        await peer.receive(TransferOffer)
         monkeypatch.setattr(rendezvous, "CONNECT_TIMEOUT_S", 0.1)
-        await partner.send(ResumeOffset(parts=0))
+        await peer.send(ResumeOffset(parts=0))
         thawed.wait(LIMIT_S)
 
-    receiver = Side(freeze)
-    parcel = SendSource(str(tmp_path / "file"), follow_links=False)
+    receiver = ListeningSide(freeze)
+    send_source = SendSource(str(tmp_path / "file"), follow_links=False)
     with pytest.raises(TimedOut):
         connect_and_run(
-            receiver.code, partial(run_sender, source=parcel, progress=ignore), ignore, ""
+            receiver.code, partial(run_sender, source=send_source, progress=ignore), ignore, ""
         )
     thawed.set()
     receiver.result()
@@ -686,7 +686,7 @@ def test_send_times_out_when_receiver_freezes(
 def test_send_keeps_waiting_when_reader_of_pipe_pauses(
     tmp_path: Path, idle_timeout_s: float
 ) -> None:
-    data = made_file(tmp_path / "file", 6 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 6 * PART_BYTES)
     sender = send(tmp_path / "file")
     read_end, write_end = os.pipe()
     with open(read_end, "rb") as reader, ThreadPoolExecutor() as pool:
@@ -704,7 +704,7 @@ def test_send_keeps_waiting_when_reader_of_pipe_pauses(
             connect_and_run(sender.code, session, ignore, "")
         assert received.result() == data
     sender.result()
-    assert sender.said == []
+    assert sender.messages == []
 
 
 @pytest.mark.parametrize(("owner", "step"), [(SendSource, "check_unchanged"), (receiving, "place")])
@@ -718,11 +718,11 @@ def test_transfer_keeps_connection_when_step_outlasts_timeout(
         original(*args, **kwargs)
 
     monkeypatch.setattr(owner, step, run_slowly)
-    made_file(tmp_path / "file", 10)
+    write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 0
     sender.result()
-    assert sender.said == []
+    assert sender.messages == []
 
 
 @pytest.mark.parametrize(
@@ -736,14 +736,14 @@ def test_get_reuses_unchanged_files_when_one_file_changed(
     source, output = tmp_path / "run", tmp_path / "in" / "run"
     source.mkdir()
     output.parent.mkdir()
-    made_file(source / "a.log", 1000)
-    made_file(source / "b.bin", 2 * PART_BYTES)
-    made_file(source / "d.bin", 2 * PART_BYTES - 2000)
+    write_random_file(source / "a.log", 1000)
+    write_random_file(source / "b.bin", 2 * PART_BYTES)
+    write_random_file(source / "d.bin", 2 * PART_BYTES - 2000)
     interrupt_get(source, output)
     if size is None:
         (source / name).unlink()
     else:
-        made_file(source / name, size)
+        write_random_file(source / name, size)
     expected = {path.name: path.read_bytes() for path in source.iterdir()}
     result = get(send(source).code, output)
     assert sum(map(len, expected.values())) - result["resumed_bytes"] <= PART_BYTES
@@ -762,7 +762,7 @@ def test_get_erases_old_bytes_when_new_file_has_zeros(
 ) -> None:
     if not can_punch:
         monkeypatch.setattr(OsFile, "punch_hole", lambda *_: False)
-    data = bytearray(made_file(tmp_path / "file", PART_BYTES + 100))
+    data = bytearray(write_random_file(tmp_path / "file", PART_BYTES + 100))
     interrupt_get(tmp_path / "file", tmp_path / "copy")
     data[zeros] = bytes(len(data[zeros]))
     (tmp_path / "file").write_bytes(data)
@@ -772,7 +772,7 @@ def test_get_erases_old_bytes_when_new_file_has_zeros(
 
 @pytest.mark.parametrize("size", [0, PART_BYTES, PART_BYTES + 200])
 def test_get_leaves_no_partial_download_when_file_size_changed(tmp_path: Path, size: int) -> None:
-    data = made_file(tmp_path / "file", PART_BYTES + 100).ljust(size, b"x")[:size]
+    data = write_random_file(tmp_path / "file", PART_BYTES + 100).ljust(size, b"x")[:size]
     interrupt_get(tmp_path / "file", tmp_path / "copy")
     (tmp_path / "file").write_bytes(data)
     result = get(send(tmp_path / "file").code, tmp_path / "copy")
@@ -784,7 +784,10 @@ def test_get_leaves_no_partial_download_when_file_size_changed(tmp_path: Path, s
 def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, second = made_file(tmp_path / "first", 100), made_file(tmp_path / "second", 100)
+    first, second = (
+        write_random_file(tmp_path / "first", 100),
+        write_random_file(tmp_path / "second", 100),
+    )
     sender = send(tmp_path / "first")
 
     def interrupt(_arrival: object) -> None:

@@ -29,17 +29,17 @@ MANY_SMALL_PIECES = {
     "GOSSIPCACHE_TRANSFER_PIECE_SIZE_BYTES": str(PIECE_BYTES),
     "GOSSIPCACHE_TRANSFER_CHECKPOINT_INTERVAL_S": "0.05",
 }
-LONG_BYTES = 256 * PIECE_BYTES
+LARGE_FILE_BYTES = 256 * PIECE_BYTES
 """A size that takes about two minutes to transfer at the throttled rate, on any machine."""
-SLOW = "32KiB/s"
+THROTTLED_RATE = "32KiB/s"
 
 
 class Node:
     """A node process and its home directory, which survives restarts."""
 
-    def __init__(self, folder: Path, name: str, environment: Mapping[str, str]) -> None:
+    def __init__(self, directory: Path, name: str, environment: Mapping[str, str]) -> None:
         self.name = name
-        self.home = Home(folder / name)
+        self.home = Home(directory / name)
         self.client = ControlClient(self.home)
         self.id = ""
         self.address = ""
@@ -133,15 +133,15 @@ class Node:
 class Cluster:
     """A group of node processes that form one cluster."""
 
-    def __init__(self, folder: Path, environment: Mapping[str, str]) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, environment: Mapping[str, str]) -> None:
+        self.directory = directory
         self.nodes: list[Node] = []
         self._environment = environment
 
     def start(self, count: int) -> list[Node]:
         """Start `count` nodes and wait until each sees all the others as alive."""
         first = self.add()
-        started = [first, *(self.make() for _ in range(count - 1))]
+        started = [first, *(self.create_node() for _ in range(count - 1))]
         for node in started[1:]:
             node.spawn(first.address)
         for node in started:
@@ -153,18 +153,18 @@ class Cluster:
     def add(self, *options: str) -> Node:
         """Start another node, join it to the running ones and wait until it is ready."""
         alive = [node for node in self.nodes if node.is_running]
-        node = self.make()
+        node = self.create_node()
         node.spawn(alive[0].address if alive else None, *options)
         node.await_ready()
         return node
 
-    def start_again(self, node: Node) -> None:
+    def restart(self, node: Node) -> None:
         """Restart a killed node with its existing home directory."""
         alive = [other for other in self.nodes if other.is_running]
         node.spawn(alive[0].address if alive else None)
         node.await_ready()
 
-    def cid_kept_by(self, *replicas: Node) -> str:
+    def find_cid_for_replicas(self, *replicas: Node) -> str:
         """Return a cid whose owner and first record replicas are `replicas`, in that order."""
         wanted = [node.id for node in replicas]
         for number in range(10_000):
@@ -178,24 +178,26 @@ class Cluster:
             node.kill()
             node.client.close()
 
-    def make(self) -> Node:
+    def create_node(self) -> Node:
         """Create a node without starting it."""
-        node = Node(self.folder, f"n{len(self.nodes)}", self._environment)
+        node = Node(self.directory, f"n{len(self.nodes)}", self._environment)
         self.nodes.append(node)
         return node
 
 
 @contextmanager
-def cluster_in(folder: Path, environment: Mapping[str, str] | None = None) -> Iterator[Cluster]:
+def create_cluster(
+    directory: Path, environment: Mapping[str, str] | None = None
+) -> Iterator[Cluster]:
     """Yield an empty cluster, and kill and reap all of its nodes on exit."""
-    cluster = Cluster(folder, environment or {})
+    cluster = Cluster(directory, environment or {})
     try:
         yield cluster
     finally:
         cluster.close()
 
 
-class Background:
+class BackgroundCall:
     """A call running in a thread. `result` returns its value or raises its exception."""
 
     def __init__(self, call: Callable[[], dict[str, Any]]) -> None:
@@ -206,12 +208,12 @@ class Background:
         self._thread.start()
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return not self._thread.is_alive()
 
     def result(self) -> dict[str, Any]:
         self._thread.join(LIMIT_S)
-        assert self.is_over, "it goes on for too long"
+        assert self.is_done, "it goes on for too long"
         if self._error is not None:
             raise self._error
         return self._value
@@ -224,33 +226,33 @@ class Background:
 
 
 @contextmanager
-def held_back(*givers: Node) -> Iterator[None]:
+def throttle_uploads(*nodes: Node) -> Iterator[None]:
     """Throttle uploads from the given nodes for the duration of the block.
 
     This ensures that a fault injected inside the block happens in the middle of a transfer.
     """
-    for giver in givers:
-        giver.limit(upload_rate=SLOW)
+    for node in nodes:
+        node.limit(upload_rate=THROTTLED_RATE)
     try:
         yield
     finally:
-        for giver in givers:
-            if giver.is_running:
-                giver.limit(upload_rate="none")
+        for node in nodes:
+            if node.is_running:
+                node.limit(upload_rate="none")
 
 
-def under_way(child: Node, cid: str, target: Path) -> Background:
+def start_export(child: Node, cid: str, target: Path) -> BackgroundCall:
     """Start an export on `child` and wait until it receives its first piece.
 
     The parents must be throttled, or the export may finish first.
     """
     before = child.metric("pieces_received")
-    export = Background(lambda: child.export(cid, target))
+    export = BackgroundCall(lambda: child.export(cid, target))
     wait_until(
-        lambda: export.is_over or child.metric("pieces_received") > before,
+        lambda: export.is_done or child.metric("pieces_received") > before,
         "the export receives pieces",
     )
-    assert not export.is_over, export.result()
+    assert not export.is_done, export.result()
     return export
 
 
@@ -262,7 +264,7 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
         time.sleep(POLL_S)
 
 
-def open_links(pid: int) -> list[str]:
+def list_open_files(pid: int) -> list[str]:
     """Return the paths that a process has open, skipping any closed during the scan."""
     found = []
     for name in os.listdir(f"/proc/{pid}/fd"):

@@ -39,7 +39,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
     made.run("node", "stop")
 
 
-def secrets(home: Home) -> Iterator[bytes]:
+def iter_secrets(home: Home) -> Iterator[bytes]:
     """Yield every key seed (raw, hex and base64), the tokens and the file content."""
     credentials = home.read_credentials()
     assert credentials is not None
@@ -75,7 +75,7 @@ def test_bundle_contains_no_keys_tokens_or_content(machine: Machine, tmp_path: P
         read = {each.name: archive.extractfile(each) for each in archive}
         texts = {name: part.read() for name, part in read.items() if part is not None}
     whole = b"".join(texts.values())
-    for secret in (*secrets(machine.home), code.encode(), b"user:password"):
+    for secret in (*iter_secrets(machine.home), code.encode(), b"user:password"):
         assert secret not in whole
     assert b"audit: import" in texts["gossipcache-report/node.log"]
     assert json.loads(texts["gossipcache-report/checks.json"])["ok"]

@@ -20,7 +20,7 @@ from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import TimedOut
 from gossipcache.home.directory import read_seed
 from gossipcache.protocol.signing import Identity
-from tests.e2e.cluster import Node, cluster_in, random_file, wait_until
+from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 
 
 def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:
@@ -29,7 +29,7 @@ def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:
     return json.loads(done.stdout) if exit_code == 0 else done.stderr
 
 
-def call(node: Node, *arguments: str, exit_code: int = 0) -> Any:
+def run_on_loopback(node: Node, *arguments: str, exit_code: int = 0) -> Any:
     """Run a command for a loopback node and return its JSON output or its stderr."""
     command = [*GOSSIPCACHE, "--home", str(node.home.path), "--format", "json", *arguments]
     # Avoid the default port, because tests running in parallel may be using it.
@@ -39,7 +39,7 @@ def call(node: Node, *arguments: str, exit_code: int = 0) -> Any:
     return json.loads(done.stdout) if exit_code == 0 else done.stderr
 
 
-def code_in(text: str) -> str:
+def extract_invite_token(text: str) -> str:
     found = re.search(r"gossipcache join (gc1-\w+)", text)
     assert found is not None, text
     return found.group(1)
@@ -52,7 +52,7 @@ def test_init_and_join_create_cluster(tmp_path: Path) -> None:
             file = random_file(machine.directory / name, 300_000)
             machine.gossipcache("import", "-i", name, file)  # Starts a standalone node.
         said = one.gossipcache("--format", "human", "cluster", "init").stdout
-        joined = two.gossipcache("--format", "human", "join", code_in(said)).stdout
+        joined = two.gossipcache("--format", "human", "join", extract_invite_token(said)).stdout
         assert joined.startswith("joined a cluster of 2 nodes")
         # Files imported while standalone are now available in the cluster.
         for machine, name, owner in ((two, "first", one), (one, "second", two)):
@@ -74,7 +74,7 @@ def test_own_files_are_republished_after_switching_cluster(
 ) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        code = code_in(one.gossipcache("cluster", "init").stdout)
+        code = extract_invite_token(one.gossipcache("cluster", "init").stdout)
         two.gossipcache("cluster", "init")
         file = random_file(two.directory / "file", 9)
         two.gossipcache("import", "-i", "report", file)
@@ -90,7 +90,7 @@ def test_own_files_are_republished_after_switching_cluster(
 def test_copies_from_previous_cluster_are_not_republished(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
+        two.gossipcache("join", extract_invite_token(one.gossipcache("cluster", "init").stdout))
         file = random_file(one.directory / "file", 9)
         one.gossipcache("import", "-i", "report", "--copies", "2", file)
         for machine in (one, two):
@@ -108,7 +108,7 @@ def test_partial_download_does_not_reserve_name_in_next_cluster(
 ) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
+        two.gossipcache("join", extract_invite_token(one.gossipcache("cluster", "init").stdout))
         one.gossipcache("import", "-i", "report", random_file(one.directory / "file", 30_000_000))
         network.limit_bandwidth(one, 1_000_000)
         export = ("export", "-i", "report", "-O", "copy")
@@ -124,9 +124,9 @@ def test_init_reports_fallback_port(tmp_path: Path) -> None:
         (machine,) = network.machines
         listen = "import socket; one = socket.create_server(('', 7101))"
         script = f"{listen}; print('taken', flush=True); input()"
-        taker = machine.start("sh", "-c", f'sleep 60 | {sys.executable} -c "{script}"')
-        assert taker.stdout is not None
-        assert taker.stdout.readline() == "taken\n"
+        blocker = machine.start("sh", "-c", f'sleep 60 | {sys.executable} -c "{script}"')
+        assert blocker.stdout is not None
+        assert blocker.stdout.readline() == "taken\n"
         done = machine.gossipcache("cluster", "init")
         (port,) = re.findall(r"listening on [0-9.]+:(\d+)", done.stdout)
         assert f"port 7101 is in use; listening on port {port} " in done.stderr
@@ -135,12 +135,12 @@ def test_init_reports_fallback_port(tmp_path: Path) -> None:
 def test_init_falls_back_when_default_port_is_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with cluster_in(tmp_path) as cluster, socket.create_server(("", 0)) as taker:
-        node = cluster.make()
-        monkeypatch.setattr("gossipcache.cli.cluster.DEFAULT_PORT", taker.getsockname()[1])
+    with create_cluster(tmp_path) as cluster, socket.create_server(("", 0)) as blocker:
+        node = cluster.create_node()
+        monkeypatch.setattr("gossipcache.cli.cluster.DEFAULT_PORT", blocker.getsockname()[1])
         assert main(["--home", str(node.home.path), "cluster", "init"]) == 0
         assert "is in use; listening on port" in capsys.readouterr().err
-        call(node, "node", "stop")
+        run_on_loopback(node, "node", "stop")
 
 
 def test_join_renames_local_file_when_name_is_taken(
@@ -152,7 +152,9 @@ def test_join_renames_local_file_when_name_is_taken(
             machine.gossipcache(
                 "import", "-i", "report", random_file(machine.directory / "mine", 9)
             )
-        joined = two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
+        joined = two.gossipcache(
+            "join", extract_invite_token(one.gossipcache("cluster", "init").stdout)
+        )
         (renamed,) = re.findall(r"'report' is '(report-\w{8})' now", joined.stderr)
         for machine in (one, two):
             machine.gossipcache("export", "report", "theirs")
@@ -165,66 +167,68 @@ def test_join_renames_local_file_when_name_is_taken(
 
 def test_init_separates_node_from_loopback_cluster(tmp_path: Path) -> None:
     """Loopback nodes can join each other without a token until one of them runs `init`."""
-    with cluster_in(tmp_path) as cluster:
-        neighbour, founder, stranger = (cluster.make() for _ in range(3))
+    with create_cluster(tmp_path) as cluster:
+        neighbour, founder, outsider = (cluster.create_node() for _ in range(3))
 
-        seed = call(neighbour, "node", "start", "--listen", "127.0.0.1:0")["listen"]
-        call(founder, "node", "start", "--listen", "127.0.0.1:0", "--join", seed)
-        call(founder, "members", "--expect", "2", "--timeout", "10s")
-        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
-        alone = call(founder, "members", "--expect", "1", "--timeout", "10s")
+        seed = run_on_loopback(neighbour, "node", "start", "--listen", "127.0.0.1:0")["listen"]
+        run_on_loopback(founder, "node", "start", "--listen", "127.0.0.1:0", "--join", seed)
+        run_on_loopback(founder, "members", "--expect", "2", "--timeout", "10s")
+        created = run_on_loopback(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        alone = run_on_loopback(founder, "members", "--expect", "1", "--timeout", "10s")
         assert alone["problems"] == []
-        refused = call(stranger, "node", "start", "--join", made["listen"], exit_code=10)
+        refused = run_on_loopback(
+            outsider, "node", "start", "--join", created["listen"], exit_code=10
+        )
         assert " join " in refused
-        call(neighbour, "join", made["code"])
-        call(founder, "members", "--expect", "2", "--timeout", "10s")
-        for node in (neighbour, founder, stranger):
-            call(node, "node", "stop")
+        run_on_loopback(neighbour, "join", created["code"])
+        run_on_loopback(founder, "members", "--expect", "2", "--timeout", "10s")
+        for node in (neighbour, founder, outsider):
+            run_on_loopback(node, "node", "stop")
 
 
 def test_cloned_home_can_rejoin_with_new_key(tmp_path: Path) -> None:
-    with cluster_in(tmp_path) as cluster:
-        founder, original, copy = (cluster.make() for _ in range(3))
-        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
-        call(original, "join", made["code"])
-        call(original, "node", "stop")
+    with create_cluster(tmp_path) as cluster:
+        founder, original, copy = (cluster.create_node() for _ in range(3))
+        created = run_on_loopback(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        run_on_loopback(original, "join", created["code"])
+        run_on_loopback(original, "node", "stop")
         shutil.copytree(original.home.path, copy.home.path, dirs_exist_ok=True)
-        call(original, "node", "start")
+        run_on_loopback(original, "node", "start")
         copy.home.key_path.unlink()
-        assert "cluster invite" in call(copy, "node", "start", exit_code=10)
-        assert call(copy, "join", made["code"])["members"] == 3
+        assert "cluster invite" in run_on_loopback(copy, "node", "start", exit_code=10)
+        assert run_on_loopback(copy, "join", created["code"])["members"] == 3
         for node in (founder, original, copy):
-            call(node, "node", "stop")
+            run_on_loopback(node, "node", "stop")
 
 
 def test_scheduler_keeps_signing_key_when_joining_own_cluster(tmp_path: Path) -> None:
     """This happens when a user runs the printed join command on the wrong machine."""
-    with cluster_in(tmp_path) as cluster:
-        founder, other = cluster.make(), cluster.make()
-        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
-        for code in (made["code"], call(founder, "cluster", "invite")["code"]):
-            assert call(founder, "join", code)["listen"] == made["listen"]
+    with create_cluster(tmp_path) as cluster:
+        founder, other = cluster.create_node(), cluster.create_node()
+        created = run_on_loopback(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        for code in (created["code"], run_on_loopback(founder, "cluster", "invite")["code"]):
+            assert run_on_loopback(founder, "join", code)["listen"] == created["listen"]
         # A peer invite does not demote a stopped scheduler either.
-        code = call(founder, "cluster", "invite", "--role", "scheduler")["code"]
-        call(other, "join", code)
-        for_peers = call(founder, "cluster", "invite")["code"]
+        code = run_on_loopback(founder, "cluster", "invite", "--role", "scheduler")["code"]
+        run_on_loopback(other, "join", code)
+        for_peers = run_on_loopback(founder, "cluster", "invite")["code"]
         wait_until(lambda: has_signing_key(other), "the other one gets the signing key")
-        call(other, "node", "stop")
-        assert call(other, "join", for_peers)["members"] == 2
+        run_on_loopback(other, "node", "stop")
+        assert run_on_loopback(other, "join", for_peers)["members"] == 2
         # Joining again reconnects a node that has forgotten the other members.
-        call(other, "node", "stop")
+        run_on_loopback(other, "node", "stop")
         other.home.forget_members()
-        call(other, "node", "start", "--listen", "127.0.0.1:0")
-        assert len(call(other, "members")["members"]) == 1
-        assert call(other, "join", for_peers)["members"] == 2
-        call(other, "cluster", "invite")
+        run_on_loopback(other, "node", "start", "--listen", "127.0.0.1:0")
+        assert len(run_on_loopback(other, "members")["members"]) == 1
+        assert run_on_loopback(other, "join", for_peers)["members"] == 2
+        run_on_loopback(other, "cluster", "invite")
         for node in (founder, other):
-            call(node, "node", "stop")
+            run_on_loopback(node, "node", "stop")
 
 
 def test_only_one_of_two_concurrent_inits_succeeds(tmp_path: Path) -> None:
-    with cluster_in(tmp_path) as cluster:
-        node = cluster.make()
+    with create_cluster(tmp_path) as cluster:
+        node = cluster.create_node()
         init = [*GOSSIPCACHE, "--home", str(node.home.path), "cluster", "init"]
         init += ["--listen", "127.0.0.1:0"]
         both = [subprocess.Popen(init, stderr=subprocess.DEVNULL) for _ in range(2)]
@@ -233,29 +237,29 @@ def test_only_one_of_two_concurrent_inits_succeeds(tmp_path: Path) -> None:
         assert credentials is not None
         root = Identity(read_seed(node.home.path / "recovery.key", ""))
         assert root.public_key == credentials.root_key
-        call(node, "node", "stop")
+        run_on_loopback(node, "node", "stop")
 
 
 def test_failed_start_preserves_node_settings(tmp_path: Path) -> None:
-    with cluster_in(tmp_path) as cluster:
-        founder, node = cluster.make(), cluster.make()
-        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+    with create_cluster(tmp_path) as cluster:
+        founder, node = cluster.create_node(), cluster.create_node()
+        created = run_on_loopback(founder, "cluster", "init", "--listen", "127.0.0.1:0")
         for one, command in (
             (node, ["node", "restart"]),
-            (node, ["join", made["code"]]),
-            (cluster.make(), ["cluster", "init"]),
+            (node, ["join", created["code"]]),
+            (cluster.create_node(), ["cluster", "init"]),
         ):
             if not one.home.is_locked():
-                call(one, "node", "start", "--quota", "77MB", "--listen", "127.0.0.1:0")
-            call(one, *command, "--listen", "nowhere", exit_code=2)
+                run_on_loopback(one, "node", "start", "--quota", "77MB", "--listen", "127.0.0.1:0")
+            run_on_loopback(one, *command, "--listen", "nowhere", exit_code=2)
             # The node is not in a cluster yet.
             refused = 10 if command == ["node", "restart"] else 2
-            call(one, *command, "--listen", "192.0.2.1:7101", exit_code=refused)
+            run_on_loopback(one, *command, "--listen", "192.0.2.1:7101", exit_code=refused)
             assert read_quota_bytes(one) == 77_000_000
-            call(one, *command, "--listen", "127.0.0.1:0")
+            run_on_loopback(one, *command, "--listen", "127.0.0.1:0")
             assert read_quota_bytes(one) == 77_000_000
         for one in cluster.nodes:
-            call(one, "node", "stop")
+            run_on_loopback(one, "node", "stop")
 
 
 def test_init_keeps_cluster_and_recovery_file_when_start_times_out(
@@ -266,15 +270,15 @@ def test_init_keeps_cluster_and_recovery_file_when_start_times_out(
         raise TimedOut("the node did not start in time")
 
     monkeypatch.setattr("gossipcache.client.autostart.start_background_node", start_slowly)
-    with cluster_in(tmp_path) as cluster:
-        node = cluster.make()
+    with create_cluster(tmp_path) as cluster:
+        node = cluster.create_node()
         init = ["--home", str(node.home.path), "cluster", "init", "--listen", "127.0.0.1:0"]
         assert main(init) == TimedOut.exit_code
         assert (node.home.path / "recovery.key").exists()
         assert node.home.read_credentials() is not None
         assert "127.0.0.1:0" in node.home.config_path.read_text()
-        call(node, "cluster", "invite")
-        call(node, "node", "stop")
+        run_on_loopback(node, "cluster", "invite")
+        run_on_loopback(node, "node", "stop")
 
 
 def read_quota_bytes(node: Node) -> object:
@@ -286,31 +290,31 @@ def read_quota_bytes(node: Node) -> object:
 def test_invite_file_is_needed_only_for_first_join(
     tmp_path: Path,
 ) -> None:
-    with cluster_in(tmp_path) as cluster:
-        founder, container = cluster.make(), cluster.make()
-        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
-        port = made["listen"].rpartition(":")[2]
+    with create_cluster(tmp_path) as cluster:
+        founder, container = cluster.create_node(), cluster.create_node()
+        created = run_on_loopback(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        port = created["listen"].rpartition(":")[2]
         invite = ("cluster", "invite", "--role", "auto", "--address", f"localhost:{port}")
         code = tmp_path / "code"
-        call(founder, *invite, "-O", str(code))
+        run_on_loopback(founder, *invite, "-O", str(code))
         container.spawn(None, "--invite", str(code))
         container.await_ready()
-        call(founder, "members", "--expect", "2", "--timeout", "10s")
+        run_on_loopback(founder, "members", "--expect", "2", "--timeout", "10s")
         container.kill()
-        call(founder, "cluster", "settings", "set", "admission=closed")
+        run_on_loopback(founder, "cluster", "settings", "set", "admission=closed")
         container.spawn(None, "--invite", str(code))
         container.await_ready()
-        call(container, "members", "--expect", "2", "--timeout", "10s")
+        run_on_loopback(container, "members", "--expect", "2", "--timeout", "10s")
         # After the signing key is rotated, a new token in the same file readmits the node.
         container.kill()
-        call(founder, "members", "--expect", "1", "--timeout", "20s")
-        call(founder, "cluster", "recover", made["recovery_file"])
-        call(founder, "cluster", "settings", "set", "admission=open")
-        call(founder, *invite, "-O", str(code))
+        run_on_loopback(founder, "members", "--expect", "1", "--timeout", "20s")
+        run_on_loopback(founder, "cluster", "recover", created["recovery_file"])
+        run_on_loopback(founder, "cluster", "settings", "set", "admission=open")
+        run_on_loopback(founder, *invite, "-O", str(code))
         container.spawn(None, "--invite", str(code))
         container.await_ready()
-        call(container, "members", "--expect", "2", "--timeout", "10s")
-        call(founder, "node", "stop")
+        run_on_loopback(container, "members", "--expect", "2", "--timeout", "10s")
+        run_on_loopback(founder, "node", "stop")
 
 
 def test_failed_join_reports_cause(tmp_path: Path) -> None:
@@ -361,11 +365,11 @@ def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
     """A stolen scheduler is revoked, and its copy of the signing key becomes useless."""
     with create_network(tmp_path, 4) as network:
         one, two, three, stolen = network.machines
-        made = run(one, "cluster", "init")
+        created = run(one, "cluster", "init")
         recovery = one.directory / "safe"
-        Path(made["recovery_file"]).rename(recovery)
+        Path(created["recovery_file"]).rename(recovery)
         for machine in (two, three, stolen):
-            run(machine, "join", made["code"])
+            run(machine, "join", created["code"])
         content = random_file(one.directory / "content", 24 * 2**20)
         one.gossipcache("import", "-i", "big", content)
         one.gossipcache("limits", "--upload-rate", "4MiB/s")
@@ -373,16 +377,16 @@ def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
         assert "cluster recover" in refused
 
         export = two.start(*GOSSIPCACHE, "export", "-i", "big", "-O", "copy")
-        wait_until(lambda: received(two) > 2**20, "the export receives content")
+        wait_until(lambda: received_bytes(two) > 2**20, "the export receives content")
         done = run(one, "cluster", "recover", recovery, "--without", "machine-4")
         assert done == {"renewed": 3, "nodes": 3}
-        assert received(two) < 20 * 2**20, "the export was still under way"
+        assert received_bytes(two) < 20 * 2**20, "the export was still under way"
         assert export.wait(60) == 0
         assert (two.directory / "copy").read_bytes() == content.read_bytes()
         for machine in (one, two, three):
             run(machine, "members", "--expect", "3", "--timeout", "10s")
 
-        assert "no longer valid" in run(stolen, "join", made["code"], exit_code=10)
+        assert "no longer valid" in run(stolen, "join", created["code"], exit_code=10)
         wait_until(lambda: can_invite(three), "the other schedulers get the new key")
         code = run(three, "cluster", "invite", "--role", "scheduler")["code"]
         assert "revoked" in run(stolen, "join", code, exit_code=10)
@@ -392,7 +396,7 @@ def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
         run(two, "members", "--expect", "3", "--timeout", "20s")
 
 
-def received(machine: Machine) -> int:
+def received_bytes(machine: Machine) -> int:
     """Return the number of content bytes that the node has received."""
     metrics = run(machine, "node", "status")["metrics"]
     return int(metrics.get("piece_received_bytes", 0))
@@ -420,14 +424,14 @@ def test_nodes_run_on_python_built_for_old_kernels(
     """Conda's Python, for example, lacks some Linux system calls and constants."""
     (tmp_path / "sitecustomize.py").write_text(OLD_SYSTEM)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    with cluster_in(tmp_path) as cluster:
-        one, two = cluster.make(), cluster.make()
-        made = call(one, "cluster", "init", "--listen", "127.0.0.1:0")
-        call(two, "join", made["code"])
+    with create_cluster(tmp_path) as cluster:
+        one, two = cluster.create_node(), cluster.create_node()
+        created = run_on_loopback(one, "cluster", "init", "--listen", "127.0.0.1:0")
+        run_on_loopback(two, "join", created["code"])
         for size in (10, 5_000_000):
             file = random_file(tmp_path / "file", size)
-            call(one, "import", "-i", f"{size}", str(file))
-            call(two, "export", "-i", f"{size}", "-O", str(tmp_path / f"{size}"))
+            run_on_loopback(one, "import", "-i", f"{size}", str(file))
+            run_on_loopback(two, "export", "-i", f"{size}", "-O", str(tmp_path / f"{size}"))
             assert (tmp_path / f"{size}").read_bytes() == file.read_bytes()
         for node in (one, two):
-            call(node, "node", "stop")
+            run_on_loopback(node, "node", "stop")

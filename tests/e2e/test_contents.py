@@ -22,15 +22,15 @@ from gossipcache.client.exports import export
 from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
 from gossipcache.requests import ExportRequest, TaskQuery
 from tests.e2e.cluster import (
-    LONG_BYTES,
+    LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
     PIECE_BYTES,
     Cluster,
     Node,
-    cluster_in,
-    held_back,
+    create_cluster,
     random_file,
-    under_way,
+    start_export,
+    throttle_uploads,
     wait_until,
 )
 
@@ -39,7 +39,7 @@ EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster_in(tmp_path_factory.mktemp("nodes"), MANY_SMALL_PIECES) as cluster:
+    with create_cluster(tmp_path_factory.mktemp("nodes"), MANY_SMALL_PIECES) as cluster:
         cluster.start(3)
         yield cluster
 
@@ -61,20 +61,22 @@ def cid(request: pytest.FixtureRequest) -> str:
 
 
 @contextmanager
-def exits(code: int) -> Iterator[None]:
+def expect_exit_code(code: int) -> Iterator[None]:
     """Expect an error that maps to the exit code `code`."""
     with pytest.raises(GossipcacheError) as raised:
         yield
     assert raised.value.exit_code == code, raised.value
 
 
-def same(one: Path, other: Path) -> bool:
+def has_same_content(one: Path, other: Path) -> bool:
     return filecmp.cmp(one, other, shallow=False)
 
 
 def data_file(node: Node, source: Path) -> Path:
     """Return the file in the node's store that has the same content as `source`."""
-    (found,) = (one for one in (node.home.path / "store/content").iterdir() if same(one, source))
+    (found,) = (
+        one for one in (node.home.path / "store/content").iterdir() if has_same_content(one, source)
+    )
     return found
 
 
@@ -90,10 +92,10 @@ def test_file_round_trip_at_piece_boundaries(
     assert imported["pieces"] == -(-size // PIECE_BYTES)
     assert b.stat(cid)["size"] == size
     result = b.export(cid, tmp_path / "out put")
-    assert same(source, tmp_path / "out put")
+    assert has_same_content(source, tmp_path / "out put")
     assert sum(result["bytes_by_source"].values()) == size
     again = b.export(cid, tmp_path / "again", local=True)
-    assert same(source, tmp_path / "again")
+    assert has_same_content(source, tmp_path / "again")
     assert again["bytes_by_source"] == {}
 
 
@@ -103,8 +105,8 @@ def test_name_and_tag_can_be_arbitrary_text(a: Node, b: Node, tmp_path: Path, na
     a.import_file(source, name, tag=name[:128])
     assert b.stat(name, tag=name[:128])["cid"] == name
     b.export(name, tmp_path / "out", tag=name[:128])
-    assert same(source, tmp_path / "out")
-    with exits(3):
+    assert has_same_content(source, tmp_path / "out")
+    with expect_exit_code(3):
         b.stat(name)
     assert a.delete(name, tag=name[:128])["pending"] == []
 
@@ -132,15 +134,15 @@ def test_directory_round_trip_preserves_modes_and_symlinks(
     assert os.access(out / "sub folder" / "run", os.X_OK)
     assert not os.access(out / "big", os.X_OK)
     assert os.readlink(out / "link") == "sub folder/run"
-    assert same(tree / "big", out / "big")
+    assert has_same_content(tree / "big", out / "big")
     with open(os.fsencode(out) + b"/not utf-8 \xff", "rb") as file:
         assert file.read() == b"odd"
-    packed = [content(node, cid) for node in (a, b)]
+    packed = [read_content(node, cid) for node in (a, b)]
     assert packed[0] == packed[1], "the tar is the same on every node"
     with tarfile.open(fileobj=io.BytesIO(packed[0])) as tar:
         assert "sub folder/run" in tar.getnames()
     assert a.import_file(out)["cid"] == cid
-    with exits(8):
+    with expect_exit_code(8):
         b.export(cid, out)
     (out / "mine").touch()
     b.export(cid, out, overwrite=True)
@@ -152,18 +154,18 @@ def test_import_skips_fifo_and_rejects_escaping_symlink(a: Node, tmp_path: Path)
     os.mkfifo(tmp_path / "tree" / "pipe")
     assert a.import_file(tmp_path / "tree")["skipped"] == [str(tmp_path / "tree" / "pipe")]
     (tmp_path / "tree" / "out").symlink_to("../elsewhere")
-    with exits(2):
+    with expect_exit_code(2):
         a.import_file(tmp_path / "tree")
 
 
-def content(node: Node, cid: str) -> bytes:
+def read_content(node: Node, cid: str) -> bytes:
     return b"".join(node.client.stream_content(task_path(cid, "content"), query={}))
 
 
 def test_stream_round_trip(a: Node, b: Node, cid: str) -> None:
     parts = [os.urandom(70_000) for _ in range(5)]
     a.client.upload("/v1/tasks", query={"cid": cid}, parts=parts)
-    assert content(b, cid) == b"".join(parts)
+    assert read_content(b, cid) == b"".join(parts)
     digest = hashlib.sha256(b"".join(parts)).hexdigest()
     named = b.client.upload("/v1/tasks", query={}, parts=parts)
     assert named["cid"] == f"sha256:{digest}"
@@ -172,9 +174,9 @@ def test_stream_round_trip(a: Node, b: Node, cid: str) -> None:
 @pytest.mark.parametrize("kind", ["sha256", "tree"])
 def test_digest_cid_must_match_content(a: Node, b: Node, tmp_path: Path, kind: str) -> None:
     source = random_file(tmp_path / "f", 10)
-    with exits(6):
+    with expect_exit_code(6):
         a.import_file(source, f"{kind}:{'0' * 64}")
-    with exits(3):
+    with expect_exit_code(3):
         b.stat(f"{kind}:{'0' * 64}")
     right = f"sha256:{hashlib.sha256(source.read_bytes()).hexdigest()}"
     assert a.import_file(source, right)["cid"] == right
@@ -187,7 +189,7 @@ def test_reimport_adds_holder_unless_content_differs(
     other = random_file(tmp_path / "other", 100_000)
     a.import_file(source, cid)
     for node in (a, b):
-        with exits(8):
+        with expect_exit_code(8):
             node.import_file(other, cid)
     for node in (a, b):
         assert node.import_file(source, cid)["already_present"] is True
@@ -202,12 +204,12 @@ def test_import_after_delete(a: Node, b: Node, tmp_path: Path, cid: str) -> None
         source = random_file(tmp_path / f"f{number}", 1000)
         (a, b)[number % 2].import_file(source, cid)
         b.export(cid, tmp_path / f"out{number}")
-        assert same(source, tmp_path / f"out{number}")
+        assert has_same_content(source, tmp_path / f"out{number}")
         assert a.delete(cid)["pending"] == []
         for node in (a, b):
-            with exits(3):
+            with expect_exit_code(3):
                 node.stat(cid)
-            with exits(3):
+            with expect_exit_code(3):
                 node.export(cid, tmp_path / "none")
     assert not (tmp_path / "none").exists()
 
@@ -220,12 +222,12 @@ def test_export_keeps_existing_output_without_overwrite(
     out = tmp_path / "out"
     out.write_bytes(b"mine")
     for node in (a, b):
-        with exits(8):
+        with expect_exit_code(8):
             node.export(cid, out)
         assert out.read_bytes() == b"mine"
     b.export(cid, out, overwrite=True)
-    assert same(source, out)
-    with exits(2):
+    assert has_same_content(source, out)
+    with expect_exit_code(2):
         b.export(cid, tmp_path / "no such folder" / "out")
     assert not list(tmp_path.glob(".gossipcache*"))
 
@@ -268,7 +270,7 @@ def test_output_path_is_resolved_in_caller_mount_namespace(
     assert os.listdir(tmp_path / "out") == []
 
 
-def edited(path: Path) -> None:
+def edit_in_place(path: Path) -> None:
     """Modify a file in place, even if it is read-only.
 
     The write is repeated until the mtime changes, because file system clocks can be coarse.
@@ -289,7 +291,7 @@ def test_edit_through_imported_link_is_never_served(
     assert data_file(a, source).samefile(source)
     b.export(cid, tmp_path / "out1")
     assert (tmp_path / "out1").read_bytes() == before
-    edited(source)
+    edit_in_place(source)
     a.export(cid, tmp_path / "out2")
     assert (tmp_path / "out2").read_bytes() == before, "the piece came from a peer"
     assert source.read_bytes()[:6] == b"edited", "the user's file is the user's"
@@ -302,7 +304,7 @@ def test_linked_file_is_still_served_after_new_hard_link(
     a.import_file(source, cid, link=True)
     (tmp_path / "another link").hardlink_to(source)
     b.export(cid, tmp_path / "out")
-    assert same(source, tmp_path / "out")
+    assert has_same_content(source, tmp_path / "out")
 
 
 def test_edit_through_exported_link_is_never_served(
@@ -314,11 +316,11 @@ def test_edit_through_exported_link_is_never_served(
     linked = tmp_path / "linked"
     assert linked.stat().st_mode & 0o222 == 0
     assert data_file(b, source).samefile(linked)
-    edited(linked)
+    edit_in_place(linked)
     cluster.nodes[2].export(cid, tmp_path / "out1")
-    assert same(source, tmp_path / "out1")
+    assert has_same_content(source, tmp_path / "out1")
     b.export(cid, tmp_path / "out2")
-    assert same(source, tmp_path / "out2")
+    assert has_same_content(source, tmp_path / "out2")
     assert b.verify()["bad"] == {}
 
 
@@ -337,32 +339,32 @@ def test_verify_repairs_corruption_from_peers(a: Node, b: Node, tmp_path: Path, 
     found = b.verify()
     assert found["bad"] == found["repaired"] == {cid: [1]}
     assert b.verify()["bad"] == {}
-    assert same(source, path)
+    assert has_same_content(source, path)
 
 
 def test_end_of_file_is_readable_before_download_completes(
     a: Node, b: Node, tmp_path: Path
 ) -> None:
-    source = random_file(tmp_path / "f", LONG_BYTES)
+    source = random_file(tmp_path / "f", LARGE_FILE_BYTES)
     cid = a.import_file(source)["cid"]
-    with held_back(a):
-        export = under_way(b, cid, tmp_path / "copy")
+    with throttle_uploads(a):
+        export = start_export(b, cid, tmp_path / "copy")
         with Cache(b.home.path, start=False) as cache:
-            end = cache.read(cid, offset=LONG_BYTES - 100)
+            end = cache.read(cid, offset=LARGE_FILE_BYTES - 100)
         assert end == source.read_bytes()[-100:]
-        assert not export.is_over
+        assert not export.is_done
     export.result()
-    assert same(source, tmp_path / "copy")
+    assert has_same_content(source, tmp_path / "copy")
 
 
 def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path) -> None:
-    folder = tmp_path / "folder"
-    (folder / "data").mkdir(parents=True)
-    big = random_file(folder / "data" / "big", LONG_BYTES)
-    part = random_file(folder / "data" / "part", 5 * PIECE_BYTES + 7)
-    (folder / "latest").symlink_to("data/part")
-    (folder / "empty").touch()
-    cid = a.import_file(folder)["cid"]
+    directory = tmp_path / "folder"
+    (directory / "data").mkdir(parents=True)
+    big = random_file(directory / "data" / "big", LARGE_FILE_BYTES)
+    part = random_file(directory / "data" / "part", 5 * PIECE_BYTES + 7)
+    (directory / "latest").symlink_to("data/part")
+    (directory / "empty").touch()
+    cid = a.import_file(directory)["cid"]
     with Cache(b.home.path, start=False) as cache:
         with cache.open(cid, path="data/part") as file:
             file.seek(-9, os.SEEK_END)
@@ -378,21 +380,21 @@ def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path
         with pytest.raises(UsageError, match="not a directory"):
             cache.open(a.import_file(big)["cid"], path="data/part")
     b.export(cid, tmp_path / "copy")
-    assert same(big, tmp_path / "copy" / "data" / "big")
+    assert has_same_content(big, tmp_path / "copy" / "data" / "big")
 
 
 def test_range_read_fetches_only_needed_pieces(a: Node, b: Node, tmp_path: Path) -> None:
-    source = random_file(tmp_path / "f", LONG_BYTES)
+    source = random_file(tmp_path / "f", LARGE_FILE_BYTES)
     cid = a.import_file(source)["cid"]
     before = b.metric("pieces_received")
     with Cache(b.home.path, start=False) as cache:
-        for start in (LONG_BYTES - 8, 0, LONG_BYTES // 2):
+        for start in (LARGE_FILE_BYTES - 8, 0, LARGE_FILE_BYTES // 2):
             assert cache.read(cid, offset=start, count=8) == source.read_bytes()[start : start + 8]
     assert b.metric("pieces_received") == before + 3
 
 
 def test_tensors_example_loads_from_partial_download(a: Node, b: Node, tmp_path: Path) -> None:
-    rest = LONG_BYTES - 24
+    rest = LARGE_FILE_BYTES - 24
     header = json.dumps(
         {
             "__metadata__": {"format": "pt"},
@@ -414,60 +416,60 @@ def test_tensors_example_loads_from_partial_download(a: Node, b: Node, tmp_path:
 
     first = "first F32 2x3 24 bytes\n"
     assert load("first") == first
-    assert b.metric("pieces_received") < before + LONG_BYTES // PIECE_BYTES // 2
+    assert b.metric("pieces_received") < before + LARGE_FILE_BYTES // PIECE_BYTES // 2
     assert load() == first + f"rest U8 {rest} {rest} bytes\n"
 
 
 def test_concurrent_exports_share_one_download(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
-    source = random_file(tmp_path / "f", LONG_BYTES)
+    source = random_file(tmp_path / "f", LARGE_FILE_BYTES)
     a.import_file(source, cid)
     before = b.metric("piece_received_bytes")
 
     def interrupt(_event: dict[str, object]) -> None:
         raise KeyboardInterrupt
 
-    with held_back(a):
-        first = under_way(b, cid, tmp_path / "out1")
+    with throttle_uploads(a):
+        first = start_export(b, cid, tmp_path / "out1")
         with pytest.raises(KeyboardInterrupt):
             export(b.client, ExportRequest(TaskQuery(cid), tmp_path / "out2"), interrupt)
-        third = under_way(b, cid, tmp_path / "out3")
-        assert not first.is_over
+        third = start_export(b, cid, tmp_path / "out3")
+        assert not first.is_done
     first.result()
-    assert third.result()["size"] == LONG_BYTES
-    assert same(source, tmp_path / "out1")
-    assert same(source, tmp_path / "out3")
+    assert third.result()["size"] == LARGE_FILE_BYTES
+    assert has_same_content(source, tmp_path / "out1")
+    assert has_same_content(source, tmp_path / "out3")
     assert not (tmp_path / "out2").exists()
-    assert not temporary(tmp_path)
-    assert b.metric("piece_received_bytes") == before + LONG_BYTES
+    assert not list_staging_dirs(tmp_path)
+    assert b.metric("piece_received_bytes") == before + LARGE_FILE_BYTES
 
 
-def temporary(folder: Path) -> list[Path]:
-    return list(folder.glob(".gossipcache-*"))
+def list_staging_dirs(directory: Path) -> list[Path]:
+    return list(directory.glob(".gossipcache-*"))
 
 
 def test_delete_aborts_running_export(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
-    a.import_file(random_file(tmp_path / "f", LONG_BYTES), cid)
-    with held_back(a):
-        export = under_way(b, cid, tmp_path / "out")
+    a.import_file(random_file(tmp_path / "f", LARGE_FILE_BYTES), cid)
+    with throttle_uploads(a):
+        export = start_export(b, cid, tmp_path / "out")
         assert a.delete(cid)["pending"] == []
-        with exits(3):
+        with expect_exit_code(3):
             export.result()
     assert not (tmp_path / "out").exists()
-    assert not temporary(tmp_path)
+    assert not list_staging_dirs(tmp_path)
     assert all(task["cid"] != cid for task in b.list())
 
 
 def test_timed_out_export_is_cleaned_up_and_can_resume(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
-    a.import_file(random_file(tmp_path / "f", LONG_BYTES), cid)
-    with held_back(a), exits(5):
+    a.import_file(random_file(tmp_path / "f", LARGE_FILE_BYTES), cid)
+    with throttle_uploads(a), expect_exit_code(5):
         b.export(cid, tmp_path / "out", timeout_s=0.3)
     assert not (tmp_path / "out").exists()
-    assert not temporary(tmp_path)
+    assert not list_staging_dirs(tmp_path)
     received = b.metric("pieces_received")
     result = b.export(cid, tmp_path / "out")
-    assert result["resumed_bytes"] + sum(result["bytes_by_source"].values()) == LONG_BYTES
+    assert result["resumed_bytes"] + sum(result["bytes_by_source"].values()) == LARGE_FILE_BYTES
     assert b.metric("pieces_received") > received
 
 
@@ -475,7 +477,7 @@ def test_frozen_holder_deletes_copy_after_resuming(
     cluster: Cluster, a: Node, b: Node, tmp_path: Path
 ) -> None:
     frozen = cluster.nodes[2]
-    cid = cluster.cid_kept_by(a, b)
+    cid = cluster.find_cid_for_replicas(a, b)
     a.import_file(random_file(tmp_path / "f", 1000), cid)
     frozen.export(cid, tmp_path / "out")
     wait_until(lambda: len(a.stat(cid)["holders"]) == 2, "the second holder is known")
@@ -488,36 +490,36 @@ def test_frozen_holder_deletes_copy_after_resuming(
     wait_until(
         lambda: all(task["cid"] != cid for task in frozen.list()), "the holder drops its copy"
     )
-    with exits(3):
+    with expect_exit_code(3):
         frozen.stat(cid)
 
 
 def test_deleting_last_copy_requires_force(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     a.import_file(random_file(tmp_path / "f", 1000), cid)
-    with exits(10):
+    with expect_exit_code(10):
         a.delete(cid, local=True)
     b.export(cid, tmp_path / "out")
     wait_until(lambda: len(a.stat(cid)["holders"]) == 2, "the second holder is known")
     a.delete(cid, local=True)
-    with exits(3):
+    with expect_exit_code(3):
         a.stat(cid, local=True)
-    with exits(10):
+    with expect_exit_code(10):
         b.delete(cid, local=True)
     b.delete(cid, local=True, force=True)
-    with exits(4):
+    with expect_exit_code(4):
         a.stat(cid)
 
 
 def test_import_over_quota_is_rejected(tmp_path: Path) -> None:
-    with cluster_in(tmp_path / "full", {"GOSSIPCACHE_STORE_QUOTA_BYTES": "1MiB"}) as cluster:
+    with create_cluster(tmp_path / "full", {"GOSSIPCACHE_STORE_QUOTA_BYTES": "1MiB"}) as cluster:
         node = cluster.add()
         small = random_file(tmp_path / "small", 600_000)
         node.import_file(small, "small")
         for cid in ("big", "second"):
             size = {"big": 2_000_000, "second": 600_000}[cid]
-            with exits(9):
+            with expect_exit_code(9):
                 node.import_file(random_file(tmp_path / cid, size), cid)
-            with exits(3):
+            with expect_exit_code(3):
                 node.stat(cid)
         node.export("small", tmp_path / "out")
-        assert same(small, tmp_path / "out")
+        assert has_same_content(small, tmp_path / "out")

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from gossipcache import Cache
-from tests.e2e.cluster import LIMIT_S, Node, cluster_in, random_file, wait_until
+from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 
 
 def run(node: Node, *words: str) -> subprocess.CompletedProcess[str]:
@@ -19,7 +19,7 @@ def run(node: Node, *words: str) -> subprocess.CompletedProcess[str]:
 
 def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
     one, two = (random_file(tmp_path / name, 3_000_000) for name in ("one", "two"))
-    with cluster_in(tmp_path / "nodes") as cluster:
+    with create_cluster(tmp_path / "nodes") as cluster:
         importer, *others = nodes = cluster.start(3)
         # Otherwise the record could be lost with the importer and take seconds to be restored.
         wait_until(
@@ -45,7 +45,7 @@ def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
 
 
 def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
-    with cluster_in(tmp_path / "nodes") as cluster:
+    with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         here.import_file(random_file(tmp_path / "file", 3_000_000), "model", tag="v1")
         done = run(here, "push", "model", "-t", "v1", "--to", "all")
@@ -62,7 +62,7 @@ def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
 
 
 def test_drain_exits_10_on_last_scheduler(tmp_path: Path) -> None:
-    with cluster_in(tmp_path) as cluster:
+    with create_cluster(tmp_path) as cluster:
         scheduler = cluster.add()
         cluster.add("--role", "peer")
         scheduler.expect_members(2)

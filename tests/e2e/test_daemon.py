@@ -24,14 +24,14 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
 from gossipcache.home.directory import Home, parse_ready_line
 from gossipcache.system.daemonize import SYSCALL_NUMBERS, THREAD_STACK_BYTES
-from tests.e2e.cluster import LIMIT_S, open_links
+from tests.e2e.cluster import LIMIT_S, list_open_files
 
 CAP_SYS_RESOURCE = 24
 """The capability that allows raising resource limits. See capabilities(7)."""
 Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
-def command(home: Home, *arguments: str) -> list[str]:
+def build_command(home: Home, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", "gossipcache", "--home", str(home.path), *arguments]
 
 
@@ -40,14 +40,14 @@ def home(tmp_path: Path) -> Iterator[Home]:
     home = Home(tmp_path / "home")
     yield home
     if home.is_locked():
-        subprocess.run(command(home, "node", "stop"), check=True, capture_output=True)
+        subprocess.run(build_command(home, "node", "stop"), check=True, capture_output=True)
 
 
 @pytest.fixture
 def run(home: Home, tmp_path: Path) -> Run:
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            command(home, *arguments),
+            build_command(home, *arguments),
             capture_output=True, text=True, timeout=LIMIT_S, check=False, cwd=tmp_path,
         )  # fmt: skip
 
@@ -56,7 +56,7 @@ def run(home: Home, tmp_path: Path) -> Run:
 
 @pytest.fixture
 def foreground(home: Home) -> Iterator[subprocess.Popen[str]]:
-    arguments = command(home, "node", "run", "--listen", "127.0.0.1:0", "--name", "n")
+    arguments = build_command(home, "node", "run", "--listen", "127.0.0.1:0", "--name", "n")
     with subprocess.Popen(
         arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as process:
@@ -64,7 +64,7 @@ def foreground(home: Home) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
-def ready_line(process: subprocess.Popen[str]) -> dict[str, str]:
+def read_ready_line(process: subprocess.Popen[str]) -> dict[str, str]:
     assert process.stdout is not None
     word, *fields = process.stdout.readline().split()
     assert word == "ready"
@@ -75,7 +75,7 @@ def ready_line(process: subprocess.Popen[str]) -> dict[str, str]:
 def test_run_prints_ready_line_and_exits_cleanly_on_signal(
     foreground: subprocess.Popen[str], home: Home, number: signal.Signals
 ) -> None:
-    ready = ready_line(foreground)
+    ready = read_ready_line(foreground)
     assert ready["control"] == str(home.control_path)
     assert ready["listen"].startswith("127.0.0.1:")
     assert not ready["listen"].endswith(":0")
@@ -93,7 +93,9 @@ def test_node_runs_and_stops_when_stdout_is_blocked(home: Home, run: Run) -> Non
         while True:
             os.write(writing, bytes(4096))
     os.set_blocking(writing, True)
-    arguments = command(home, "node", "run", "--listen", "127.0.0.1:0", "--log-level", "debug")
+    arguments = build_command(
+        home, "node", "run", "--listen", "127.0.0.1:0", "--log-level", "debug"
+    )
     with subprocess.Popen(arguments, stdout=writing, stderr=writing) as node:
         wait_until_listening(ControlClient(home), LIMIT_S)
         assert run("node", "status").returncode == 0
@@ -104,7 +106,7 @@ def test_node_runs_and_stops_when_stdout_is_blocked(home: Home, run: Run) -> Non
 
 
 def test_second_node_in_same_home_is_refused(foreground: subprocess.Popen[str], run: Run) -> None:
-    ready_line(foreground)
+    read_ready_line(foreground)
     for verb in ("run", "start"):
         refused = run("--format", "json", "node", verb, "--name", "other")
         assert refused.returncode == 1
@@ -125,7 +127,7 @@ def test_logs_shows_tail_of_background_log(run: Run) -> None:
 def test_logs_explains_when_node_runs_in_foreground(
     foreground: subprocess.Popen[str], run: Run
 ) -> None:
-    ready_line(foreground)
+    read_ready_line(foreground)
     assert "foreground" in run("node", "logs").stderr
 
 
@@ -171,7 +173,7 @@ def test_standalone_node_autostarts_and_is_replaced_by_node_start(
     assert running is not None
     assert running.mode == "auto"
     assert parse_ready_line(running.ready)["listen"] == "none"
-    assert not inherited(running.pid, tmp_path)
+    assert not list_inherited_files(running.pid, tmp_path)
 
     assert run("node", "start").returncode == 0
     taken = home.read_running_node()
@@ -182,10 +184,10 @@ def test_standalone_node_autostarts_and_is_replaced_by_node_start(
     assert (tmp_path / "out").read_bytes() == b"content"
 
 
-def inherited(pid: int, outside: Path) -> list[str]:
+def list_inherited_files(pid: int, outside: Path) -> list[str]:
     """Return the open files that the process must have inherited from its caller."""
     known = ("anon_inode:", "socket:", "pipe:", "/dev/null", "/dev/urandom", str(outside / "home"))
-    return [link for link in open_links(pid) if not link.startswith(known)]
+    return [link for link in list_open_files(pid) if not link.startswith(known)]
 
 
 ODD_CALLER = """
@@ -250,7 +252,7 @@ def test_background_node_inherits_no_process_state(home: Home) -> None:
 def test_background_node_inherits_proxy_and_ca_variables(home: Home, tmp_path: Path) -> None:
     """The node needs them to download public models."""
     given = {"HTTPS_PROXY": "http://proxy:3128", "SSL_CERT_FILE": "ca.pem"}
-    subprocess.run(command(home, "ls"), env=os.environ | given, cwd=tmp_path, check=True)
+    subprocess.run(build_command(home, "ls"), env=os.environ | given, cwd=tmp_path, check=True)
     running = home.read_running_node()
     assert running is not None
     variables = Path(f"/proc/{running.pid}/environ").read_text().split("\0")
@@ -264,7 +266,9 @@ def test_rlimit_of_first_caller_does_not_affect_later_commands(
     def limit_files() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
 
-    subprocess.run(command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True)
+    subprocess.run(
+        build_command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True
+    )
     (tmp_path / "file").write_bytes(bytes(range(250)) * 1000)
     imported = run("import", "-i", "x", "file")
     assert imported.returncode == 0, imported.stderr
@@ -278,7 +282,9 @@ def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
     def limit_files() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (2**30, 2**30))
 
-    subprocess.run(command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True)
+    subprocess.run(
+        build_command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True
+    )
     assert json.loads(run("--json", "node", "status").stdout)["low_limits"] == {
         "RLIMIT_FSIZE": 2**30
     }
@@ -289,7 +295,9 @@ def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
 @pytest.mark.parametrize("others", [["ls"], ["node", "start"]])
 def test_concurrent_commands_start_only_one_node(home: Home, others: list[str]) -> None:
     waiting = [
-        subprocess.Popen(command(home, *words), stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        subprocess.Popen(
+            build_command(home, *words), stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        )
         for words in (others, ["ls"], others)
     ]
     outputs = [process.communicate(timeout=LIMIT_S) for process in waiting]
@@ -298,7 +306,9 @@ def test_concurrent_commands_start_only_one_node(home: Home, others: list[str]) 
 
 
 def test_node_stops_cleanly_during_startup(home: Home) -> None:
-    with subprocess.Popen(command(home, "node", "start"), stdout=subprocess.DEVNULL) as starting:
+    with subprocess.Popen(
+        build_command(home, "node", "start"), stdout=subprocess.DEVNULL
+    ) as starting:
         while not home.is_locked():
             assert starting.poll() is None
         stop_node(home)
@@ -307,7 +317,9 @@ def test_node_stops_cleanly_during_startup(home: Home) -> None:
 
 def test_standalone_node_exits_when_idle(home: Home) -> None:
     environment = os.environ | {"GOSSIPCACHE_IDLE_TIMEOUT_S": "200ms"}
-    done = subprocess.run(command(home, "ls"), env=environment, capture_output=True, check=False)
+    done = subprocess.run(
+        build_command(home, "ls"), env=environment, capture_output=True, check=False
+    )
     assert done.returncode == 0
     assert home.wait_until_unlocked(LIMIT_S)
 
@@ -356,7 +368,7 @@ def test_tcp_control_api_requires_token_and_valid_host(run: Run, home: Home) -> 
 def test_stop_does_not_wait_for_running_import(run: Run, home: Home, tmp_path: Path) -> None:
     assert run("node", "start").returncode == 0
     with subprocess.Popen(
-        command(home, "import", "-i", "x", "-"),
+        build_command(home, "import", "-i", "x", "-"),
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
     ) as importing:  # fmt: skip
         assert importing.stdin is not None

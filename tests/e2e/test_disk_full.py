@@ -13,7 +13,7 @@ import pytest
 from gossipcache import testing
 from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import NoSpace, NotPermitted
-from tests.e2e.cluster import LIMIT_S, Node, cluster_in, random_file, wait_until
+from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 
 MIB = 2**20
 SIZE, DISK = 12 * MIB, 24 * MIB
@@ -21,13 +21,13 @@ IN_A_NAMESPACE = ("unshare", "--user", "--map-root-user", "--mount")
 MOUNT = f'mount -t tmpfs -o size={DISK} tmpfs "$0" && exec "$@"'
 
 
-def can_mount(folder: Path) -> bool:
+def can_mount(directory: Path) -> bool:
     """Return whether unprivileged users can mount a tmpfs in a user namespace."""
-    command = [*IN_A_NAMESPACE, "sh", "-c", MOUNT, str(folder), "true"]
+    command = [*IN_A_NAMESPACE, "sh", "-c", MOUNT, str(directory), "true"]
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
-def write_on_and_on(path: Path) -> None:
+def fill_disk(path: Path) -> None:
     with path.open("wb", buffering=0) as file:
         while True:
             file.write(b"x" * 4096)
@@ -36,25 +36,25 @@ def write_on_and_on(path: Path) -> None:
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """Mount a small tmpfs that is visible to all processes."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(folder)]
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(directory)]
     if subprocess.run(mount, capture_output=True, check=False).returncode:
         pytest.skip("needs root; tests/node has the same on virtual time")
-    yield folder
-    subprocess.run(["umount", "--lazy", str(folder)], check=True)
+    yield directory
+    subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
 def test_node_can_start_export_and_delete_on_full_disk(small_disk: Path, tmp_path: Path) -> None:
     source = random_file(tmp_path / "source", SIZE)
-    with cluster_in(small_disk) as cluster:
+    with create_cluster(small_disk) as cluster:
         node = cluster.add()
         node.import_file(source, "big")
         node.kill()
         with pytest.raises(OSError, match="No space left"):
-            write_on_and_on(small_disk / "ballast")
+            fill_disk(small_disk / "ballast")
 
-        cluster.start_again(node)
+        cluster.restart(node)
         node.export("big", tmp_path / "out")
         assert filecmp.cmp(source, tmp_path / "out", shallow=False)
         with pytest.raises(NoSpace, match=str(node.home.path)):
@@ -66,15 +66,15 @@ def test_node_can_start_export_and_delete_on_full_disk(small_disk: Path, tmp_pat
         )
 
 
-def remount(folder: Path, mode: str) -> None:
-    subprocess.run(["mount", "-o", f"remount,{mode}", str(folder)], check=True)
+def remount(directory: Path, mode: str) -> None:
+    subprocess.run(["mount", "-o", f"remount,{mode}", str(directory)], check=True)
 
 
 def test_node_starts_on_read_only_disk_and_writes_after_remount(
     small_disk: Path, tmp_path: Path
 ) -> None:
     source = random_file(tmp_path / "source", MIB)
-    with cluster_in(small_disk) as cluster:
+    with create_cluster(small_disk) as cluster:
         node = cluster.add()
         node.import_file(source, "old")
         node.kill()
@@ -99,12 +99,12 @@ def test_export_bypasses_full_store(
         pytest.skip("users of this machine may not mount; tests/node has the same on virtual time")
     output = tmp_path / "out" / "file"
     output.parent.mkdir()
-    with cluster_in(tmp_path / "nodes") as cluster:
+    with create_cluster(tmp_path / "nodes") as cluster:
         (seed,) = cluster.start(1)
         source = random_file(tmp_path / "source", SIZE)
         seed.import_file(source, "big")
 
-        small = cluster.make()
+        small = cluster.create_node()
         small.home.prepare()
         store = small.home.path / "store"
         store.mkdir()
@@ -114,7 +114,7 @@ def test_export_bypasses_full_store(
         # The tmpfs is only mounted in the node's namespace, so reach it through /proc.
         ballast = Path(f"/proc/{small.pid}/root{store}/ballast")
         with pytest.raises(OSError, match="No space left"):
-            write_on_and_on(ballast)
+            fill_disk(ballast)
         assert small.export("big", output)["warnings"]
         assert filecmp.cmp(source, output, shallow=False)
         assert list(output.parent.iterdir()) == [output]
@@ -125,7 +125,7 @@ def test_export_bypasses_full_store(
         assert [task["cid"] for task in small.list()] == ["big"]
 
 
-def stream(node: Node, cid: str, path: Path) -> dict[str, Any]:
+def export_to_fd(node: Node, cid: str, path: Path) -> dict[str, Any]:
     """Export a task to `path` through an open file descriptor."""
     with path.open("wb") as file:
         return node.export(cid, Path(f"/dev/fd/{file.fileno()}"))
@@ -134,22 +134,22 @@ def stream(node: Node, cid: str, path: Path) -> dict[str, Any]:
 def test_stream_export_is_identical_when_store_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    temporary, folder = tmp_path / "tmp", tmp_path / "folder"
-    (folder / "sub" / "empty").mkdir(parents=True)
+    temporary, directory = tmp_path / "tmp", tmp_path / "folder"
+    (directory / "sub" / "empty").mkdir(parents=True)
     temporary.mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    random_file(folder / "sub" / "large", MIB + 1)
-    random_file(folder / "sub.run", 100).chmod(0o755)
-    (folder / "nothing").touch()
-    (folder / "link").symlink_to("sub/large")
-    with cluster_in(tmp_path / "nodes") as cluster:
+    random_file(directory / "sub" / "large", MIB + 1)
+    random_file(directory / "sub.run", 100).chmod(0o755)
+    (directory / "nothing").touch()
+    (directory / "link").symlink_to("sub/large")
+    with create_cluster(tmp_path / "nodes") as cluster:
         seed, full = cluster.add(), cluster.add("--quota", "1")
         full.expect_members(2)
-        seed.import_file(folder / "sub" / "large", "file")
-        seed.import_file(folder, "folder")
+        seed.import_file(directory / "sub" / "large", "file")
+        seed.import_file(directory, "folder")
         for cid in ("file", "folder"):
-            assert not stream(seed, cid, tmp_path / "expected")["warnings"]
-            done = stream(full, cid, tmp_path / "out")
+            assert not export_to_fd(seed, cid, tmp_path / "expected")["warnings"]
+            done = export_to_fd(full, cid, tmp_path / "out")
             assert filecmp.cmp(tmp_path / "expected", tmp_path / "out", shallow=False)
             assert done["size"] == (tmp_path / "out").stat().st_size
             assert done["warnings"]

@@ -14,7 +14,7 @@ from tests.e2e.cluster import wait_until
 MIB = 2**20
 
 
-def shown_line(process: subprocess.Popen[str]) -> list[str]:
+def read_printed_command(process: subprocess.Popen[str]) -> list[str]:
     """Return the arguments of the command printed for the other machine to run."""
     assert process.stdout is not None
     while not (line := process.stdout.readline()).startswith("gossipcache "):
@@ -22,7 +22,7 @@ def shown_line(process: subprocess.Popen[str]) -> list[str]:
     return line.split()[1:]
 
 
-def files(machine: Machine) -> list[str]:
+def list_files(machine: Machine) -> list[str]:
     return sorted(str(path.relative_to(machine.directory)) for path in machine.directory.rglob("*"))
 
 
@@ -31,21 +31,21 @@ def test_send_transfers_file_and_leaves_no_other_files(tmp_path: Path) -> None:
         one, two = network.machines
         (one.directory / "weights").write_bytes(bytes(range(256)) * 40_000)
         sender = one.start(*GOSSIPCACHE, "send", "weights")
-        line = shown_line(sender)
+        line = read_printed_command(sender)
         wrote = two.gossipcache(*line).stdout
         assert wrote.startswith(f"wrote {two.directory}/weights: 9.8 MiB in ")
         assert sender.wait(COMMAND_TIMEOUT_S) == 0
         assert sender.stdout is not None
         assert sender.stdout.read() == f"sent weights (9.8 MiB) to {two.address}\n"
         assert (two.directory / "weights").read_bytes() == (one.directory / "weights").read_bytes()
-        assert files(one) == files(two) == ["weights"]
+        assert list_files(one) == list_files(two) == ["weights"]
 
         used = two.gossipcache(*line, "-O", "again", exit_code=3)
         assert "expired or was already used" in used.stderr
 
         network.block(two, one, response="error")
         stopped = one.start(*GOSSIPCACHE, "send", "weights")
-        line = shown_line(stopped)
+        line = read_printed_command(stopped)
         assert "get --listen" in two.gossipcache(*line, exit_code=4).stderr
         stopped.send_signal(signal.SIGINT)
         assert stopped.wait(COMMAND_TIMEOUT_S) == 130
@@ -57,7 +57,7 @@ def test_killed_get_resumes_with_listen(tmp_path: Path) -> None:
         (one.directory / "weights").write_bytes(bytes(range(256)) * 4096 * 24)
         network.limit_bandwidth(one, 40 * MIB)
         sender = one.start(*GOSSIPCACHE, "send", "weights")
-        killed = two.start(*GOSSIPCACHE, *shown_line(sender))
+        killed = two.start(*GOSSIPCACHE, *read_printed_command(sender))
         wait_until(
             lambda: any(
                 path.stat().st_size >= 9 * MIB for path in two.directory.rglob("staged-content")
@@ -70,14 +70,14 @@ def test_killed_get_resumes_with_listen(tmp_path: Path) -> None:
         assert not (two.directory / "weights").exists()
 
         receiver = two.start(*GOSSIPCACHE, "get", "--listen")
-        assert one.gossipcache(*shown_line(receiver)[:-1], "weights").stdout.startswith(
+        assert one.gossipcache(*read_printed_command(receiver)[:-1], "weights").stdout.startswith(
             "sent weights "
         )
         assert receiver.wait(COMMAND_TIMEOUT_S) == 0
         assert receiver.stdout is not None
         assert "(resumed at " in receiver.stdout.read()
         assert (two.directory / "weights").read_bytes() == (one.directory / "weights").read_bytes()
-        assert files(two) == ["weights"]
+        assert list_files(two) == ["weights"]
 
 
 def test_pipe_transfer_resumes_after_connection_loss(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_pipe_transfer_resumes_after_connection_loss(tmp_path: Path) -> None:
         network.limit_bandwidth(one, 40 * MIB)
         command = shlex.join([*map(str, GOSSIPCACHE), "send", "-"])
         sender = one.start("sh", "-c", f"cat weights | {command}")
-        line = shlex.join([*map(str, GOSSIPCACHE), *shown_line(sender), "-O", "-"])
+        line = shlex.join([*map(str, GOSSIPCACHE), *read_printed_command(sender), "-O", "-"])
         (two.directory / "copy").touch()
         receiver = two.start("sh", "-c", f"{line} > copy")
         wait_until(
@@ -100,7 +100,7 @@ def test_pipe_transfer_resumes_after_connection_loss(tmp_path: Path) -> None:
         assert "reconnecting" in receiver.stdout.read()
         assert sender.wait(COMMAND_TIMEOUT_S) == 0
         assert (two.directory / "copy").read_bytes() == content
-        assert files(two) == ["copy"]
+        assert list_files(two) == ["copy"]
 
 
 def test_get_preserves_mtimes_only_with_times_flag(tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_get_preserves_mtimes_only_with_times_flag(tmp_path: Path) -> None:
         os.utime(one.directory / "src" / "a", ns=(10**18, 10**18))
         for options, is_kept in ((["--times"], True), (["-O", "again"], False)):
             sender = one.start(*GOSSIPCACHE, "send", "src")
-            two.gossipcache(*shown_line(sender), *options)
+            two.gossipcache(*read_printed_command(sender), *options)
             copy = two.directory / ("src" if is_kept else "again") / "a"
             assert (copy.stat().st_mtime_ns == 10**18) is is_kept
             assert sender.wait(COMMAND_TIMEOUT_S) == 0
@@ -123,7 +123,7 @@ def test_code_resumes_in_new_process_and_refuses_other_machine(tmp_path: Path) -
         content = os.urandom(32 * MIB)
         (one.directory / "weights").write_bytes(content)
         sender = one.start(*GOSSIPCACHE, "send", "weights")
-        line = shown_line(sender)
+        line = read_printed_command(sender)
         two.run("sh", "-c", f"{shlex.join([*map(str, GOSSIPCACHE), *line])} -O - | head -c 1 >one")
         three.gossipcache(*line, exit_code=10)
         two.gossipcache(*line)

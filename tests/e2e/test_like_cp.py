@@ -8,75 +8,77 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Cluster, Node, cluster_in
+from tests.e2e.cluster import Cluster, Node, create_cluster
 
 MIB = 2**20
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster_in(tmp_path_factory.mktemp("nodes")) as cluster:
+    with create_cluster(tmp_path_factory.mktemp("nodes")) as cluster:
         cluster.start(2)
         yield cluster
 
 
 @pytest.fixture
-def here(cluster: Cluster) -> Node:
+def importer(cluster: Cluster) -> Node:
     return cluster.nodes[0]
 
 
 @pytest.fixture
-def there(cluster: Cluster) -> Node:
+def exporter(cluster: Cluster) -> Node:
     return cluster.nodes[1]
 
 
-def room(*paths: Path) -> int:
+def disk_usage_bytes(*paths: Path) -> int:
     """Return the disk usage of the files under `paths`, like du(1)."""
     files = [file for path in paths for file in (path, *path.rglob("*")) if file.is_file()]
     return sum(file.stat().st_blocks * 512 for file in files)
 
 
-def test_export_preserves_executable_bit(here: Node, there: Node, tmp_path: Path) -> None:
+def test_export_preserves_executable_bit(importer: Node, exporter: Node, tmp_path: Path) -> None:
     tool = tmp_path / "tool"
     tool.write_text("#!/bin/sh\n")
     tool.chmod(0o755)
-    here.import_file(tool, "tool")
-    there.export("tool", tmp_path / "copy", umask=0o027)
+    importer.import_file(tool, "tool")
+    exporter.export("tool", tmp_path / "copy", umask=0o027)
     assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o750
-    there.export("tool", tmp_path / "link", umask=0o027, link=True)
+    exporter.export("tool", tmp_path / "link", umask=0o027, link=True)
     assert (tmp_path / "link").stat().st_mode & 0o777 == 0o550
     # Hard links share one mode, so a private output has to be a copy.
-    assert there.export("tool", tmp_path / "own", umask=0o077, link=True)["method"] != "link"
+    assert exporter.export("tool", tmp_path / "own", umask=0o077, link=True)["method"] != "link"
     assert (tmp_path / "own").stat().st_mode & 0o777 == 0o700
 
 
 def test_mtimes_are_exported_on_request_and_do_not_affect_cid(
-    here: Node, there: Node, tmp_path: Path
+    importer: Node, exporter: Node, tmp_path: Path
 ) -> None:
-    folder = tmp_path / "folder"
-    folder.mkdir()
+    directory = tmp_path / "folder"
+    directory.mkdir()
     for number, name in enumerate(("b", "a")):
-        (folder / name).write_text(name)
-        os.utime(folder / name, ns=(0, 10**18 + number))
-    cid = here.import_file(folder)["cid"]
-    there.export(cid, tmp_path / "copy", times=True)
+        (directory / name).write_text(name)
+        os.utime(directory / name, ns=(0, 10**18 + number))
+    cid = importer.import_file(directory)["cid"]
+    exporter.export(cid, tmp_path / "copy", times=True)
     for name in ("a", "b"):
         copied = (tmp_path / "copy" / name).stat()
-        assert copied.st_mtime_ns == (folder / name).stat().st_mtime_ns
-    (folder / "a").touch()
-    again = there.import_file(folder)
+        assert copied.st_mtime_ns == (directory / name).stat().st_mtime_ns
+    (directory / "a").touch()
+    again = exporter.import_file(directory)
     assert (again["cid"], again["already_present"]) == (cid, True)
 
 
-def test_export_warns_that_stream_has_no_mtime(here: Node, there: Node, tmp_path: Path) -> None:
-    here.client.upload("/v1/tasks", query={"cid": "stream"}, parts=[b"x"])
-    told = there.export("stream", tmp_path / "copy", times=True)
-    assert "the files have the present time" in told["warnings"][0]
+def test_export_warns_that_stream_has_no_mtime(
+    importer: Node, exporter: Node, tmp_path: Path
+) -> None:
+    importer.client.upload("/v1/tasks", query={"cid": "stream"}, parts=[b"x"])
+    result = exporter.export("stream", tmp_path / "copy", times=True)
+    assert "the files have the present time" in result["warnings"][0]
 
 
 @pytest.mark.parametrize("in_folder", [False, True])
 def test_sparse_file_stays_sparse_on_every_node(
-    here: Node, there: Node, tmp_path: Path, in_folder: bool
+    importer: Node, exporter: Node, tmp_path: Path, in_folder: bool
 ) -> None:
     source = tmp_path / "source"
     source.mkdir()
@@ -85,19 +87,19 @@ def test_sparse_file_stays_sparse_on_every_node(
         file.seek(30 * MIB)
         file.write(b"middle")
         file.truncate(64 * MIB)
-    stores = [node.home.path / "store" for node in (here, there)]
-    before = room(*stores)
-    cid = here.import_file(source if in_folder else source / "file")["cid"]
-    told = there.export(cid, tmp_path / "copy")
-    assert sum(told["bytes_by_source"].values()) <= 12 * MIB, "zeros do not travel"
+    stores = [node.home.path / "store" for node in (importer, exporter)]
+    before = disk_usage_bytes(*stores)
+    cid = importer.import_file(source if in_folder else source / "file")["cid"]
+    result = exporter.export(cid, tmp_path / "copy")
+    assert sum(result["bytes_by_source"].values()) <= 12 * MIB, "zeros do not travel"
     copy = tmp_path / "copy" / "file" if in_folder else tmp_path / "copy"
     assert copy.read_bytes() == (source / "file").read_bytes()
-    assert room(copy) <= 3 * MIB
-    assert room(*stores) - before <= 6 * MIB
+    assert disk_usage_bytes(copy) <= 3 * MIB
+    assert disk_usage_bytes(*stores) - before <= 6 * MIB
 
 
 def test_follow_links_imports_hugging_face_snapshot_blobs(
-    here: Node, there: Node, tmp_path: Path
+    importer: Node, exporter: Node, tmp_path: Path
 ) -> None:
     model = tmp_path / "models--org--name"
     snapshot = model / "snapshots" / "0123abcd"
@@ -105,8 +107,8 @@ def test_follow_links_imports_hugging_face_snapshot_blobs(
     (model / "blobs").mkdir()
     (model / "blobs" / "e3b0c442").write_text("weights")
     (snapshot / "model.safetensors").symlink_to("../../blobs/e3b0c442")
-    here.import_file(snapshot, "model", follow_links=True)
-    there.export("model", tmp_path / "copy")
+    importer.import_file(snapshot, "model", follow_links=True)
+    exporter.export("model", tmp_path / "copy")
     copied = tmp_path / "copy" / "model.safetensors"
     assert copied.read_text() == "weights"
     assert not copied.is_symlink()

@@ -26,7 +26,7 @@ Alice and Bob are also members of the node's group.
 
 
 @dataclass
-class Shared:
+class SharedMachine:
     """A multi-user machine with private home directories and a node that serves its group."""
 
     machine: Machine
@@ -41,7 +41,11 @@ class Shared:
     ) -> subprocess.CompletedProcess[str]:
         """Run a command as `user`, in that user's home directory, with umask 077."""
         return self.machine.run(
-            *prefix, *_as(user), *command, exit_code=exit_code, timeout_s=COMMAND_TIMEOUT_S
+            *prefix,
+            *_run_as_prefix(user),
+            *command,
+            exit_code=exit_code,
+            timeout_s=COMMAND_TIMEOUT_S,
         )
 
     def gossipcache(
@@ -49,7 +53,7 @@ class Shared:
     ) -> subprocess.CompletedProcess[str]:
         return self.run(user, *GOSSIPCACHE, *arguments, exit_code=exit_code)
 
-    def refusal(self, user: int, *arguments: str) -> str:
+    def expect_denied(self, user: int, *arguments: str) -> str:
         """Run a command that must be denied and return its stderr."""
         return self.gossipcache(user, *arguments, exit_code=10).stderr
 
@@ -59,7 +63,7 @@ class Shared:
     def start(self) -> None:
         """Start the node with the unit's `ExecStart` command and wait until it is ready."""
         assert self.node is None
-        self.node = self.machine.start(*_as(NODE), *GOSSIPCACHE, *unit_arguments())
+        self.node = self.machine.start(*_run_as_prefix(NODE), *GOSSIPCACHE, *unit_arguments())
         assert self.node.stdout is not None
         while not (line := self.node.stdout.readline()).startswith("ready "):
             assert line, "the node has ended"
@@ -71,7 +75,7 @@ class Shared:
         self.node = None
 
 
-def _as(user: int) -> tuple[str, ...]:
+def _run_as_prefix(user: int) -> tuple[str, ...]:
     groups = str(NODE) if user in (ALICE, BOB) else str(user)
     rights = (
         (f"--reuid={user}", f"--regid={user}", f"--groups={groups}")
@@ -100,7 +104,7 @@ for user in 0 "$@"; do install -d -m 700 -o $user -g $user /home/$user; done
 install -d -m 700 -o $1 -g $1 /var/lib/gossipcache
 install -d -m 755 -o $1 -g $1 /run/gossipcache
 """
-_OPEN_WAY = """
+_EXPOSE_PATH = """
 set -e
 mkdir /run/kept
 mount --bind "$2" /run/kept
@@ -111,7 +115,7 @@ mount --move /run/kept "$2"
 
 
 @pytest.fixture
-def shared(tmp_path: Path) -> Iterator[Shared]:
+def shared(tmp_path: Path) -> Iterator[SharedMachine]:
     with create_network(tmp_path, 1) as network:
         (machine,) = network.machines
         machine.run("sh", "-c", _SET_UP, "sh", *map(str, (NODE, ALICE, BOB, CAROL)))
@@ -122,13 +126,13 @@ def shared(tmp_path: Path) -> Iterator[Shared]:
         ):
             for folder in reversed(needed.parents):
                 if not machine.run("stat", "-c", "%a", folder).stdout.strip().endswith(("5", "7")):
-                    machine.run("sh", "-c", _OPEN_WAY, "sh", folder, needed)
-        shared = Shared(machine)
+                    machine.run("sh", "-c", _EXPOSE_PATH, "sh", folder, needed)
+        shared = SharedMachine(machine)
         shared.start()
         yield shared
 
 
-def test_group_members_can_import_and_export_private_files(shared: Shared) -> None:
+def test_group_members_can_import_and_export_private_files(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "mkdir folder; echo weights | tee file >folder/file")
     for name in ("file", "folder"):
         shared.gossipcache(ALICE, "import", "-i", name, name)
@@ -139,7 +143,7 @@ def test_group_members_can_import_and_export_private_files(shared: Shared) -> No
         assert shared.run(BOB, "cat", file).stdout == "weights\n"
 
 
-def test_library_checkout_is_owned_by_calling_user(shared: Shared) -> None:
+def test_library_checkout_is_owned_by_calling_user(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "head -c 3000000 /dev/urandom >model")
     shared.gossipcache(ALICE, "import", "-i", "model", "model")
     code = "from gossipcache import Cache; print(Cache().get('model'))"
@@ -149,11 +153,11 @@ def test_library_checkout_is_owned_by_calling_user(shared: Shared) -> None:
     shared.run(0, "cmp", path, f"/home/{ALICE}/model")
     assert "checkouts: 1, " in shared.gossipcache(BOB, "node", "status").stdout
     shared.gossipcache(ALICE, "delete", "model")
-    shared.refusal(BOB, "gc")
+    shared.expect_denied(BOB, "gc")
     shared.run(BOB, "test", "!", "-e", path)
 
 
-def test_import_and_export_work_in_private_mounts(shared: Shared) -> None:
+def test_import_and_export_work_in_private_mounts(shared: SharedMachine) -> None:
     private = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /mnt; exec "$@"', "sh")
     script = (
         "echo weights >/mnt/in; $0 import -i model /mnt/in; $0 export model /mnt/out; cat /mnt/out"
@@ -164,7 +168,7 @@ def test_import_and_export_work_in_private_mounts(shared: Shared) -> None:
     assert done.stdout.endswith("\nweights\n")
 
 
-def test_link_falls_back_to_copy_across_users(shared: Shared) -> None:
+def test_link_falls_back_to_copy_across_users(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo weights >model")
     imported = shared.gossipcache(ALICE, "--json", "import", "--link", "-i", "model", "model")
     assert json.loads(imported.stdout)["method"] == "copy"
@@ -174,20 +178,20 @@ def test_link_falls_back_to_copy_across_users(shared: Shared) -> None:
         assert shared.owner_and_mode(user, "copy") == f"{user} 600"
 
 
-def test_library_uses_system_wide_node(shared: Shared) -> None:
+def test_library_uses_system_wide_node(shared: SharedMachine) -> None:
     script = "from gossipcache import Cache; Cache().import_bytes(b'x', 'model')"
     shared.run(ALICE, sys.executable, "-c", script)
     assert "model" in shared.gossipcache(BOB, "ls").stdout
 
 
-def test_command_waits_for_service_restart(shared: Shared) -> None:
+def test_command_waits_for_service_restart(shared: SharedMachine) -> None:
     shared.stop()
-    waiting = shared.machine.start(*_as(ALICE), *GOSSIPCACHE, "ls", "--no-start")
+    waiting = shared.machine.start(*_run_as_prefix(ALICE), *GOSSIPCACHE, "ls", "--no-start")
     shared.start()
     assert waiting.wait(COMMAND_TIMEOUT_S) == 0
 
 
-def test_status_reports_which_node_was_selected(shared: Shared) -> None:
+def test_status_reports_which_node_was_selected(shared: SharedMachine) -> None:
     def chosen(user: int, *options: str) -> str:
         told = shared.gossipcache(user, *options, "--json", "node", "status").stdout
         return str(json.loads(told)["chosen"])
@@ -205,7 +209,9 @@ def test_status_reports_which_node_was_selected(shared: Shared) -> None:
     assert chosen(CAROL) == "user"
 
 
-def test_user_outside_group_is_told_how_to_get_access(shared: Shared, tmp_path: Path) -> None:
+def test_user_outside_group_is_told_how_to_get_access(
+    shared: SharedMachine, tmp_path: Path
+) -> None:
     def warnings(members: str) -> tuple[str, str]:
         (tmp_path / "group").write_text(f"cache:x:{NODE}:{members}\ncarol:x:{CAROL}:\n")
         shared.gossipcache(CAROL, "node", "stop", exit_code=None)
@@ -222,7 +228,7 @@ def test_user_outside_group_is_told_how_to_get_access(shared: Shared, tmp_path: 
         assert "log in again to activate your membership of the group cache" in warning
 
 
-def test_users_can_modify_only_their_own_files(shared: Shared) -> None:
+def test_users_can_modify_only_their_own_files(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo 1 >a; echo 2 >b")
     shared.run(BOB, "sh", "-c", "echo 3 >c")
     shared.gossipcache(ALICE, "import", "-i", "one", "--pin", "a")
@@ -233,7 +239,7 @@ def test_users_can_modify_only_their_own_files(shared: Shared) -> None:
         ("delete", "one"), ("delete", "--local", "--force", "one"), ("unpin", "one"),
         ("import", "-i", "one", "--replace", "c"),
     ):  # fmt: skip
-        refusal = shared.refusal(BOB, *command)
+        refusal = shared.expect_denied(BOB, *command)
         assert f"'one': it was published by user {ALICE}" in refusal
         assert f"id {ALICE}" in refusal
     shared.gossipcache(ALICE, "unpin", "one")
@@ -243,16 +249,16 @@ def test_users_can_modify_only_their_own_files(shared: Shared) -> None:
     shared.gossipcache(0, "delete", "one")
     # Alice can still delete it from the cluster after the local copy is gone.
     shared.gossipcache(ALICE, "delete", "--local", "--force", "two")
-    assert f"'two': it was published by user {ALICE}" in shared.refusal(BOB, "delete", "two")
+    assert f"'two': it was published by user {ALICE}" in shared.expect_denied(BOB, "delete", "two")
     shared.gossipcache(ALICE, "delete", "two")
 
 
-def test_only_admin_can_stop_or_configure_node(shared: Shared) -> None:
+def test_only_admin_can_stop_or_configure_node(shared: SharedMachine) -> None:
     for command in (
         ("node", "stop"), ("node", "drain"), ("gc",), ("verify",), ("cluster", "init"),
         ("limits", "--upload-rate", "1MB/s"),
     ):  # fmt: skip
-        refusal = shared.refusal(ALICE, *command)
+        refusal = shared.expect_denied(ALICE, *command)
         assert "hint: " in refusal
     shared.gossipcache(0, "verify")
     shared.gossipcache(NODE, "--home", "/var/lib/gossipcache", "limits", "--upload-rate", "1MB/s")
@@ -261,7 +267,7 @@ def test_only_admin_can_stop_or_configure_node(shared: Shared) -> None:
     assert shared.node.wait(COMMAND_TIMEOUT_S) == 0
 
 
-def test_files_and_ownership_survive_cluster_init(shared: Shared) -> None:
+def test_files_and_ownership_survive_cluster_init(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo 1 >a")
     shared.gossipcache(ALICE, "import", "-i", "one", "a")
     shared.stop()
@@ -271,11 +277,11 @@ def test_files_and_ownership_survive_cluster_init(shared: Shared) -> None:
     shared.start()
     assert "10.77.0.1:7101" in shared.gossipcache(BOB, "members").stdout
     assert shared.gossipcache(BOB, "export", "one", "-").stdout == "1\n"
-    shared.refusal(BOB, "delete", "one")
+    shared.expect_denied(BOB, "delete", "one")
     shared.gossipcache(ALICE, "delete", "one")
 
 
-def test_niceness_of_first_caller_does_not_affect_later_commands(shared: Shared) -> None:
+def test_niceness_of_first_caller_does_not_affect_later_commands(shared: SharedMachine) -> None:
     def niceness() -> int:
         status = shared.gossipcache(CAROL, "--json", "node", "status").stdout
         return -int(json.loads(status)["low_limits"].get("PRIORITY", 0))

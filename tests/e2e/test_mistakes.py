@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.cli.app import main
-from tests.e2e.cluster import Node, cluster_in
+from tests.e2e.cluster import Node, create_cluster
 
 DIGEST = "0123456789abcdef" * 4
 
@@ -62,7 +62,7 @@ MISTAKES = [
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with cluster_in(tmp_path_factory.mktemp("nodes")) as cluster:
+    with create_cluster(tmp_path_factory.mktemp("nodes")) as cluster:
         (node,) = cluster.start(1)
         content = node.home.path / "content"
         content.write_bytes(b"weights")

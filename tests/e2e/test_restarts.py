@@ -45,11 +45,11 @@ class Machine:
             os.kill(running.pid, signal.SIGKILL)
             assert self.home.wait_until_unlocked(LIMIT_S)
 
-    def names_when(self, count: int) -> set[str]:
+    def wait_for_member_names(self, count: int) -> set[str]:
         """Wait for `count` live members and return their names."""
         query = {"expect": count, "timeout_s": LIMIT_S}
         answer = ControlClient(self.home).call("GET", "/v1/members", query=query, timeout_s=LIMIT_S)
-        return {each["name"] for each in answer["members"] if each["state"] == "alive"}
+        return {item["name"] for item in answer["members"] if item["state"] == "alive"}
 
 
 @pytest.fixture
@@ -63,19 +63,19 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
 def test_cluster_recovers_from_full_outage_without_seed_node(machines: list[Machine]) -> None:
     first, *rest = machines[:3]
     seed = first.start("--name", "a")["listen"]
-    places = {each.name: each.start("--name", each.name, "--join", seed)["listen"] for each in rest}
-    assert first.names_when(3) == {"a", "b", "c"}
+    places = {item.name: item.start("--name", item.name, "--join", seed)["listen"] for item in rest}
+    assert first.wait_for_member_names(3) == {"a", "b", "c"}
     assert first.run("node", "stop").returncode == 0
-    for each in rest:
-        assert each.names_when(2) == {"b", "c"}
-    for each in rest:
-        each.kill()
-    for each in reversed(rest):
+    for item in rest:
+        assert item.wait_for_member_names(2) == {"b", "c"}
+    for item in rest:
+        item.kill()
+    for item in reversed(rest):
         # The first node to start gets no response. That is not an error, because the other members
         # may be starting too.
-        assert each.start("--join", seed)["listen"] == places[each.name]
-    for each in rest:
-        assert each.names_when(2) == {"b", "c"}
+        assert item.start("--join", seed)["listen"] == places[item.name]
+    for item in rest:
+        assert item.wait_for_member_names(2) == {"b", "c"}
 
 
 def test_ephemeral_port_can_change_but_configured_port_cannot(
@@ -92,7 +92,7 @@ def test_ephemeral_port_can_change_but_configured_port_cannot(
         assert node.start("--listen", moved)["listen"] == moved
         node.kill()
     settings = json.loads(node.run("config", "show").stdout)["settings"]
-    origins = {each["key"]: (each["value"], each["origin"]) for each in settings}
+    origins = {item["key"]: (item["value"], item["origin"]) for item in settings}
     assert origins["listen"] == (moved, "file")
     assert origins["zone"] == ("attic", "file")
     with socket.create_server(("127.0.0.1", int(moved.rpartition(":")[2]))):

@@ -19,7 +19,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
 from gossipcache.home.directory import Home, parse_ready_line
 from tests.e2e.test_restarts import Machine
-from tests.gateway.test_tls import certificate
+from tests.gateway.test_tls import create_certificate
 
 FLAGS: dict[str, tuple[str, list[str]]] = {
     "--name": ("name", ["saved"]),
@@ -82,7 +82,7 @@ def test_every_flag_survives_every_kind_of_start(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    certificate(tmp_path)
+    create_certificate(tmp_path)
     (tmp_path / "tokens").write_text(f"write {'t' * 32}\n")
     (tmp_path / "tokens").chmod(0o600)
     defaults = read_settings(home, {}).to_json()

@@ -12,14 +12,14 @@ import pytest
 
 from gossipcache.errors import NodeUnreachable, TaskNotFound
 from tests.e2e.cluster import (
-    LONG_BYTES,
+    LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
     PIECE_BYTES,
     Cluster,
-    cluster_in,
-    held_back,
+    create_cluster,
     random_file,
-    under_way,
+    start_export,
+    throttle_uploads,
     wait_until,
 )
 
@@ -28,138 +28,138 @@ SMALL_BYTES = 100_000
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with cluster_in(tmp_path / "nodes", MANY_SMALL_PIECES) as cluster:
+    with create_cluster(tmp_path / "nodes", MANY_SMALL_PIECES) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def small(tmp_path: Path) -> Path:
+def small_file(tmp_path: Path) -> Path:
     return random_file(tmp_path / "small", SMALL_BYTES)
 
 
 @pytest.fixture
-def long(tmp_path: Path) -> Path:
-    return random_file(tmp_path / "long", LONG_BYTES)
+def large_file(tmp_path: Path) -> Path:
+    return random_file(tmp_path / "long", LARGE_FILE_BYTES)
 
 
-def same(one: Path, other: Path) -> bool:
+def has_same_content(one: Path, other: Path) -> bool:
     return filecmp.cmp(one, other, shallow=False)
 
 
 def test_stat_succeeds_when_owner_is_killed_after_import(
-    cluster: Cluster, small: Path, tmp_path: Path
+    cluster: Cluster, small_file: Path, tmp_path: Path
 ) -> None:
     holder, other, owner = cluster.start(3)
-    cid = cluster.cid_kept_by(owner)
-    holder.import_file(small, cid)
+    cid = cluster.find_cid_for_replicas(owner)
+    holder.import_file(small_file, cid)
     owner.kill()
     assert [found["name"] for found in other.stat(cid)["holders"]] == [holder.name]
     other.export(cid, tmp_path / "out")
-    assert same(small, tmp_path / "out")
+    assert has_same_content(small_file, tmp_path / "out")
 
 
 @pytest.mark.parametrize("count", [3, 5])
 def test_export_succeeds_when_owner_and_replica_are_killed(
-    cluster: Cluster, small: Path, tmp_path: Path, count: int
+    cluster: Cluster, small_file: Path, tmp_path: Path, count: int
 ) -> None:
     *rest, replica, owner = cluster.start(count)
-    cid = cluster.cid_kept_by(owner, replica)
-    rest[0].import_file(small, cid)
+    cid = cluster.find_cid_for_replicas(owner, replica)
+    rest[0].import_file(small_file, cid)
     replica.kill()
     owner.kill()
     assert rest[-1].stat(cid)["size"] == SMALL_BYTES
     rest[-1].export(cid, tmp_path / "out")
-    assert same(small, tmp_path / "out")
+    assert has_same_content(small_file, tmp_path / "out")
 
 
 def test_export_continues_when_owner_is_killed(
-    cluster: Cluster, long: Path, tmp_path: Path
+    cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
     holder, child, owner = cluster.start(3)
-    cid = cluster.cid_kept_by(owner)
-    holder.import_file(long, cid)
-    with held_back(holder):
-        export = under_way(child, cid, tmp_path / "out")
+    cid = cluster.find_cid_for_replicas(owner)
+    holder.import_file(large_file, cid)
+    with throttle_uploads(holder):
+        export = start_export(child, cid, tmp_path / "out")
         owner.kill()
     result = export.result()
-    assert same(long, tmp_path / "out")
-    assert result["bytes_by_source"] == {holder.id: LONG_BYTES}, "nothing was fetched twice"
-    assert child.metric("pieces_received") == LONG_BYTES // PIECE_BYTES
+    assert has_same_content(large_file, tmp_path / "out")
+    assert result["bytes_by_source"] == {holder.id: LARGE_FILE_BYTES}, "nothing was fetched twice"
+    assert child.metric("pieces_received") == LARGE_FILE_BYTES // PIECE_BYTES
 
 
 def test_export_continues_when_parent_is_killed(
-    cluster: Cluster, long: Path, tmp_path: Path
+    cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
     parent, other, child = cluster.start(3)
-    cid = cluster.cid_kept_by(other)
+    cid = cluster.find_cid_for_replicas(other)
     for holder in (parent, other):
-        holder.import_file(long, cid)
-    with held_back(parent, other):
-        export = under_way(child, cid, tmp_path / "out")
+        holder.import_file(large_file, cid)
+    with throttle_uploads(parent, other):
+        export = start_export(child, cid, tmp_path / "out")
         wait_until(lambda: parent.metric("pieces_sent") > 0, "the parent gives pieces")
         parent.kill()
     result = export.result()
-    assert same(long, tmp_path / "out")
+    assert has_same_content(large_file, tmp_path / "out")
     assert set(result["bytes_by_source"]) == {parent.id, other.id}
-    assert sum(result["bytes_by_source"].values()) == LONG_BYTES, "nothing was fetched twice"
+    assert sum(result["bytes_by_source"].values()) == LARGE_FILE_BYTES, "nothing was fetched twice"
 
 
 def test_export_resumes_after_exporting_node_restarts(
-    cluster: Cluster, long: Path, tmp_path: Path
+    cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
     holder, child = cluster.start(2)
-    cid = holder.import_file(long)["cid"]
+    cid = holder.import_file(large_file)["cid"]
     target = tmp_path / "out" / "file"
     target.parent.mkdir()
-    with held_back(holder):
-        export = under_way(child, cid, target)
+    with throttle_uploads(holder):
+        export = start_export(child, cid, target)
         wait_until(lambda: any(task["pieces_present"] for task in child.list()), "progress is made")
         child.kill()
     with pytest.raises(NodeUnreachable):
         export.result()
     assert not target.exists()
-    cluster.start_again(child)
+    cluster.restart(child)
     assert list(target.parent.iterdir()) == [], "its start removes what it left half written"
     result = child.export(cid, target)
-    assert same(long, target)
+    assert has_same_content(large_file, target)
     assert result["resumed_bytes"] > 0
-    assert result["resumed_bytes"] + sum(result["bytes_by_source"].values()) == LONG_BYTES
+    assert result["resumed_bytes"] + sum(result["bytes_by_source"].values()) == LARGE_FILE_BYTES
 
 
 @pytest.mark.parametrize("link", [False, True])
 def test_completed_export_survives_sigkill(
-    cluster: Cluster, long: Path, tmp_path: Path, link: bool
+    cluster: Cluster, large_file: Path, tmp_path: Path, link: bool
 ) -> None:
     holder, child = cluster.start(2)
-    cid = holder.import_file(long)["cid"]
+    cid = holder.import_file(large_file)["cid"]
     child.export(cid, tmp_path / "out", link=link)
     child.kill()
-    assert same(long, tmp_path / "out")
+    assert has_same_content(large_file, tmp_path / "out")
     holder.kill()
-    cluster.start_again(child)
-    assert [task["pieces_present"] for task in child.list()] == [LONG_BYTES // PIECE_BYTES]
+    cluster.restart(child)
+    assert [task["pieces_present"] for task in child.list()] == [LARGE_FILE_BYTES // PIECE_BYTES]
     child.export(cid, tmp_path / "again", local=True)
-    assert same(long, tmp_path / "again")
+    assert has_same_content(large_file, tmp_path / "again")
 
 
 def test_export_continues_when_scheduler_joins(
-    cluster: Cluster, long: Path, tmp_path: Path
+    cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
     holder, child = cluster.start(2)
-    cid = holder.import_file(long)["cid"]
-    with held_back(holder):
-        export = under_way(child, cid, tmp_path / "out")
-        newcomer = cluster.add()
-        newcomer.expect_members(3)
-        assert not export.is_over
+    cid = holder.import_file(large_file)["cid"]
+    with throttle_uploads(holder):
+        export = start_export(child, cid, tmp_path / "out")
+        new_node = cluster.add()
+        new_node.expect_members(3)
+        assert not export.is_done
     result = export.result()
-    assert same(long, tmp_path / "out")
-    assert result["bytes_by_source"] == {holder.id: LONG_BYTES}
-    assert newcomer.stat(cid)["size"] == LONG_BYTES
+    assert has_same_content(large_file, tmp_path / "out")
+    assert result["bytes_by_source"] == {holder.id: LARGE_FILE_BYTES}
+    assert new_node.stat(cid)["size"] == LARGE_FILE_BYTES
 
 
 def test_sigkill_during_import_leaves_no_partial_task(
-    cluster: Cluster, small: Path, tmp_path: Path
+    cluster: Cluster, small_file: Path, tmp_path: Path
 ) -> None:
     importer, other = cluster.start(2)
     command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(importer.home.path)]
@@ -178,23 +178,25 @@ def test_sigkill_during_import_leaves_no_partial_task(
         importer.kill()
         importing.stdin.close()
         assert importing.wait() == 4
-    cluster.start_again(importer)
+    cluster.restart(importer)
     assert importer.list() == []
     for node, local in ((importer, True), (importer, False), (other, False)):
         with pytest.raises(TaskNotFound):
             node.stat("x", local=local)
-    importer.import_file(small, "x")
+    importer.import_file(small_file, "x")
     other.export("x", tmp_path / "out")
-    assert same(small, tmp_path / "out")
+    assert has_same_content(small_file, tmp_path / "out")
 
 
-def test_content_survives_killing_all_nodes(cluster: Cluster, small: Path, tmp_path: Path) -> None:
+def test_content_survives_killing_all_nodes(
+    cluster: Cluster, small_file: Path, tmp_path: Path
+) -> None:
     nodes = cluster.start(3)
-    nodes[0].import_file(small, "x")
+    nodes[0].import_file(small_file, "x")
     for node in nodes:
         node.kill()
     for node in nodes:
-        cluster.start_again(node)
+        cluster.restart(node)
     for number, node in enumerate(nodes):
         node.export("x", tmp_path / f"out{number}")
-        assert same(small, tmp_path / f"out{number}")
+        assert has_same_content(small_file, tmp_path / f"out{number}")

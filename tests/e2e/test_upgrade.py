@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import gossipcache
-from tests.e2e.cluster import Node, cluster_in, random_file
+from tests.e2e.cluster import Node, create_cluster, random_file
 
 PACKAGE = Path(gossipcache.__file__).parent
 NEW_FIELDS = {
@@ -17,7 +17,7 @@ NEW_FIELDS = {
 """The simulated next version adds a field before each of these lines."""
 
 
-def next_version(folder: Path) -> Path:
+def build_next_version(folder: Path) -> Path:
     """Create a copy of the package that sends and signs fields unknown to this version."""
     shutil.copytree(PACKAGE, folder / "gossipcache", ignore=shutil.ignore_patterns("__pycache__"))
     for name, line in NEW_FIELDS.items():
@@ -28,34 +28,34 @@ def next_version(folder: Path) -> Path:
     return folder
 
 
-def knows_the_new_field(node: Node) -> bool:
+def has_new_field(node: Node) -> bool:
     """Return whether the node has stored the unknown signed field intact."""
     files = [path for path in node.home.path.rglob("*") if path.is_file()]
     return any(b"mood" in path.read_bytes() for path in files)
 
 
 def test_exports_work_throughout_rolling_upgrade(tmp_path: Path) -> None:
-    newer = {"PYTHONPATH": str(next_version(tmp_path / "next"))}
+    newer = {"PYTHONPATH": str(build_next_version(tmp_path / "next"))}
     source = random_file(tmp_path / "source", 100_000)
 
-    def carry(giver: Node, taker: Node, cid: str) -> None:
-        giver.import_file(source, cid, copies=2)
-        taker.export(cid, tmp_path / f"{cid} on {taker.name}")
-        assert (tmp_path / f"{cid} on {taker.name}").read_bytes() == source.read_bytes()
+    def transfer(sender: Node, receiver: Node, cid: str) -> None:
+        sender.import_file(source, cid, copies=2)
+        receiver.export(cid, tmp_path / f"{cid} on {receiver.name}")
+        assert (tmp_path / f"{cid} on {receiver.name}").read_bytes() == source.read_bytes()
 
-    with cluster_in(tmp_path) as cluster:
+    with create_cluster(tmp_path) as cluster:
         nodes = cluster.start(3)
-        carry(nodes[0], nodes[2], "before")
+        transfer(nodes[0], nodes[2], "before")
         for number, node in enumerate(nodes):
             node.kill()
             node.environment = newer
             others = [each for each in nodes if each is not node]
-            carry(others[0], others[1], f"during {number}")
-            cluster.start_again(node)
+            transfer(others[0], others[1], f"during {number}")
+            cluster.restart(node)
             for each in nodes:
                 each.expect_members(3)
-            carry(node, others[0], f"from new to others {number}")
-            assert knows_the_new_field(others[0])
-            carry(others[1], node, f"from others to new {number}")
+            transfer(node, others[0], f"from new to others {number}")
+            assert has_new_field(others[0])
+            transfer(others[1], node, f"from others to new {number}")
         for node in nodes:
             node.export("before", tmp_path / f"after on {node.name}")

@@ -15,19 +15,19 @@ import pytest
 from bench.netns import GOSSIPCACHE
 from gossipcache.cli.doctor import run_checks
 from gossipcache.errors import NodeUnreachable, TimedOut
-from tests.e2e.cluster import Cluster, Node, cluster_in, random_file
+from tests.e2e.cluster import Cluster, Node, create_cluster, random_file
 
 QUICK = {"GOSSIPCACHE_TRANSFER_NO_PROGRESS_TIMEOUT_S": "2"}
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster_in(tmp_path_factory.mktemp("nodes"), QUICK) as cluster:
+    with create_cluster(tmp_path_factory.mktemp("nodes"), QUICK) as cluster:
         cluster.start(2)
         yield cluster
 
 
-def added(cluster: Cluster, *options: str) -> Node:
+def add_node(cluster: Cluster, *options: str) -> Node:
     """Add a node and wait until all the others see it."""
     node = cluster.add(*options)
     for each in cluster.nodes:
@@ -37,7 +37,7 @@ def added(cluster: Cluster, *options: str) -> Node:
 
 def test_export_error_identifies_frozen_holder(cluster: Cluster, tmp_path: Path) -> None:
     reader = cluster.nodes[0]
-    holder = added(cluster)
+    holder = add_node(cluster)
     holder.import_file(random_file(tmp_path / "f", 1_000_000), "frozen")
     holder.freeze()
     try:
@@ -52,7 +52,7 @@ def test_export_error_identifies_unreachable_advertised_address(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     reader = cluster.nodes[0]
-    holder = added(cluster, "--advertise", "127.0.0.1:9")
+    holder = add_node(cluster, "--advertise", "127.0.0.1:9")
     imported = holder.import_file(random_file(tmp_path / "f", 1_000_000), "hidden")
     assert "cannot connect to this node at 127.0.0.1:9" in imported["warnings"][0]
     with pytest.raises(NodeUnreachable, match=f"{holder.name} 127.0.0.1:9 is unreachable"):

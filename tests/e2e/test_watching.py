@@ -12,18 +12,18 @@ from pathlib import Path
 from gossipcache import Cache
 from gossipcache.model.results import FollowedTask
 from tests.e2e.cluster import (
-    LONG_BYTES,
+    LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
     Node,
-    cluster_in,
-    held_back,
+    create_cluster,
     random_file,
+    throttle_uploads,
     wait_until,
 )
 
 
 def test_watch_runs_command_for_each_version_across_node_restart(tmp_path: Path) -> None:
-    with cluster_in(tmp_path / "nodes") as cluster:
+    with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         file, seen = tmp_path / "file", tmp_path / "seen"
         command = [sys.executable, "-m", "gossipcache", "--home", str(there.home.path), "--quiet"]
@@ -39,7 +39,7 @@ def test_watch_runs_command_for_each_version_across_node_restart(tmp_path: Path)
                 file.write_text(version)
                 told.append(here.import_file(file, "model", tag="latest", replace=True)["digest"])
                 if version == "three":
-                    cluster.start_again(there)
+                    cluster.restart(there)
                 wait_until(lambda: seen.exists() and seen.read_text().split() == told, "it ran")
         finally:
             os.kill(watching.pid, signal.SIGINT)
@@ -49,7 +49,7 @@ def test_watch_runs_command_for_each_version_across_node_restart(tmp_path: Path)
 
 
 def test_watch_for_missing_name_survives_node_restart(tmp_path: Path) -> None:
-    with cluster_in(tmp_path / "nodes") as cluster:
+    with create_cluster(tmp_path / "nodes") as cluster:
         (node,) = cluster.start(1)
         command = [sys.executable, "-m", "gossipcache", "--home", str(node.home.path), "watch", "x"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watching:
@@ -57,7 +57,7 @@ def test_watch_for_missing_name_survives_node_restart(tmp_path: Path) -> None:
             assert watching.stderr is not None
             assert watching.stderr.readline().startswith(b"waiting for content")
             node.kill()
-            cluster.start_again(node)
+            cluster.restart(node)
             digest = node.import_file(random_file(tmp_path / "file", 10), "x")["digest"]
             assert watching.stdout.readline().decode().split()[-1:] == [digest]
             watching.terminate()
@@ -76,7 +76,7 @@ def test_follower_catches_up_after_being_killed(tmp_path: Path) -> None:
         return str(here.import_file(file, "model", tag="latest", replace=True)["digest"])
 
     file = tmp_path / "file"
-    with cluster_in(tmp_path / "nodes") as cluster:
+    with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         cache = Cache(there.home.path)
         out = follow("follow", "model", "-t", "latest")
@@ -88,7 +88,7 @@ def test_follower_catches_up_after_being_killed(tmp_path: Path) -> None:
         wait_until(lambda: cache.followed() == complete, "the first content is here")
         there.kill()
         digest = publish("two")
-        cluster.start_again(there)
+        cluster.restart(there)
         wait_until(lambda: cache.followed()[0].state == "complete", "the second content is here")
         assert follow("follow", "--list").split()[-4:] == ["model", "latest", "complete", digest]
         here.kill()
@@ -101,19 +101,19 @@ def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
     """Each follower finishes the version it has started and then fetches the latest."""
 
     def publish() -> None:
-        file = random_file(tmp_path / "file", LONG_BYTES)
+        file = random_file(tmp_path / "file", LARGE_FILE_BYTES)
         newest.append(here.import_file(file, "model", replace=True)["digest"])
 
     def has_begun(node: Node) -> bool:
         return node.metric("pieces_received") > 0
 
     newest: list[str] = []
-    with cluster_in(tmp_path / "nodes", MANY_SMALL_PIECES) as cluster:
+    with create_cluster(tmp_path / "nodes", MANY_SMALL_PIECES) as cluster:
         here, *followers = cluster.start(4)
         caches = [Cache(node.home.path) for node in followers]
         for cache in caches:
             cache.follow("model")
-        with held_back(*cluster.nodes):
+        with throttle_uploads(*cluster.nodes):
             publish()
             for node in followers:
                 wait_until(partial(has_begun, node), "all have begun")
@@ -122,4 +122,4 @@ def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
         complete = (FollowedTask("model", "", "complete", newest[-1]),)
         wait_until(lambda: all(one.followed() == complete for one in caches), "all have the newest")
         for node in followers:
-            assert node.metric("piece_received_bytes") < 3 * LONG_BYTES
+            assert node.metric("piece_received_bytes") < 3 * LARGE_FILE_BYTES

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Node, cluster_in, wait_until
+from tests.e2e.cluster import Node, create_cluster, wait_until
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs/how-to/distribute-weights.md").read_text()
@@ -49,7 +49,7 @@ class Program:
 
 
 @contextmanager
-def running(text: str, node: Node) -> Iterator[Program]:
+def run_program(text: str, node: Node) -> Iterator[Program]:
     program = Program(text, node)
     try:
         yield program
@@ -60,10 +60,10 @@ def running(text: str, node: Node) -> Iterator[Program]:
 @pytest.mark.parametrize("count", [2, pytest.param(8, marks=pytest.mark.soak)])
 def test_workers_update_weights_while_nodes_die_and_join(tmp_path: Path, count: int) -> None:
     pytest.importorskip("safetensors.numpy")
-    with cluster_in(tmp_path) as cluster, ExitStack() as stack:
+    with create_cluster(tmp_path) as cluster, ExitStack() as stack:
 
         def start(text: str, node: Node) -> Program:
-            return stack.enter_context(running(text, node))
+            return stack.enter_context(run_program(text, node))
 
         first, *nodes = cluster.start(count)
         trainer = start(TRAINER.replace("sleep(2)", "sleep(0.5)"), first)

@@ -17,7 +17,7 @@ from typing import Any
 from bench.netns import GOSSIPCACHE, Machine, Network, create_network
 from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
-from tests.e2e.cluster import Node, open_links
+from tests.e2e.cluster import Node, list_open_files
 from tests.faults.history import ResourceSample
 
 MAX_SCHEDULERS = 5
@@ -166,7 +166,7 @@ def sample_resources(hosts: Sequence[Host]) -> ResourceSample:
     pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids]
     return ResourceSample(
         memory_bytes=statistics.median(pages) * os.sysconf("SC_PAGE_SIZE"),
-        open_files=statistics.median(len(open_links(pid)) for pid in pids),
+        open_files=statistics.median(len(list_open_files(pid)) for pid in pids),
         log_bytes=max(sum(path.stat().st_size for path in host.list_logs()) for host in hosts),
     )
 

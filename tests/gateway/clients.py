@@ -19,18 +19,18 @@ import pytest
 
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
-from tests.gateway.conftest import WRITE_TOKEN, Door, write_token_file
+from tests.gateway.conftest import WRITE_TOKEN, GatewayClient, write_token_file
 from tests.gateway.test_oci import digest_of
 
 LIMIT_S = 300.0
 """Bazel needs two minutes for its first build on a busy machine."""
-Doors = tuple[Door, Door]
+Gateways = tuple[GatewayClient, GatewayClient]
 
 
 @pytest.fixture(scope="module")
-def doors() -> Iterator[Doors]:
+def gateways() -> Iterator[Gateways]:
     with cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as (one, two):
-        yield Door(one), Door(two)
+        yield GatewayClient(one), GatewayClient(two)
 
 
 def run(*command: str | Path, **environment: str) -> str:
@@ -49,30 +49,30 @@ def run(*command: str | Path, **environment: str) -> str:
     return done.stdout
 
 
-def same(one: Path, two: Path) -> None:
+def assert_same_tree(one: Path, two: Path) -> None:
     run("diff", "-r", one, two)
 
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a directory with a file large enough for multipart uploads."""
-    folder = tmp_path_factory.mktemp("files")
-    (folder / "sub").mkdir()
-    (folder / "sub" / "é a+b").write_text("small")
-    (folder / "large").write_bytes(os.urandom(20 * 2**20))
-    return folder
+    directory = tmp_path_factory.mktemp("files")
+    (directory / "sub").mkdir()
+    (directory / "sub" / "é a+b").write_text("small")
+    (directory / "large").write_bytes(os.urandom(20 * 2**20))
+    return directory
 
 
-def test_curl(doors: Doors, tmp_path: Path) -> None:
-    one, two = doors
+def test_curl(gateways: Gateways, tmp_path: Path) -> None:
+    one, two = gateways
     (tmp_path / "in").write_bytes(os.urandom(3 * 2**20))
     run("curl", "-sSfT", tmp_path / "in", f"http://{one.address}/cache/curl/")
     run("curl", "-sSfo", tmp_path / "out", f"http://{two.address}/cache/curl/in")
     assert (tmp_path / "out").read_bytes() == (tmp_path / "in").read_bytes()
 
 
-def test_pip(doors: Doors, tmp_path: Path) -> None:
-    one, two = doors
+def test_pip(gateways: Gateways, tmp_path: Path) -> None:
+    one, two = gateways
     wheel = tmp_path / "cached_tool-1.0-py3-none-any.whl"
     about = "cached_tool-1.0.dist-info"
     with zipfile.ZipFile(wheel, "w") as archive:
@@ -93,16 +93,16 @@ def test_pip(doors: Doors, tmp_path: Path) -> None:
     assert (tmp_path / "site" / "cached_tool.py").exists()
 
 
-def test_ccache(doors: Doors, tmp_path: Path) -> None:
+def test_ccache(gateways: Gateways, tmp_path: Path) -> None:
     if shutil.which("gcc") is None:
         pytest.skip("gcc is not installed")
     source = tmp_path / "a.c"
     source.write_text(f"int f{os.getpid()}(void) {{ return 1; }}\n")
-    for number, door in enumerate(doors):
+    for number, gateway in enumerate(gateways):
         environment = {
             "CCACHE_DIR": str(tmp_path / f"own-{number}"),
             "CCACHE_REMOTE_ONLY": "1",
-            "CCACHE_REMOTE_STORAGE": f"http://{door.address}/cache/ccache",
+            "CCACHE_REMOTE_STORAGE": f"http://{gateway.address}/cache/ccache",
         }
         run("ccache", "gcc", "-c", source, "-o", tmp_path / "a.o", **environment)
         stats = dict(
@@ -111,7 +111,7 @@ def test_ccache(doors: Doors, tmp_path: Path) -> None:
         assert stats["remote_storage_hit"] == str(number)
 
 
-def test_bazel(doors: Doors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bazel(gateways: Gateways, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Requires Bazel 7 or 8, because version 9 needs internet access for its first build."""
     monkeypatch.chdir(tmp_path)
     for name in ("WORKSPACE", "MODULE.bazel"):
@@ -120,9 +120,9 @@ def test_bazel(doors: Doors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     built = []
     # The conda-forge build starts a helper that cannot find its shared libraries.
     libraries = str(Path(shutil.which("bazel") or "").parent.parent / "lib")
-    for door in doors:
-        bazel = ("bazel", "--batch", f"--output_user_root={tmp_path}/{door.node.home.name}")
-        cache = f"--remote_cache=http://{door.address}/cache/bazel"
+    for gateway in gateways:
+        bazel = ("bazel", "--batch", f"--output_user_root={tmp_path}/{gateway.node.home.name}")
+        cache = f"--remote_cache=http://{gateway.address}/cache/bazel"
         flags = ("--noenable_bzlmod", "--enable_workspace", cache)
         run(*bazel, "build", *flags, "//:now", LD_LIBRARY_PATH=libraries)
         built.append(Path("bazel-bin/out").read_text())
@@ -159,10 +159,10 @@ def layout(tmp_path: Path) -> Path:
     return place
 
 
-def test_skopeo(doors: Doors, layout: Path, tmp_path: Path) -> None:
-    one, two = doors
+def test_skopeo(gateways: Gateways, layout: Path, tmp_path: Path) -> None:
+    one, two = gateways
     skopeo = ("skopeo", "--policy", tmp_path / "policy.json")
-    there, back = (f"docker://{door.address}/tools/app:latest" for door in (one, two))
+    there, back = (f"docker://{gateway.address}/tools/app:latest" for gateway in (one, two))
     run(*skopeo, "copy", "--dest-tls-verify=false", f"oci:{layout}:v1", there)
     run(*skopeo, "copy", "--src-tls-verify=false", back, f"oci:{tmp_path}/pulled:v1")
     blobs = sorted(path.name for path in (layout / "blobs" / "sha256").iterdir())
@@ -173,13 +173,13 @@ def test_skopeo(doors: Doors, layout: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["buildah", "podman"])
-def test_buildah_and_podman(doors: Doors, layout: Path, tmp_path: Path, name: str) -> None:
-    one, two = doors
+def test_buildah_and_podman(gateways: Gateways, layout: Path, tmp_path: Path, name: str) -> None:
+    one, two = gateways
     tool = (
         name, "--root", tmp_path / "root", "--runroot", tmp_path / "run", "--storage-driver", "vfs",
     )  # fmt: skip
     policy = ("--signature-policy", tmp_path / "policy.json", "--tls-verify=false")
-    there, back = (f"docker://{door.address}/tools/{name}:v1" for door in (one, two))
+    there, back = (f"docker://{gateway.address}/tools/{name}:v1" for gateway in (one, two))
     image = run(*tool, "pull", *policy, f"oci:{layout}:v1").split()[-1]
     run(*tool, "push", *policy, image, there)
     run(*tool, "rmi", "--all")
@@ -208,8 +208,8 @@ def docker(tmp_path: Path) -> Iterator[tuple[str | Path, ...]]:
             server.terminate()
 
 
-def test_docker(doors: Doors, docker: tuple[str | Path, ...], tmp_path: Path) -> None:
-    one, two = (f"{door.address}/tools/docker:v1" for door in doors)
+def test_docker(gateways: Gateways, docker: tuple[str | Path, ...], tmp_path: Path) -> None:
+    one, two = (f"{gateway.address}/tools/docker:v1" for gateway in gateways)
     (tmp_path / "file").write_bytes(os.urandom(2**20))
     run("tar", "-C", tmp_path, "-cf", tmp_path / "tar", "file")
     image = run(*docker, "import", tmp_path / "tar", one).strip()
@@ -245,10 +245,10 @@ def ctr(tmp_path: Path) -> Iterator[tuple[str | Path, ...]]:
 
 
 def test_containerd(
-    doors: Doors, layout: Path, ctr: tuple[str | Path, ...], tmp_path: Path
+    gateways: Gateways, layout: Path, ctr: tuple[str | Path, ...], tmp_path: Path
 ) -> None:
     """Check that containerd can use the gateway as a mirror and push to it."""
-    one, two = (door.address for door in doors)
+    one, two = (gateway.address for gateway in gateways)
     name = "docker.io/library/app:v1"
     skopeo = ("skopeo", "--policy", tmp_path / "policy.json", "copy", "--dest-tls-verify=false")
     run(*skopeo, f"oci:{layout}:v1", f"docker://{one}/{name}")
@@ -261,13 +261,13 @@ def test_containerd(
     """)
     run(*ctr, "pull", "--snapshotter", "native", "--hosts-dir", mirror.parent, name)
     run(*ctr, "push", "--plain-http", f"{two}/tools/pushed:v2", name)
-    assert doors[0]("GET", "/v2/tools/pushed/manifests/v2").status == 200
+    assert gateways[0]("GET", "/v2/tools/pushed/manifests/v2").status == 200
 
 
-def test_oci_conformance_suite(doors: Doors, tmp_path: Path) -> None:
+def test_oci_conformance_suite(gateways: Gateways, tmp_path: Path) -> None:
     """Run `conformance` from github.com/opencontainers/distribution-spec."""
     environment = {
-        "OCI_REGISTRY": doors[0].address,
+        "OCI_REGISTRY": gateways[0].address,
         "OCI_TLS": "disabled",
         "OCI_DATA_SHA512": "false",
         "OCI_RESULTS_DIR": str(tmp_path),
@@ -278,27 +278,27 @@ def test_oci_conformance_suite(doors: Doors, tmp_path: Path) -> None:
 # Hugging Face Hub
 
 
-def test_hf(doors: Doors, files: Path, tmp_path: Path) -> None:
+def test_hf(gateways: Gateways, files: Path, tmp_path: Path) -> None:
     one, two = (
         {
-            "HF_ENDPOINT": f"http://{door.address}",
+            "HF_ENDPOINT": f"http://{gateway.address}",
             "HF_HOME": str(tmp_path / f"home-{number}"),
             "HF_HUB_DISABLE_XET": "1",
             "HF_TOKEN": "",
         }
-        for number, door in enumerate(doors)
+        for number, gateway in enumerate(gateways)
     )
     run("hf", "upload", "team/model", files, ".", **one)
     run("hf", "download", "team/model", "--local-dir", tmp_path / "got", **two)
     shutil.rmtree(tmp_path / "got" / ".cache")
-    same(files, tmp_path / "got")
+    assert_same_tree(files, tmp_path / "got")
     run("hf", "upload", "team/model", files / "large", "copy", "--revision", "dev", **two)
     run("hf", "download", "team/model", "copy", "--revision", "dev", **one)
 
 
-def test_huggingface_hub_file_system(doors: Doors) -> None:
+def test_huggingface_hub_file_system(gateways: Gateways) -> None:
     hub = pytest.importorskip("huggingface_hub")
-    one, two = (f"http://{door.address}" for door in doors)
+    one, two = (f"http://{gateway.address}" for gateway in gateways)
     hub.HfApi(one).create_repo("team/data", repo_type="dataset")
     with hub.HfFileSystem(endpoint=one).open("datasets/team/data/a/b.txt", "w") as file:
         file.write("text")
@@ -311,7 +311,7 @@ def test_huggingface_hub_file_system(doors: Doors) -> None:
 
 
 @pytest.fixture(scope="module")
-def signing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
+def signed_gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateways]:
     """Yield two gateways that require signed requests."""
     tokens = tmp_path_factory.mktemp("signing") / "tokens"
     write_token_file(tokens)
@@ -325,48 +325,55 @@ def signing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
         patch.delenv("AWS_CA_BUNDLE", raising=False)  # rclone 1.60 fails if it is set.
         for name, value in environment.items():
             patch.setenv(name, value)
-        yield Door(one), Door(two)
+        yield GatewayClient(one), GatewayClient(two)
 
 
-def s3(door: Door) -> str:
-    return f"http://{door.address}/s3"
+def s3_endpoint(gateway: GatewayClient) -> str:
+    return f"http://{gateway.address}/s3"
 
 
-def test_aws(signing: Doors, files: Path, tmp_path: Path) -> None:
-    one, two = (("aws", "--endpoint-url", s3(door), "s3") for door in signing)
+def test_aws(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    one, two = (
+        ("aws", "--endpoint-url", s3_endpoint(gateway), "s3") for gateway in signed_gateways
+    )
     run(*one, "mb", "s3://aws")
     run(*one, "sync", files, "s3://aws/there")
     run(*two, "sync", "s3://aws/there", tmp_path)
-    same(files, tmp_path)
+    assert_same_tree(files, tmp_path)
     run(*two, "cp", "s3://aws/there/large", "s3://aws/copy")
     assert "copy" in run(*one, "ls", "s3://aws")
     run(*two, "rb", "--force", "s3://aws")
     assert "aws" not in run(*one, "ls")
 
 
-def test_rclone(signing: Doors, files: Path, tmp_path: Path) -> None:
-    one, two = (f':s3,provider=Other,env_auth,endpoint="{s3(door)}":rclone' for door in signing)
+def test_rclone(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    one, two = (
+        f':s3,provider=Other,env_auth,endpoint="{s3_endpoint(gateway)}":rclone'
+        for gateway in signed_gateways
+    )
     run("rclone", "copy", "--s3-upload-cutoff", "5M", files, one)
     run("rclone", "sync", two, tmp_path)
-    same(files, tmp_path)
+    assert_same_tree(files, tmp_path)
     run("rclone", "check", files, two)
     run("rclone", "purge", two)
 
 
-def test_boto3(signing: Doors, files: Path, tmp_path: Path) -> None:
+def test_boto3(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     boto3 = pytest.importorskip("boto3")
-    one, two = (boto3.client("s3", endpoint_url=s3(door)) for door in signing)
+    one, two = (
+        boto3.client("s3", endpoint_url=s3_endpoint(gateway)) for gateway in signed_gateways
+    )
     one.upload_file(str(files / "large"), "boto3", "large")
     two.download_file("boto3", "large", str(tmp_path / "large"))
-    same(files / "large", tmp_path / "large")
+    assert_same_tree(files / "large", tmp_path / "large")
     url = two.generate_presigned_url("get_object", Params={"Bucket": "boto3", "Key": "large"})
     run("curl", "-sSfo", tmp_path / "signed", url)
-    same(files / "large", tmp_path / "signed")
+    assert_same_tree(files / "large", tmp_path / "signed")
 
 
-def test_boto3_copies_presigns_and_reports_refusals(signing: Doors, files: Path) -> None:
+def test_boto3_copies_presigns_and_reports_refusals(signed_gateways: Gateways, files: Path) -> None:
     boto3, config = pytest.importorskip("boto3"), pytest.importorskip("botocore.config")
-    client = boto3.client("s3", endpoint_url=s3(signing[0]))
+    client = boto3.client("s3", endpoint_url=s3_endpoint(signed_gateways[0]))
     data, source = (files / "large").read_bytes(), {"Bucket": "boto3", "Key": "whole"}
     client.put_object(**source, Body=data)
     client.copy(source, "boto3", "copy")
@@ -377,38 +384,42 @@ def test_boto3_copies_presigns_and_reports_refusals(signing: Doors, files: Path)
         client.delete_object(**source, IfMatch='"other"')
     for version in ("s3", "s3v4"):
         options = config.Config(signature_version=version)
-        signer = boto3.client("s3", endpoint_url=s3(signing[0]), config=options)
+        signer = boto3.client("s3", endpoint_url=s3_endpoint(signed_gateways[0]), config=options)
         url = signer.generate_presigned_url("put_object", Params=source | {"Key": version})
         run("curl", "-sSfT", files / "large", url)
         assert client.head_object(Bucket="boto3", Key=version)["ContentLength"] == len(data)
 
 
-def test_s3fs(signing: Doors, files: Path, tmp_path: Path) -> None:
+def test_s3fs(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     s3fs = pytest.importorskip("s3fs")
-    one, two = (s3fs.S3FileSystem(endpoint_url=s3(door)) for door in signing)
+    one, two = (s3fs.S3FileSystem(endpoint_url=s3_endpoint(gateway)) for gateway in signed_gateways)
     one.put(f"{files}/", "s3fs/there/", recursive=True)
     two.get("s3fs/there/", f"{tmp_path}/", recursive=True)
-    same(files, tmp_path)
+    assert_same_tree(files, tmp_path)
     two.mv("s3fs/there/large", "s3fs/moved")
     assert one.ls("s3fs", refresh=True) == ["s3fs/moved", "s3fs/there"]
 
 
-def test_pyarrow(signing: Doors) -> None:
+def test_pyarrow(signed_gateways: Gateways) -> None:
     arrow = pytest.importorskip("pyarrow")
     fs, parquet = pytest.importorskip("pyarrow.fs"), pytest.importorskip("pyarrow.parquet")
     one, two = (
-        fs.S3FileSystem(endpoint_override=f"{door.address}/s3", scheme="http", region="us-east-1")
-        for door in signing
+        fs.S3FileSystem(
+            endpoint_override=f"{gateway.address}/s3", scheme="http", region="us-east-1"
+        )
+        for gateway in signed_gateways
     )
     table = arrow.table({"number": range(2_000_000)})
     parquet.write_table(table, "arrow/table.parquet", filesystem=one)
     assert parquet.read_table("arrow/table.parquet", filesystem=two).equals(table)
 
 
-def test_objects_survive_node_crash(signing: Doors, files: Path, tmp_path: Path) -> None:
+def test_objects_survive_node_crash(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     """This test must run last, because it kills the first node."""
-    one, two = (("aws", "--endpoint-url", s3(door), "s3") for door in signing)
+    one, two = (
+        ("aws", "--endpoint-url", s3_endpoint(gateway), "s3") for gateway in signed_gateways
+    )
     run(*one, "cp", files / "large", "s3://killed/large")
-    signing[0].node.kill()
+    signed_gateways[0].node.kill()
     run(*two, "cp", "s3://killed/large", tmp_path / "large")
-    same(files / "large", tmp_path / "large")
+    assert_same_tree(files / "large", tmp_path / "large")

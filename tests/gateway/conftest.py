@@ -25,7 +25,7 @@ def write_token_file(path: Path) -> None:
 
 
 @dataclass(frozen=True)
-class Answer:
+class GatewayResponse:
     """An HTTP response with lowercase header names."""
 
     status: int
@@ -34,7 +34,7 @@ class Answer:
     reason: str
 
 
-class Door:
+class GatewayClient:
     """An HTTP client for a node's gateway."""
 
     def __init__(self, node: LocalNode, listener: str = "gateway") -> None:
@@ -51,30 +51,30 @@ class Door:
         path: str,
         body: bytes | Iterator[bytes] | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    ) -> GatewayResponse:
         """Send a request, using chunked encoding if `body` is an iterator."""
         connection = http.client.HTTPConnection(self.address, timeout=LIMIT_S)
         try:
             connection.request(method, path, body, dict(headers or {}))
-            answer = connection.getresponse()
-            found = {name.lower(): text for name, text in answer.getheaders()}
-            return Answer(answer.status, found, answer.read(), answer.reason)
+            response = connection.getresponse()
+            found = {name.lower(): text for name, text in response.getheaders()}
+            return GatewayResponse(response.status, found, response.read(), response.reason)
         finally:
             connection.close()
 
 
 @pytest.fixture(scope="module")
-def doors() -> Iterator[tuple[Door, Door]]:
+def gateways() -> Iterator[tuple[GatewayClient, GatewayClient]]:
     """Yield clients for two gateways that require no token."""
     with cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as (one, two):
-        yield Door(one), Door(two)
+        yield GatewayClient(one), GatewayClient(two)
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
+def token_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayClient]:
     """Yield a client for a gateway that accepts the tokens from `write_token_file`."""
     tokens = tmp_path_factory.mktemp("guarded") / "tokens"
     write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
     with cluster(nodes=1, settings=settings) as (node,):
-        yield Door(node)
+        yield GatewayClient(node)

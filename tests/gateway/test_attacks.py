@@ -24,28 +24,28 @@ from gossipcache.gateway.s3.sigv4 import parse_sigv4
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
-from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Door
+from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, GatewayClient
 from tests.gateway.test_auth import bearer
 from tests.gateway.test_oci import digest_of
 
-Doors = tuple[Door, Door]
+Gateways = tuple[GatewayClient, GatewayClient]
 MIB = 2**20
 
 
-class Line:
+class RawConnection:
     """A raw connection to a gateway, for sending malformed requests."""
 
-    def __init__(self, door: Door) -> None:
-        host, _, port = door.address.rpartition(":")
+    def __init__(self, gateway: GatewayClient) -> None:
+        host, _, port = gateway.address.rpartition(":")
         self.socket = socket.create_connection((host, int(port)), LIMIT_S)
-        self._host = f"Host: {door.address}\r\n\r\n".encode()
-        self._answers = self.socket.makefile("rb")
+        self._host = f"Host: {gateway.address}\r\n\r\n".encode()
+        self._responses = self.socket.makefile("rb")
 
-    def __enter__(self) -> Line:
+    def __enter__(self) -> RawConnection:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self._answers.close()
+        self._responses.close()
         self.socket.close()
 
     def send(self, head: bytes, body: bytes = b"") -> None:
@@ -54,26 +54,28 @@ class Line:
 
     def status(self) -> int:
         """Read the next response, which must have no body, and return its status."""
-        status = int(self._answers.readline().split()[1])
-        while self._answers.readline().strip():
+        status = int(self._responses.readline().split()[1])
+        while self._responses.readline().strip():
             pass
         return status
 
-    def ends(self) -> bool:
+    def is_closed(self) -> bool:
         """Return whether the gateway closes the connection without sending anything more."""
-        return self._answers.read() == b""
+        return self._responses.read() == b""
 
 
 # Privilege escalation
 
 
-def test_read_token_cannot_write_to_repository_named_paths_info(guarded: Door) -> None:
+def test_read_token_cannot_write_to_repository_named_paths_info(
+    token_gateway: GatewayClient,
+) -> None:
     """`paths-info` is the only POST endpoint that a read token may use."""
     reader, writer = bearer(READ_TOKEN), bearer(WRITE_TOKEN)
     content = b64encode(b"by a reader").decode()
     commit = json.dumps({"key": "file", "value": {"path": "a", "content": content}}).encode()
     naming = json.dumps({"name": "paths-info", "organization": "paths-info"}).encode()
-    assert guarded("POST", "/api/repos/create", naming, writer).status == 200
+    assert token_gateway("POST", "/api/repos/create", naming, writer).status == 200
     here = "/api/models/paths-info/paths-info"
     for method, verb in (
         ("POST", "commit/main"),
@@ -81,22 +83,22 @@ def test_read_token_cannot_write_to_repository_named_paths_info(guarded: Door) -
         ("DELETE", "branch/other"),
         ("POST", "preupload/main"),
     ):
-        assert guarded(method, f"{here}/{verb}", commit, reader).status == 403
+        assert token_gateway(method, f"{here}/{verb}", commit, reader).status == 403
     digest = hashlib.sha256(b"by a reader").hexdigest()
-    assert guarded("HEAD", f"/cache/cas/{digest}", headers=reader).status == 404
-    assert guarded("POST", f"{here}/paths-info/main", b'{"paths": []}', reader).status == 200
+    assert token_gateway("HEAD", f"/cache/cas/{digest}", headers=reader).status == 404
+    assert token_gateway("POST", f"{here}/paths-info/main", b'{"paths": []}', reader).status == 200
 
 
-def test_frontend_root_does_not_alias_task_of_same_name(doors: Doors) -> None:
-    one, _ = doors
+def test_frontend_root_does_not_alias_task_of_same_name(gateways: Gateways) -> None:
+    one, _ = gateways
     one.node.import_bytes(b"precious", "cache")
     assert one("DELETE", "/cache").status == 405
     assert one("PUT", "/cache", b"").status == 405
     assert one.node.read("cache") == b"precious"
 
 
-def test_presigned_put_cannot_copy_other_object(guarded: Door) -> None:
-    guarded("PUT", "/s3/private/object", b"secret", bearer(WRITE_TOKEN))
+def test_presigned_put_cannot_copy_other_object(token_gateway: GatewayClient) -> None:
+    token_gateway("PUT", "/s3/private/object", b"secret", bearer(WRITE_TOKEN))
     time = strftime("%Y%m%dT%H%M%SZ", gmtime())
     query = {
         "X-Amz-Algorithm": "AWS4-HMAC-SHA256",
@@ -105,37 +107,39 @@ def test_presigned_put_cannot_copy_other_object(guarded: Door) -> None:
         "X-Amz-Expires": "600",
         "X-Amz-SignedHeaders": "host",
     }
-    target, host = f"/s3/public/upload?{urlencode(query)}", {"host": guarded.address}
+    target, host = f"/s3/public/upload?{urlencode(query)}", {"host": token_gateway.address}
     claim = parse_sigv4(HttpRequest("PUT", (), tuple(query.items()), host, None, target))
     assert claim is not None
     signature = hmac.digest(
         claim.derive_key(WRITE_TOKEN), claim.string_to_sign.encode(), "sha256"
     ).hex()
     link = f"{target}&X-Amz-Signature={signature}"
-    assert guarded("PUT", link, b"data").status == 200
-    assert guarded("PUT", link, headers={"x-amz-copy-source": "/private/object"}).status == 400
-    assert guarded("GET", "/s3/public/upload", headers=bearer(READ_TOKEN)).body == b"data"
+    assert token_gateway("PUT", link, b"data").status == 200
+    assert (
+        token_gateway("PUT", link, headers={"x-amz-copy-source": "/private/object"}).status == 400
+    )
+    assert token_gateway("GET", "/s3/public/upload", headers=bearer(READ_TOKEN)).body == b"data"
 
 
-def test_lfs_upload_url_grants_no_other_access(guarded: Door) -> None:
+def test_lfs_upload_url_grants_no_other_access(token_gateway: GatewayClient) -> None:
     writer, oid = bearer(WRITE_TOKEN), hashlib.sha256(b"linked").hexdigest()
-    guarded("POST", "/api/repos/create", b'{"name": "links"}', writer)
+    token_gateway("POST", "/api/repos/create", b'{"name": "links"}', writer)
     wanted = json.dumps({"objects": [{"oid": oid, "size": 6}]}).encode()
-    answer = guarded("POST", "/links.git/info/lfs/objects/batch", wanted, writer)
-    link = json.loads(answer.body)["objects"][0]["actions"]["upload"]["href"]
+    response = token_gateway("POST", "/links.git/info/lfs/objects/batch", wanted, writer)
+    link = json.loads(response.body)["objects"][0]["actions"]["upload"]["href"]
     signature = link.partition("?")[2]
-    assert guarded("POST", f"/lfs/links/commit/{oid}?{signature}", b"").status == 401
-    assert guarded("GET", f"/lfs/{oid}?{signature}").status == 401
-    assert guarded("PUT", f"/lfs/{oid}?{signature}", b"linked").status == 200
+    assert token_gateway("POST", f"/lfs/links/commit/{oid}?{signature}", b"").status == 401
+    assert token_gateway("GET", f"/lfs/{oid}?{signature}").status == 401
+    assert token_gateway("PUT", f"/lfs/{oid}?{signature}", b"linked").status == 200
 
 
 # Browser-based attacks
 
 
 @pytest.mark.parametrize("site", ["cross-site", "same-site"])
-def test_cross_site_subresource_request_is_refused(doors: Doors, site: str) -> None:
+def test_cross_site_subresource_request_is_refused(gateways: Gateways, site: str) -> None:
     """Browsers send no Origin header when a page loads a script or an image."""
-    one, _ = doors
+    one, _ = gateways
     one("PUT", "/cache/settings.js", b"secret = 1", {"Content-Type": "text/javascript"})
     script = {"Sec-Fetch-Site": site, "Sec-Fetch-Mode": "no-cors"}
     assert one("GET", "/cache/settings.js", headers=script).status == 403
@@ -143,8 +147,8 @@ def test_cross_site_subresource_request_is_refused(doors: Doors, site: str) -> N
     assert one("GET", "/cache/settings.js", headers=link).status == 200
 
 
-def test_stored_html_is_served_with_sandbox_csp(doors: Doors) -> None:
-    one, _ = doors
+def test_stored_html_is_served_with_sandbox_csp(gateways: Gateways) -> None:
+    one, _ = gateways
     page = b"<script>fetch('/cache/x', {method: 'DELETE'})</script>"
     one("PUT", "/cache/page", page, {"Content-Type": "text/html"})
     one("PUT", "/s3/bucket/page", page)
@@ -163,8 +167,8 @@ def test_stored_html_is_served_with_sandbox_csp(doors: Doors) -> None:
 # Malformed input
 
 
-def test_invalid_media_type_cannot_inject_headers_or_break_reads(doors: Doors) -> None:
-    one, two = doors
+def test_invalid_media_type_cannot_inject_headers_or_break_reads(gateways: Gateways) -> None:
+    one, two = gateways
     one("PUT", "/cache/type", b"data", {"Content-Type": "text/\xe9"})
     assert two("GET", "/cache/type").headers["content-type"] == "text/\xe9"
     manifest = json.dumps({"mediaType": "text/x\r\nSet-Cookie: evil=漢"}).encode()
@@ -179,9 +183,9 @@ def test_invalid_media_type_cannot_inject_headers_or_break_reads(doors: Doors) -
     assert one("GET", "/s3/type?list-type=2&continuation-token=x").status == 400
 
 
-def test_forged_upload_id_cannot_inject_headers(doors: Doors) -> None:
+def test_forged_upload_id_cannot_inject_headers(gateways: Gateways) -> None:
     """The upload ID encodes the object's headers."""
-    one, _ = doors
+    one, _ = gateways
     made_up = {"type": "a/b", "metadata": {"set-cookie": "evil", "x-amz-meta-a": "b"}, "salt": ""}
     upload = "/s3/headers/key?uploadId=" + urlsafe_b64encode(json.dumps(made_up).encode()).decode()
     etag = one("PUT", f"{upload}&partNumber=1", b"data").headers["etag"]
@@ -192,17 +196,17 @@ def test_forged_upload_id_cannot_inject_headers(doors: Doors) -> None:
     assert "set-cookie" not in got.headers
 
 
-def test_huge_integers_do_not_cause_server_errors(guarded: Door) -> None:
+def test_huge_integers_do_not_cause_server_errors(token_gateway: GatewayClient) -> None:
     digits, writer = "9" * 5000, bearer(WRITE_TOKEN)
-    guarded("PUT", "/cache/numbers", b"data", writer)
+    token_gateway("PUT", "/cache/numbers", b"data", writer)
     ranged = {"Range": f"bytes={digits}-"}
-    assert guarded("GET", "/cache/numbers", headers=writer | ranged).status == 200
-    assert guarded("PUT", f"/lfs/{'0' * 64}?until={digits}&signature=x", b"").status == 401
-    assert guarded("PUT", "/v2/numbers/manifests/x", b"{}", writer).status == 201
-    assert guarded("GET", f"/v2/numbers/tags/list?n={digits}", headers=writer).status == 200
+    assert token_gateway("GET", "/cache/numbers", headers=writer | ranged).status == 200
+    assert token_gateway("PUT", f"/lfs/{'0' * 64}?until={digits}&signature=x", b"").status == 401
+    assert token_gateway("PUT", "/v2/numbers/manifests/x", b"{}", writer).status == 201
+    assert token_gateway("GET", f"/v2/numbers/tags/list?n={digits}", headers=writer).status == 200
 
 
-BROKEN = [
+AMBIGUOUS_CHUNKS = [
     b"0x3\r\nabc\r\n0\r\n\r\n",
     b"3;\nabc\r\n0\r\n\r\n",
     b"3\nabc\r\n0\r\n\r\n",
@@ -211,32 +215,32 @@ BROKEN = [
 ]
 
 
-@pytest.mark.parametrize("body", BROKEN)
-def test_ambiguous_chunk_framing_cannot_smuggle_request(doors: Doors, body: bytes) -> None:
-    one, _ = doors
+@pytest.mark.parametrize("body", AMBIGUOUS_CHUNKS)
+def test_ambiguous_chunk_framing_cannot_smuggle_request(gateways: Gateways, body: bytes) -> None:
+    one, _ = gateways
     head = b"PUT /cache/smuggled HTTP/1.1\r\nTransfer-Encoding: chunked\r\nExpect: 100-continue\r\n"
-    with Line(one) as line:
+    with RawConnection(one) as line:
         line.send(head)
         assert line.status() == 100
         line.socket.sendall(body)
-        assert line.ends()
+        assert line.is_closed()
     assert one("HEAD", "/cache/smuggled").status == 404
 
 
-def test_content_length_with_chunked_encoding_is_rejected(doors: Doors) -> None:
-    one, _ = doors
-    with Line(one) as line:
+def test_content_length_with_chunked_encoding_is_rejected(gateways: Gateways) -> None:
+    one, _ = gateways
+    with RawConnection(one) as line:
         line.send(
             b"PUT /cache/smuggled HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 4\r\n",
             b"0\r\n\r\nDELETE /cache/other HTTP/1.1\r\n\r\n",
         )
         assert line.status() == 400
-        assert line.ends()
+        assert line.is_closed()
 
 
-def test_overlong_path_does_not_affect_other_requests(doors: Doors) -> None:
+def test_overlong_path_does_not_affect_other_requests(gateways: Gateways) -> None:
     """Small reads and writes from all clients are batched together."""
-    one, _ = doors
+    one, _ = gateways
     one("PUT", "/cache/other", b"data")
     for _ in range(10):
         assert one("GET", "/cache/" + "a" * 3000).status == 400
@@ -246,26 +250,26 @@ def test_overlong_path_does_not_affect_other_requests(doors: Doors) -> None:
 
 def test_disk_error_during_upload_does_not_crash_node() -> None:
     with cluster(nodes=1, settings={"gateway.listen": "127.0.0.1:0"}) as (node,):
-        door = Door(node)
-        place = door("POST", "/v2/app/blobs/uploads/", b"").headers["location"]
+        gateway = GatewayClient(node)
+        location = gateway("POST", "/v2/app/blobs/uploads/", b"").headers["location"]
         content = node.home / "store" / "content"
         hidden = content.rename(content.with_name("hidden"))
-        assert door("PATCH", place, bytes(MIB)).status >= 400
+        assert gateway("PATCH", location, bytes(MIB)).status >= 400
         hidden.rename(content)
-        assert door("PUT", "/cache/later", bytes(2 * MIB)).status == 201
+        assert gateway("PUT", "/cache/later", bytes(2 * MIB)).status == 201
 
 
-def test_digest_mismatch_does_not_delete_uploaded_content(doors: Doors) -> None:
+def test_digest_mismatch_does_not_delete_uploaded_content(gateways: Gateways) -> None:
     """Another client may have uploaded the same content in the meantime."""
-    one, _ = doors
+    one, _ = gateways
     layer = os.urandom(2 * MIB)
-    place = one("POST", "/v2/app/blobs/uploads/", b"").headers["location"]
-    assert one("PUT", f"{place}?digest=sha256:{'0' * 64}", layer).status == 400
+    location = one("POST", "/v2/app/blobs/uploads/", b"").headers["location"]
+    assert one("PUT", f"{location}?digest=sha256:{'0' * 64}", layer).status == 400
     assert one("HEAD", f"/v2/app/blobs/sha256:{'0' * 64}").status == 404
     assert one("GET", f"/v2/app/blobs/{digest_of(layer)}").body == layer
 
 
-SPOILT: list[dict[str, object]] = [
+MALFORMED_REFS: list[dict[str, object]] = [
     {"modified_at": 1e300},
     {"modified_at": -1e14},
     {"size": -1},
@@ -274,11 +278,11 @@ SPOILT: list[dict[str, object]] = [
 """Ref metadata that a correct gateway never writes."""
 
 
-def test_malformed_ref_does_not_break_listings(doors: Doors) -> None:
-    one, two = doors
+def test_malformed_ref_does_not_break_listings(gateways: Gateways) -> None:
+    one, two = gateways
     one("PUT", "/cache/shared/good", b"data")
     one("PUT", "/s3/shared/good", b"data")
-    for number, fields in enumerate(SPOILT):
+    for number, fields in enumerate(MALFORMED_REFS):
         value = {"digest": f"sha256:{'0' * 64}", "size": 1, "modified_at": 1.0, **fields}
         for folder in ("cache/shared", "s3/shared"):
             two.node.import_bytes(json.dumps(value).encode(), f"{folder}/bad-{number}")
@@ -289,9 +293,9 @@ def test_malformed_ref_does_not_break_listings(doors: Doors) -> None:
         assert any("good" in (each.text or "") or each.text == "shared" for each in listed.iter())
 
 
-def test_prefix_pagination_terminates_for_any_key(doors: Doors) -> None:
+def test_prefix_pagination_terminates_for_any_key(gateways: Gateways) -> None:
     """Clients use the last common prefix as the next marker, so it must not be returned again."""
-    one, _ = doors
+    one, _ = gateways
     last = quote("\U0010ffff")
     for key in (f"a/{last}x", "b"):
         one("PUT", f"/s3/folders/{key}", b"")
@@ -300,9 +304,9 @@ def test_prefix_pagination_terminates_for_any_key(doors: Doors) -> None:
     assert b"<Key>b</Key>" in one("GET", page + "a/").body
 
 
-def test_forged_commit_with_unsafe_path_is_rejected(doors: Doors) -> None:
+def test_forged_commit_with_unsafe_path_is_rejected(gateways: Gateways) -> None:
     """Such paths could address other resources at the origin or exhaust memory."""
-    one, two = doors
+    one, two = gateways
     for path in ("../../secret", "a/" * 100_000 + "a"):
         made_up = json.dumps({"files": {path: {"size": 1, "digest": ""}}}).encode()
         digest = digest_of(made_up)
@@ -313,24 +317,24 @@ def test_forged_commit_with_unsafe_path_is_rejected(doors: Doors) -> None:
         assert one("GET", "/api/models/me/made-up/tree/main?recursive=true").status == 400
 
 
-HARD_TO_READ = {
+PATHOLOGICAL_XML = {
     "a key of many lines": b"<Delete><Object><Key>" + b"\n" * MIB + b"</Key></Object></Delete>",
     "many elements": b"<Delete>" + b"<Object/>" * 300_000 + b"</Delete>",
     "many attributes": b"<Delete " + b" ".join(b'a%d=">"' % n for n in range(200_000)) + b"/>",
 }
 
 
-@pytest.mark.parametrize("document", HARD_TO_READ.values(), ids=HARD_TO_READ)
-def test_pathological_xml_is_rejected(doors: Doors, document: bytes) -> None:
+@pytest.mark.parametrize("document", PATHOLOGICAL_XML.values(), ids=PATHOLOGICAL_XML)
+def test_pathological_xml_is_rejected(gateways: Gateways, document: bytes) -> None:
     """Parsing the first of these documents would block a node for a minute."""
-    one, _ = doors
-    answer = one("POST", "/s3/bucket?delete", document)
-    assert (answer.status, b"MalformedXML" in answer.body) == (400, True)
+    one, _ = gateways
+    response = one("POST", "/s3/bucket?delete", document)
+    assert (response.status, b"MalformedXML" in response.body) == (400, True)
 
 
-def test_commit_directory_depth_and_count_are_limited(doors: Doors) -> None:
+def test_commit_directory_depth_and_count_are_limited(gateways: Gateways) -> None:
     """Listings include each directory's full path, so a small commit could yield a huge one."""
-    one, _ = doors
+    one, _ = gateways
     one("POST", "/api/repos/create", b'{"name": "folders"}')
     digest = hashlib.sha256(b"data").hexdigest()
     one("PUT", f"/lfs/{digest}", b"data")
@@ -342,8 +346,8 @@ def test_commit_directory_depth_and_count_are_limited(doors: Doors) -> None:
         assert one("POST", "/api/models/folders/commit/main", commit).status == 400
 
 
-def test_excessive_trailers_are_rejected(doors: Doors) -> None:
-    one, _ = doors
+def test_excessive_trailers_are_rejected(gateways: Gateways) -> None:
+    one, _ = gateways
     trailers = b"".join(b"x-%d: data\r\n" % number for number in range(100))
     signed = {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
     assert one("PUT", "/s3/bucket/key", b"0\r\n" + trailers + b"\r\n", signed).status == 400
@@ -380,13 +384,13 @@ def serve(client: Callable[[Callable[[], Awaitable[trio.SocketStream]]], Awaitab
     trio.run(main)
 
 
-STALLED = [
+STALLING_REQUESTS = [
     b"GET /100000000 HTTP/1.1\r\nHost: x\r\n\r\n",
     b"PUT /0 HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n",
 ]
 
 
-@pytest.mark.parametrize("request_", STALLED)
+@pytest.mark.parametrize("request_", STALLING_REQUESTS)
 def test_stalled_clients_are_evicted_for_new_clients(
     monkeypatch: pytest.MonkeyPatch, request_: bytes
 ) -> None:
@@ -402,7 +406,7 @@ def test_stalled_clients_are_evicted_for_new_clients(
     serve(client)
 
 
-@pytest.mark.parametrize("request_", STALLED)
+@pytest.mark.parametrize("request_", STALLING_REQUESTS)
 def test_stalled_client_is_disconnected_after_idle_timeout(
     monkeypatch: pytest.MonkeyPatch, request_: bytes
 ) -> None:
@@ -421,10 +425,10 @@ def test_stalled_client_is_disconnected_after_idle_timeout(
     serve(client)
 
 
-def test_pipelined_requests_do_not_exhaust_memory(doors: Doors) -> None:
-    one, _ = doors
+def test_pipelined_requests_do_not_exhaust_memory(gateways: Gateways) -> None:
+    one, _ = gateways
     request = f"GET /cache/none HTTP/1.1\r\nHost: {one.address}\r\n\r\n".encode()
-    with Line(one) as line:
+    with RawConnection(one) as line:
         line.socket.settimeout(0.5)
         sent = 0
         with suppress(TimeoutError):

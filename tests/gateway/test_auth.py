@@ -19,7 +19,7 @@ from tests.gateway.conftest import (
     LIMIT_S,
     READ_TOKEN,
     WRITE_TOKEN,
-    Door,
+    GatewayClient,
     write_token_file,
 )
 
@@ -28,30 +28,32 @@ def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
-def password(token: str) -> dict[str, str]:
+def basic_auth(token: str) -> dict[str, str]:
     return {"Authorization": "Basic " + b64encode(f"any:{token}".encode()).decode()}
 
 
-def test_token_permissions_are_enforced(guarded: Door) -> None:
-    refused = guarded("PUT", "/cache/x", b"data")
+def test_token_permissions_are_enforced(token_gateway: GatewayClient) -> None:
+    refused = token_gateway("PUT", "/cache/x", b"data")
     assert refused.status == 401
     assert refused.headers["www-authenticate"].startswith("Basic")
-    assert guarded("PUT", "/cache/x", b"data", bearer("wrong")).status == 401
-    assert guarded("PUT", "/cache/x", b"data", {"Authorization": "Basic ?"}).status == 401
-    assert guarded("PUT", "/cache/x", b"data", bearer(READ_TOKEN)).status == 403
-    assert guarded("PUT", "/cache/x", b"data", bearer(WRITE_TOKEN)).status == 201
-    assert guarded("PUT", "/cache/x", b"data", password(ADMIN_TOKEN)).status == 201
-    assert guarded("GET", "/cache/x").status == 401
-    assert guarded("GET", "/cache/x", headers=password(READ_TOKEN)).body == b"data"
-    assert guarded("DELETE", "/cache/x", headers=bearer(READ_TOKEN)).status == 403
+    assert token_gateway("PUT", "/cache/x", b"data", bearer("wrong")).status == 401
+    assert token_gateway("PUT", "/cache/x", b"data", {"Authorization": "Basic ?"}).status == 401
+    assert token_gateway("PUT", "/cache/x", b"data", bearer(READ_TOKEN)).status == 403
+    assert token_gateway("PUT", "/cache/x", b"data", bearer(WRITE_TOKEN)).status == 201
+    assert token_gateway("PUT", "/cache/x", b"data", basic_auth(ADMIN_TOKEN)).status == 201
+    assert token_gateway("GET", "/cache/x").status == 401
+    assert token_gateway("GET", "/cache/x", headers=basic_auth(READ_TOKEN)).body == b"data"
+    assert token_gateway("DELETE", "/cache/x", headers=bearer(READ_TOKEN)).status == 403
     proxied = bearer(READ_TOKEN) | {"Host": "cache.example.com"}
-    assert guarded("GET", "/cache/x", headers=proxied).status == 200
+    assert token_gateway("GET", "/cache/x", headers=proxied).status == 200
     page = {"Origin": "http://evil.example"}
-    assert guarded("GET", "/cache/x", headers=proxied | page).status == 403
+    assert token_gateway("GET", "/cache/x", headers=proxied | page).status == 403
 
 
-def test_tokenless_gateway_refuses_foreign_host_and_origin(doors: tuple[Door, Door]) -> None:
-    one, _ = doors
+def test_tokenless_gateway_refuses_foreign_host_and_origin(
+    gateways: tuple[GatewayClient, GatewayClient],
+) -> None:
+    one, _ = gateways
     assert one("GET", "/cache/", headers={"Host": "evil.example"}).status == 403
     assert one("PUT", "/cache/x", b"", {"Origin": "http://evil.example"}).status == 403
     port = one.address.rpartition(":")[2]
@@ -78,7 +80,7 @@ def test_every_listener_refuses_cross_site_requests() -> None:
     }
     with cluster(nodes=1, settings=settings) as (node,):
         for listener, listener_paths in paths.items():
-            door = Door(node, listener)
+            door = GatewayClient(node, listener)
             for path in listener_paths:
                 assert door("GET", path).status == 200
                 for headers in attacks:
@@ -100,8 +102,8 @@ def test_site_check_accepts_omitted_default_port(port: int, scheme: str) -> None
             come(host)
 
 
-def test_unauthorized_upload_is_refused_before_body(guarded: Door) -> None:
-    connection = http.client.HTTPConnection(guarded.address, timeout=LIMIT_S)
+def test_unauthorized_upload_is_refused_before_body(token_gateway: GatewayClient) -> None:
+    connection = http.client.HTTPConnection(token_gateway.address, timeout=LIMIT_S)
     connection.putrequest("PUT", "/cache/x")
     connection.putheader("Content-Length", str(2**30))
     connection.putheader("Expect", "100-continue")
@@ -136,9 +138,11 @@ def test_node_refuses_to_start_when_token_file_is_open_to_all(tmp_path: Path, mo
 
 @pytest.mark.parametrize("size", [0, 1, 2**20 + 1, 5 * 2**20])
 @pytest.mark.parametrize("waits", [False, True])
-def test_pipelined_request_is_parsed_after_body(guarded: Door, size: int, waits: bool) -> None:
+def test_pipelined_request_is_parsed_after_body(
+    token_gateway: GatewayClient, size: int, waits: bool
+) -> None:
     """Two requests are pipelined, and a third then reuses the connection."""
-    host, _, port = guarded.address.rpartition(":")
+    host, _, port = token_gateway.address.rpartition(":")
     secret = f"Authorization: Bearer {WRITE_TOKEN}"
     put = f"PUT /cache/behind HTTP/1.1\r\nHost: x\r\n{secret}\r\nContent-Length: {size}\r\n"
     get = f"GET /cache/behind HTTP/1.1\r\nHost: x\r\n{secret}\r\n\r\n".encode()
@@ -164,9 +168,9 @@ def test_pipelined_request_is_parsed_after_body(guarded: Door, size: int, waits:
         assert answer() == (b"200", b"x" * size)
 
 
-def test_client_can_continue_after_upload_is_rejected_midway(guarded: Door) -> None:
+def test_client_can_continue_after_upload_is_rejected_midway(token_gateway: GatewayClient) -> None:
     """The response tells the client to open a new connection for its next request."""
-    connection = http.client.HTTPConnection(guarded.address, timeout=LIMIT_S)
+    connection = http.client.HTTPConnection(token_gateway.address, timeout=LIMIT_S)
     chunks = bearer(WRITE_TOKEN) | {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
     connection.request("PUT", "/s3/bucket/wrong", b"no length" * 2**20, chunks)
     refused = connection.getresponse()

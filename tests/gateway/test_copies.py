@@ -6,13 +6,13 @@ import os
 import time
 
 from gossipcache.testing import cluster
-from tests.gateway.conftest import Door
+from tests.gateway.conftest import GatewayClient
 from tests.gateway.test_oci import push_image
 
 
 def test_upload_survives_node_crash() -> None:
     with cluster(nodes=3, settings={"gateway.listen": "127.0.0.1:0"}) as nodes:
-        one, two, _ = map(Door, nodes)
+        one, two, _ = map(GatewayClient, nodes)
         data = os.urandom(2**21)
         assert one("PUT", "/cache/file", data).status == 201
         manifest = push_image(one, "v1")
@@ -26,12 +26,12 @@ def test_upload_survives_node_crash() -> None:
 def test_request_fails_fast_when_only_holder_is_dead() -> None:
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.copies": "1"}
     with cluster(nodes=2, settings=settings) as nodes:
-        one, two = map(Door, nodes)
+        one, two = map(GatewayClient, nodes)
         assert one("PUT", "/cache/file", os.urandom(2**21)).status == 201
         nodes[0].kill()
         started = time.monotonic()
-        answer = two("GET", "/cache/file")
+        response = two("GET", "/cache/file")
         assert time.monotonic() - started < 15.0
-        assert answer.status == 503
-        assert b"no copy of" in answer.body
+        assert response.status == 503
+        assert b"no copy of" in response.body
         assert two("GET", "/cache/").status == 503, "a list without the file would be wrong"

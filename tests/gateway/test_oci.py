@@ -13,9 +13,9 @@ from collections.abc import Mapping
 
 import pytest
 
-from tests.gateway.conftest import Answer, Door
+from tests.gateway.conftest import GatewayClient, GatewayResponse
 
-Doors = tuple[Door, Door]
+Gateways = tuple[GatewayClient, GatewayClient]
 IMAGE = "application/vnd.oci.image.manifest.v1+json"
 INDEX = "application/vnd.oci.image.index.v1+json"
 
@@ -24,14 +24,14 @@ def digest_of(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-def push_blob(door: Door, data: bytes, repository: str = "app") -> str:
+def push_blob(gateway: GatewayClient, data: bytes, repository: str = "app") -> str:
     digest = digest_of(data)
-    put = door("POST", f"/v2/{repository}/blobs/uploads/?digest={digest}", data)
+    put = gateway("POST", f"/v2/{repository}/blobs/uploads/?digest={digest}", data)
     assert put.status == 201
     return digest
 
 
-def image(*layers: str, **fields: object) -> bytes:
+def make_manifest(*layers: str, **fields: object) -> bytes:
     described = [{"mediaType": "x", "digest": digest, "size": 1} for digest in layers]
     return json.dumps(
         {"schemaVersion": 2, "mediaType": IMAGE, "config": described[0], "layers": described[1:]}
@@ -39,38 +39,40 @@ def image(*layers: str, **fields: object) -> bytes:
     ).encode()
 
 
-def push_image(door: Door, tag: str, repository: str = "app") -> bytes:
+def push_image(gateway: GatewayClient, tag: str, repository: str = "app") -> bytes:
     """Push an image with random content and return its manifest."""
-    manifest = image(*(push_blob(door, os.urandom(100), repository) for _ in range(2)))
-    put = door("PUT", f"/v2/{repository}/manifests/{tag}", manifest, {"Content-Type": IMAGE})
+    manifest = make_manifest(*(push_blob(gateway, os.urandom(100), repository) for _ in range(2)))
+    put = gateway("PUT", f"/v2/{repository}/manifests/{tag}", manifest, {"Content-Type": IMAGE})
     assert put.status == 201
     assert put.headers["docker-content-digest"] == digest_of(manifest)
     return manifest
 
 
-def code_of(answer: Answer) -> str:
-    (error,) = json.loads(answer.body)["errors"]
+def error_code(response: GatewayResponse) -> str:
+    (error,) = json.loads(response.body)["errors"]
     assert error["message"]
     return str(error["code"])
 
 
-def begin(door: Door) -> str:
-    begun = door("POST", "/v2/app/blobs/uploads/")
+def start_upload(gateway: GatewayClient) -> str:
+    begun = gateway("POST", "/v2/app/blobs/uploads/")
     assert begun.status == 202
     return begun.headers["location"]
 
 
-def test_version_endpoint_responds_or_requests_authentication(doors: Doors, guarded: Door) -> None:
-    assert doors[0]("GET", "/v2/").status == 200
-    wanted = guarded("GET", "/v2/")
-    assert (wanted.status, code_of(wanted)) == (401, "UNAUTHORIZED")
+def test_version_endpoint_responds_or_requests_authentication(
+    gateways: Gateways, token_gateway: GatewayClient
+) -> None:
+    assert gateways[0]("GET", "/v2/").status == 200
+    wanted = token_gateway("GET", "/v2/")
+    assert (wanted.status, error_code(wanted)) == (401, "UNAUTHORIZED")
     assert wanted.headers["www-authenticate"].startswith("Basic")
 
 
 @pytest.mark.parametrize("size", [0, 10, 70_000, 5 * 2**20])
 @pytest.mark.parametrize("way", ["post", "put", "stream", "chunks"])
-def test_blob_round_trip(doors: Doors, way: str, size: int) -> None:
-    one, two = doors
+def test_blob_round_trip(gateways: Gateways, way: str, size: int) -> None:
+    one, two = gateways
     data = os.urandom(size)
     digest = digest_of(data)
     missing = two("HEAD", f"/v2/app/blobs/{digest}")
@@ -78,76 +80,76 @@ def test_blob_round_trip(doors: Doors, way: str, size: int) -> None:
     if way == "post":
         put = one("POST", f"/v2/app/blobs/uploads/?digest={digest}", data)
     else:
-        place, rest = begin(one), data
+        location, rest = start_upload(one), data
         if way == "stream":
-            patched = one("PATCH", place, iter([data[:1000], data[1000:]]))
+            patched = one("PATCH", location, iter([data[:1000], data[1000:]]))
             assert patched.status == 202
             rest = b""
         if way == "chunks":
             third = size // 3
             for at in (0, third):
                 headers = {"Content-Range": f"{at}-{at + third - 1}"}
-                patched = one("PATCH", place, data[at : at + third], headers if third else {})
+                patched = one("PATCH", location, data[at : at + third], headers if third else {})
                 assert patched.status == 202
             assert patched.headers["range"] == f"0-{max(0, 2 * third - 1)}"
             rest = data[2 * third :]
-        put = one("PUT", f"{place}?digest={digest}", rest)
+        put = one("PUT", f"{location}?digest={digest}", rest)
     assert put.status == 201
     assert one("GET", put.headers["location"]).body == data
     got = two("GET", f"/v2/other/blobs/{digest}")
     assert (got.status, got.body, got.headers["docker-content-digest"]) == (200, data, digest)
 
 
-def test_chunked_upload_resumes_at_reported_offset(doors: Doors) -> None:
-    one, _ = doors
-    place = begin(one)
-    assert one("PATCH", place, b"0123", {"Content-Range": "0-3"}).status == 202
-    wrong = one("PATCH", place, b"89", {"Content-Range": "8-9"})
+def test_chunked_upload_resumes_at_reported_offset(gateways: Gateways) -> None:
+    one, _ = gateways
+    location = start_upload(one)
+    assert one("PATCH", location, b"0123", {"Content-Range": "0-3"}).status == 202
+    wrong = one("PATCH", location, b"89", {"Content-Range": "8-9"})
     assert (wrong.status, wrong.headers["range"]) == (416, "0-3")
-    asked = one("GET", place)
+    asked = one("GET", location)
     assert (asked.status, asked.headers["range"]) == (204, "0-3")
-    assert one("PATCH", place, b"4567", {"Content-Range": "4-7"}).status == 202
-    assert one("PUT", f"{place}?digest={digest_of(b'01234567')}").status == 201
-    assert code_of(one("GET", place)) == "BLOB_UPLOAD_UNKNOWN"
+    assert one("PATCH", location, b"4567", {"Content-Range": "4-7"}).status == 202
+    assert one("PUT", f"{location}?digest={digest_of(b'01234567')}").status == 201
+    assert error_code(one("GET", location)) == "BLOB_UPLOAD_UNKNOWN"
 
 
 @pytest.mark.parametrize("size", [10, 70_000])
-def test_blob_with_wrong_digest_is_rejected(doors: Doors, size: int) -> None:
-    one, _ = doors
+def test_blob_with_wrong_digest_is_rejected(gateways: Gateways, size: int) -> None:
+    one, _ = gateways
     data, wrong = os.urandom(size), digest_of(b"other" * size)
-    place = begin(one)
-    one("PATCH", place, data)
-    refused = one("PUT", f"{place}?digest={wrong}")
-    assert (refused.status, code_of(refused)) == (400, "DIGEST_INVALID")
-    assert one("PUT", f"{begin(one)}?digest=sha256:short", data).status == 400
+    location = start_upload(one)
+    one("PATCH", location, data)
+    refused = one("PUT", f"{location}?digest={wrong}")
+    assert (refused.status, error_code(refused)) == (400, "DIGEST_INVALID")
+    assert one("PUT", f"{start_upload(one)}?digest=sha256:short", data).status == 400
     assert one("HEAD", f"/v2/app/blobs/{wrong}").status == 404
 
 
-def test_upload_can_be_cancelled(doors: Doors) -> None:
-    one, _ = doors
-    place = begin(one)
-    one("PATCH", place, os.urandom(70_000))
-    assert one("DELETE", place).status == 204
-    assert one("GET", place).status == 404
+def test_upload_can_be_cancelled(gateways: Gateways) -> None:
+    one, _ = gateways
+    location = start_upload(one)
+    one("PATCH", location, os.urandom(70_000))
+    assert one("DELETE", location).status == 204
+    assert one("GET", location).status == 404
 
 
-def test_existing_blob_can_be_mounted(doors: Doors) -> None:
-    one, two = doors
+def test_existing_blob_can_be_mounted(gateways: Gateways) -> None:
+    one, two = gateways
     digest = push_blob(one, b"shared")
     assert two("POST", f"/v2/b/blobs/uploads/?mount={digest}&from=app").status == 201
     missing = digest_of(b"missing")
     assert two("POST", f"/v2/b/blobs/uploads/?mount={missing}&from=app").status == 202
 
 
-def test_blob_supports_range_requests(doors: Doors) -> None:
-    one, two = doors
-    place = f"/v2/app/blobs/{push_blob(one, b'0123456789')}"
-    got = two("GET", place, headers={"Range": "bytes=2-4"})
+def test_blob_supports_range_requests(gateways: Gateways) -> None:
+    one, two = gateways
+    location = f"/v2/app/blobs/{push_blob(one, b'0123456789')}"
+    got = two("GET", location, headers={"Range": "bytes=2-4"})
     assert (got.status, got.body) == (206, b"234")
 
 
-def test_manifest_is_available_by_tag_and_digest(doors: Doors) -> None:
-    one, two = doors
+def test_manifest_is_available_by_tag_and_digest(gateways: Gateways) -> None:
+    one, two = gateways
     manifest = push_image(one, "v1")
     digest = digest_of(manifest)
     for reference in ("v1", digest):
@@ -160,52 +162,52 @@ def test_manifest_is_available_by_tag_and_digest(doors: Doors) -> None:
     assert two("PUT", "/v2/app/manifests/all", index).status == 201
     assert one("GET", "/v2/app/manifests/all").headers["content-type"] == INDEX
     assert two("PUT", f"/v2/app/manifests/{digest}", index).status == 400, "another digest"
-    assert code_of(two("GET", "/v2/app/manifests/none")) == "MANIFEST_UNKNOWN"
+    assert error_code(two("GET", "/v2/app/manifests/none")) == "MANIFEST_UNKNOWN"
 
 
-def test_push_updates_existing_tag(doors: Doors) -> None:
-    one, two = doors
+def test_push_updates_existing_tag(gateways: Gateways) -> None:
+    one, two = gateways
     for _ in range(3):
         manifest = push_image(one, "latest")
         assert two("GET", "/v2/app/manifests/latest").body == manifest
 
 
-def test_manifest_with_missing_blob_is_rejected(doors: Doors) -> None:
-    one, _ = doors
+def test_manifest_with_missing_blob_is_rejected(gateways: Gateways) -> None:
+    one, _ = gateways
     before = push_image(one, "whole")
-    lacking = image(push_blob(one, b"config"), digest_of(b"evicted"))
+    lacking = make_manifest(push_blob(one, b"config"), digest_of(b"evicted"))
     refused = one("PUT", "/v2/app/manifests/whole", lacking)
-    assert (refused.status, code_of(refused)) == (404, "MANIFEST_BLOB_UNKNOWN")
+    assert (refused.status, error_code(refused)) == (404, "MANIFEST_BLOB_UNKNOWN")
     assert one("GET", "/v2/app/manifests/whole").body == before
     push_blob(one, b"evicted")
     assert one("PUT", "/v2/app/manifests/whole", lacking).status == 201
     elsewhere = {"mediaType": "x", "digest": digest_of(b"no"), "size": 1, "urls": ["http://x/"]}
-    foreign = image(push_blob(one, b"config"), layers=[elsewhere])
+    foreign = make_manifest(push_blob(one, b"config"), layers=[elsewhere])
     assert one("PUT", "/v2/app/manifests/foreign", foreign).status == 201
 
 
-def test_tag_list_is_paginated(doors: Doors) -> None:
-    one, two = doors
+def test_tag_list_is_paginated(gateways: Gateways) -> None:
+    one, two = gateways
     for tag in ("c", "a", "b"):
         push_image(one, tag, "listed")
     push_image(one, "z", "listed/inner")
     push_image(one, "z", "listed2")
 
     def tags(query: str) -> tuple[list[str], Mapping[str, str]]:
-        answer = two("GET", f"/v2/listed/tags/list{query}")
-        assert answer.status == 200
-        return json.loads(answer.body)["tags"], answer.headers
+        response = two("GET", f"/v2/listed/tags/list{query}")
+        assert response.status == 200
+        return json.loads(response.body)["tags"], response.headers
 
     assert tags("")[0] == ["a", "b", "c"]
     first, headers = tags("?n=2")
     assert (first, headers["link"]) == (["a", "b"], '</v2/listed/tags/list?n=2&last=b>; rel="next"')
     assert tags("?n=2&last=b")[0] == ["c"]
     assert tags("?n=0")[0] == []
-    assert code_of(two("GET", "/v2/unlisted/tags/list")) == "NAME_UNKNOWN"
+    assert error_code(two("GET", "/v2/unlisted/tags/list")) == "NAME_UNKNOWN"
 
 
-def test_tags_can_be_deleted_by_name_or_digest(doors: Doors) -> None:
-    one, two = doors
+def test_tags_can_be_deleted_by_name_or_digest(gateways: Gateways) -> None:
+    one, two = gateways
     digest = digest_of(push_image(one, "v1", "gone"))
     manifest = two("GET", "/v2/gone/manifests/v1").body
     two("PUT", "/v2/gone/manifests/v2", manifest)
@@ -218,41 +220,41 @@ def test_tags_can_be_deleted_by_name_or_digest(doors: Doors) -> None:
     assert json.loads(two("GET", "/v2/gone/tags/list").body)["tags"] == ["v3"]
 
 
-def test_delete_by_digest_does_not_affect_other_repository(doors: Doors) -> None:
+def test_delete_by_digest_does_not_affect_other_repository(gateways: Gateways) -> None:
     """`skopeo delete` resolves the tag to a digest and deletes by digest."""
-    one, two = doors
+    one, two = gateways
     manifest = push_image(one, "v1", "mine")
     assert one("PUT", "/v2/theirs/manifests/v1", manifest).status == 201
-    place = f"/v2/mine/manifests/{digest_of(manifest)}"
-    assert two("DELETE", place).status == 202
+    location = f"/v2/mine/manifests/{digest_of(manifest)}"
+    assert two("DELETE", location).status == 202
     assert one("GET", "/v2/mine/manifests/v1").status == 404
     assert one("GET", "/v2/theirs/manifests/v1").body == manifest
-    assert code_of(two("DELETE", place)) == "UNSUPPORTED", "nothing is left to delete"
+    assert error_code(two("DELETE", location)) == "UNSUPPORTED", "nothing is left to delete"
 
 
-def test_mirror_namespaces_are_isolated(doors: Doors) -> None:
-    one, two = doors
+def test_mirror_namespaces_are_isolated(gateways: Gateways) -> None:
+    one, two = gateways
     manifest = push_image(one, "v1", "docker.io/library/tool")
     assert two("GET", "/v2/library/tool/manifests/v1?ns=docker.io").body == manifest
     assert two("GET", "/v2/library/tool/manifests/v1?ns=quay.io").status == 404
     assert two("GET", "/v2/library/tool/manifests/v1").status == 404
 
 
-def test_invalid_requests_return_oci_error_codes(doors: Doors) -> None:
-    one, _ = doors
-    assert code_of(one("GET", "/v2/UPPER/manifests/x")) == "NAME_INVALID"
-    assert code_of(one("PUT", "/v2/app/manifests/x", b"no json")) == "MANIFEST_INVALID"
-    assert code_of(one("PUT", "/v2/app/manifests/-x", b"{}")) == "MANIFEST_INVALID"
-    assert code_of(one("POST", "/v2/app/manifests/x")) == "UNSUPPORTED"
+def test_invalid_requests_return_oci_error_codes(gateways: Gateways) -> None:
+    one, _ = gateways
+    assert error_code(one("GET", "/v2/UPPER/manifests/x")) == "NAME_INVALID"
+    assert error_code(one("PUT", "/v2/app/manifests/x", b"no json")) == "MANIFEST_INVALID"
+    assert error_code(one("PUT", "/v2/app/manifests/-x", b"{}")) == "MANIFEST_INVALID"
+    assert error_code(one("POST", "/v2/app/manifests/x")) == "UNSUPPORTED"
     assert one("GET", "/v2/app").status == 404
 
 
-def test_referrers_api_lists_manifests_by_subject(doors: Doors) -> None:
-    one, two = doors
+def test_referrers_api_lists_manifests_by_subject(gateways: Gateways) -> None:
+    one, two = gateways
     signed = digest_of(push_image(one, "signed"))
-    place = f"/v2/app/referrers/{signed}"
-    assert json.loads(two("GET", place).body)["manifests"] == []
-    signature = image(
+    location = f"/v2/app/referrers/{signed}"
+    assert json.loads(two("GET", location).body)["manifests"] == []
+    signature = make_manifest(
         push_blob(one, b"{}"),
         subject={"digest": signed, "size": 1},
         artifactType="text/signature",
@@ -261,7 +263,7 @@ def test_referrers_api_lists_manifests_by_subject(doors: Doors) -> None:
     digest = digest_of(signature)
     put = one("PUT", f"/v2/app/manifests/{digest}", signature)
     assert (put.status, put.headers["oci-subject"]) == (201, signed)
-    listed = two("GET", place)
+    listed = two("GET", location)
     assert listed.headers["content-type"] == INDEX
     assert json.loads(listed.body)["manifests"] == [
         {
@@ -272,8 +274,8 @@ def test_referrers_api_lists_manifests_by_subject(doors: Doors) -> None:
             "annotations": {"by": "alice"},
         }
     ]
-    others = two("GET", f"{place}?artifactType=other")
+    others = two("GET", f"{location}?artifactType=other")
     assert json.loads(others.body)["manifests"] == []
     assert others.headers["oci-filters-applied"] == "artifactType"
     assert two("DELETE", f"/v2/app/manifests/{digest}").status == 202
-    assert json.loads(one("GET", place).body)["manifests"] == []
+    assert json.loads(one("GET", location).body)["manifests"] == []

@@ -21,12 +21,12 @@ from cryptography.x509.oid import NameOID
 from gossipcache.daemon.listeners import load_tls_context
 from gossipcache.errors import UsageError
 from gossipcache.testing import cluster
-from tests.gateway.conftest import LIMIT_S, Door
+from tests.gateway.conftest import LIMIT_S, GatewayClient
 
-Place = tuple[Door, Path]
+TlsGateway = tuple[GatewayClient, Path]
 
 
-def certificate(folder: Path) -> tuple[Path, Path]:
+def create_certificate(folder: Path) -> tuple[Path, Path]:
     """Create a self-signed certificate for 127.0.0.1 and return the PEM certificate and key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "node")])
@@ -53,23 +53,23 @@ def certificate(folder: Path) -> tuple[Path, Path]:
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+def tls_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsGateway]:
     """Yield an HTTPS gateway and the path of its certificate."""
-    cert, key = certificate(tmp_path_factory.mktemp("tls"))
+    cert, key = create_certificate(tmp_path_factory.mktemp("tls"))
     settings = {
         "gateway.listen": "127.0.0.1:0",
         "gateway.cert": str(cert),
         "gateway.key": str(key),
     }
     with cluster(nodes=1, settings=settings) as (node,):
-        yield Door(node), cert
+        yield GatewayClient(node), cert
 
 
 @pytest.fixture
-def connection(place: Place) -> Iterator[http.client.HTTPSConnection]:
-    door, cert = place
+def connection(tls_gateway: TlsGateway) -> Iterator[http.client.HTTPSConnection]:
+    gateway, cert = tls_gateway
     context = ssl.create_default_context(cafile=cert)
-    connection = http.client.HTTPSConnection(door.address, timeout=LIMIT_S, context=context)
+    connection = http.client.HTTPSConnection(gateway.address, timeout=LIMIT_S, context=context)
     yield connection
     connection.close()
 
@@ -93,19 +93,19 @@ def test_generated_urls_use_https(connection: http.client.HTTPSConnection) -> No
 
 
 def test_plain_http_request_fails_without_affecting_tls_clients(
-    place: Place, connection: http.client.HTTPSConnection
+    tls_gateway: TlsGateway, connection: http.client.HTTPSConnection
 ) -> None:
-    door, _ = place
+    gateway, _ = tls_gateway
     with pytest.raises((http.client.HTTPException, OSError)):
-        door("GET", "/cache/")
+        gateway("GET", "/cache/")
     connection.request("GET", "/cache/")
     assert connection.getresponse().status == 200
 
 
 def test_load_tls_context_error_identifies_bad_file(tmp_path: Path) -> None:
-    cert, key = map(str, certificate(tmp_path))
+    cert, key = map(str, create_certificate(tmp_path))
     (tmp_path / "other").mkdir()
-    _, other_key = map(str, certificate(tmp_path / "other"))
+    _, other_key = map(str, create_certificate(tmp_path / "other"))
     text, missing = str(tmp_path / "text"), str(tmp_path / "missing")
     Path(text).write_text("no certificate")
     for given, says in (

@@ -21,7 +21,7 @@ from gossipcache.httpd.exchange import AUTH_FAILURE_DELAY_S, Exchange, status_fo
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
-from tests.gateway.conftest import LIMIT_S, READ_TOKEN, Door, write_token_file
+from tests.gateway.conftest import LIMIT_S, READ_TOKEN, GatewayClient, write_token_file
 from tests.gateway.test_auth import bearer
 
 LIMIT = 3
@@ -135,25 +135,27 @@ def test_listeners_stay_available_when_unauthenticated_connections_stall(tmp_pat
             ("http", "GET /health", "/v1/status", Home(node.home).ensure_http_token()),
             ("metrics", "GET /health", "/metrics", ""),
         ):
-            door = Door(node, listener)
-            host, _, port = door.address.rpartition(":")
-            head = f"{stalled} HTTP/1.1\r\nHost: {door.address}\r\nContent-Length: 9999\r\n\r\n"
+            gateway = GatewayClient(node, listener)
+            host, _, port = gateway.address.rpartition(":")
+            head = f"{stalled} HTTP/1.1\r\nHost: {gateway.address}\r\nContent-Length: 9999\r\n\r\n"
             with ExitStack() as stack:
-                kept = http.client.HTTPConnection(door.address, timeout=LIMIT_S)
+                kept = http.client.HTTPConnection(gateway.address, timeout=LIMIT_S)
                 stack.enter_context(closing(kept))
                 kept.request("GET", path, headers=bearer(token))
                 kept.getresponse().read()
                 for _ in range(MAX_UNAUTHENTICATED + 10):
                     connection = socket.create_connection((host, int(port)), LIMIT_S)
                     stack.enter_context(connection).sendall(head.encode())
-                assert door("GET", path, headers=bearer(token)).status == 200
+                assert gateway("GET", path, headers=bearer(token)).status == 200
                 if token:
                     kept.request("GET", path, headers=bearer(token))
                     with kept.getresponse() as response:
                         assert response.status == 200
 
 
-def test_failed_authentication_is_delayed_and_logged_without_token(guarded: Door) -> None:
+def test_failed_authentication_is_delayed_and_logged_without_token(
+    token_gateway: GatewayClient,
+) -> None:
     guess = "a-guess-at-the-token"
     signed_url = f"/s3/bucket/key?AWSAccessKeyId=any&Signature={guess}&Expires=1"
     for method, path, body, headers in (
@@ -162,8 +164,8 @@ def test_failed_authentication_is_delayed_and_logged_without_token(guarded: Door
         ("POST", "/ui/save", f"token={guess}".encode(), {}),
     ):
         started_at = time.monotonic()
-        assert guarded(method, path, body, headers).status in (401, 403)
+        assert token_gateway(method, path, body, headers).status in (401, 403)
         assert time.monotonic() - started_at >= AUTH_FAILURE_DELAY_S
-    log = Home(guarded.node.home).log_path
+    log = Home(token_gateway.node.home).log_path
     wait_until(lambda: "authentication failed client=127.0.0.1" in log.read_text(), "it is logged")
     assert guess not in log.read_text()

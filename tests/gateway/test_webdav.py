@@ -10,14 +10,14 @@ from contextlib import closing
 
 import pytest
 
-from tests.gateway.conftest import Door
+from tests.gateway.conftest import GatewayClient
 
-Doors = tuple[Door, Door]
+Gateways = tuple[GatewayClient, GatewayClient]
 
 
 @pytest.mark.parametrize("size", [0, 1, 2**20, 2**20 + 1, 9 * 2**20])
-def test_file_round_trip_across_nodes(doors: Doors, size: int) -> None:
-    one, two = doors
+def test_file_round_trip_across_nodes(gateways: Gateways, size: int) -> None:
+    one, two = gateways
     data = os.urandom(size)
     path = f"/cache/dir/file-{size}"
     put = one("PUT", path, data, {"Content-Type": "text/x-mine"})
@@ -30,16 +30,16 @@ def test_file_round_trip_across_nodes(doors: Doors, size: int) -> None:
     assert (head.status, head.headers["content-length"], head.body) == (200, str(size), b"")
 
 
-def test_put_accepts_chunked_body(doors: Doors) -> None:
-    one, two = doors
+def test_put_accepts_chunked_body(gateways: Gateways) -> None:
+    one, two = gateways
     parts = [os.urandom(300_000) for _ in range(10)]
     assert one("PUT", "/cache/chunked", iter(parts)).status == 201
     assert two("GET", "/cache/chunked").body == b"".join(parts)
 
 
 @pytest.mark.parametrize("folder", ["cache", "s3/bucket"])
-def test_connection_is_kept_alive_after_put(doors: Doors, folder: str) -> None:
-    connection = http.client.HTTPConnection(doors[0].address, timeout=10)
+def test_connection_is_kept_alive_after_put(gateways: Gateways, folder: str) -> None:
+    connection = http.client.HTTPConnection(gateways[0].address, timeout=10)
     with closing(connection):
         for number in range(3):
             connection.request("PUT", f"/{folder}/{number}", os.urandom(4096))
@@ -49,8 +49,8 @@ def test_connection_is_kept_alive_after_put(doors: Doors, folder: str) -> None:
             assert not select.select([connection.sock], [], [], 0.1)[0], "the node closed it"
 
 
-def test_get_supports_range_requests(doors: Doors) -> None:
-    one, two = doors
+def test_get_supports_range_requests(gateways: Gateways) -> None:
+    one, two = gateways
     one("PUT", "/cache/ranges", b"0123456789")
     some = two("GET", "/cache/ranges", headers={"Range": "bytes=5-6"})
     assert (some.status, some.body, some.headers["content-range"]) == (206, b"56", "bytes 5-6/10")
@@ -61,8 +61,8 @@ def test_get_supports_range_requests(doors: Doors) -> None:
     assert two("GET", "/cache/ranges", headers=old).status == 200
 
 
-def test_path_can_be_overwritten_and_deleted(doors: Doors) -> None:
-    one, two = doors
+def test_path_can_be_overwritten_and_deleted(gateways: Gateways) -> None:
+    one, two = gateways
     for number in range(3):
         assert one("PUT", "/cache/moves", b"%d" % number).status == 201
         assert two("GET", "/cache/moves").body == b"%d" % number
@@ -73,8 +73,8 @@ def test_path_can_be_overwritten_and_deleted(doors: Doors) -> None:
     assert one("GET", "/cache/moves").body == b"0"
 
 
-def test_conditional_requests_compare_etags(doors: Doors) -> None:
-    one, two = doors
+def test_conditional_requests_compare_etags(gateways: Gateways) -> None:
+    one, two = gateways
     fresh = {"If-None-Match": "*"}
     assert one("PUT", "/cache/only", b"first", fresh).status == 201
     assert two("PUT", "/cache/only", b"second", fresh).status == 412
@@ -90,8 +90,8 @@ def test_conditional_requests_compare_etags(doors: Doors) -> None:
     assert one("DELETE", "/cache/only", headers={"If-Match": etag}).status == 204
 
 
-def test_cas_path_verifies_digest_and_forbids_delete(doors: Doors) -> None:
-    one, two = doors
+def test_cas_path_verifies_digest_and_forbids_delete(gateways: Gateways) -> None:
+    one, two = gateways
     digest = hashlib.sha256(b"content").hexdigest()
     assert two("GET", f"/cache/cas/{digest}").status == 404
     assert one("PUT", f"/cache/cas/{digest}", b"other").status == 422
@@ -102,8 +102,8 @@ def test_cas_path_verifies_digest_and_forbids_delete(doors: Doors) -> None:
     assert one("DELETE", f"/cache/cas/{digest}").status == 405, "names may need it"
 
 
-def test_get_directory_returns_html_index(doors: Doors) -> None:
-    one, two = doors
+def test_get_directory_returns_html_index(gateways: Gateways) -> None:
+    one, two = gateways
     for path in ("a%20b.whl", "sub/1", "sub/2", "sub/deep/3", "z%3C"):
         one("PUT", f"/cache/folder/{path}", path.encode())
     listed = two("GET", "/cache/folder/")
@@ -115,8 +115,8 @@ def test_get_directory_returns_html_index(doors: Doors) -> None:
     assert two("GET", "/cache/folde").status == 404
 
 
-def test_webdav_propfind_mkcol_and_options(doors: Doors) -> None:
-    one, two = doors
+def test_webdav_propfind_mkcol_and_options(gateways: Gateways) -> None:
+    one, two = gateways
     one("PUT", "/cache/dav/file", b"data")
     one("PUT", "/cache/dav/sub/file", b"data")
     folder = two("PROPFIND", "/cache/dav/", headers={"Depth": "1"})
@@ -131,8 +131,8 @@ def test_webdav_propfind_mkcol_and_options(doors: Doors) -> None:
     assert two("OPTIONS", "/cache/").headers["dav"] == "1"
 
 
-def test_invalid_paths_and_methods_are_rejected(doors: Doors) -> None:
-    one, _ = doors
+def test_invalid_paths_and_methods_are_rejected(gateways: Gateways) -> None:
+    one, _ = gateways
     assert one("PUT", "/cache/folder/", b"data").status == 405
     assert one("PUT", "/cache", b"data").status == 405
     assert one("PATCH", "/cache/x", b"data").status == 405
@@ -147,8 +147,8 @@ def test_invalid_paths_and_methods_are_rejected(doors: Doors) -> None:
     assert b"gossipcache export" in refused.body
 
 
-def test_put_keeps_file_when_partial_or_modified_since(doors: Doors) -> None:
-    one, _ = doors
+def test_put_keeps_file_when_partial_or_modified_since(gateways: Gateways) -> None:
+    one, _ = gateways
     one("PUT", "/cache/resumed", b"first")
     assert one("PUT", "/cache/resumed", b"rest", {"Content-Range": "bytes 5-8/9"}).status == 400
     past = {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT"}

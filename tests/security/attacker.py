@@ -27,7 +27,7 @@ from tests.e2e.cluster import LIMIT_S, Node, wait_until
 from tests.net.harness import RpcNode, make_tls
 
 MIB = 2**20
-VOLLEY_BYTES, DATAGRAM_COST_BYTES = 64 * 1024, 1024
+SOCKET_BUFFER_BYTES, DATAGRAM_COST_BYTES = 64 * 1024, 1024
 """How much a node's socket can buffer while the process is not running."""
 
 
@@ -37,18 +37,18 @@ def rss_bytes(node: Node) -> int:
         return int(file.read().split()[1]) * 4096
 
 
-def open_files(node: Node) -> int:
+def count_open_files(node: Node) -> int:
     """Return the number of file descriptors that the node has open."""
     return len(os.listdir(f"/proc/{node.pid}/fd"))
 
 
-def tcp(address: str) -> socket.socket:
+def connect_tcp(address: str) -> socket.socket:
     """Open a raw TCP connection to `address`."""
     host, port = parse_address(address).host, parse_address(address).port
     return socket.create_connection((host, port), timeout=LIMIT_S)
 
 
-def pour(connection: socket.socket, data: bytes) -> None:
+def send_ignoring_errors(connection: socket.socket, data: bytes) -> None:
     """Send `data`, ignoring errors if the node closes the connection."""
     try:
         connection.sendall(data)
@@ -56,7 +56,7 @@ def pour(connection: socket.socket, data: bytes) -> None:
         pass
 
 
-def await_end(connection: socket.socket) -> bytes:
+def read_until_closed(connection: socket.socket) -> bytes:
     """Read until the node closes the connection and return the data."""
     received = bytearray()
     try:
@@ -68,7 +68,7 @@ def await_end(connection: socket.socket) -> bytes:
 
 
 @contextmanager
-def udp() -> Iterator[socket.socket]:
+def open_udp_socket() -> Iterator[socket.socket]:
     """Yield a UDP socket bound to loopback."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.bind(("127.0.0.1", 0))
@@ -76,15 +76,15 @@ def udp() -> Iterator[socket.socket]:
         yield sender
 
 
-def shoot(node: Node, *datagrams: bytes) -> None:
+def send_datagrams(node: Node, *datagrams: bytes) -> None:
     """Send datagrams to a node and wait until it has processed all of them."""
     target = parse_address(node.address)
     before, waiting_bytes = node.metric("datagrams_received"), 0
-    with udp() as sender:
+    with open_udp_socket() as sender:
         for number, datagram in enumerate(datagrams, start=1):
             sender.sendto(datagram, (target.host, target.port))
             waiting_bytes += len(datagram) + DATAGRAM_COST_BYTES
-            if waiting_bytes > VOLLEY_BYTES or number == len(datagrams):
+            if waiting_bytes > SOCKET_BUFFER_BYTES or number == len(datagrams):
                 taken = partial(has_received, node, before + number)
                 wait_until(taken, "the node takes datagrams, and the kernel drops none")
                 waiting_bytes = 0
@@ -109,7 +109,7 @@ def member_record(
     return profile.sign_record(identity, boot_incarnation(time.time()), "active").record
 
 
-def boxes(identity: Identity) -> DatagramCipher:
+def make_cipher(identity: Identity) -> DatagramCipher:
     """Return a datagram cipher for `identity`."""
     return DatagramCipher(identity, os.urandom)
 
@@ -118,7 +118,7 @@ def key_of(node: Node) -> PublicKey:
     return Identity(node.home.ensure_node_seed()).public_key
 
 
-def gossip(
+def encode_gossip(
     identity: Identity, *records: Signed, cluster_id: bytes = LOOPBACK_CLUSTER.cluster_id
 ) -> bytes:
     """Encode a gossip message containing `records`."""
@@ -126,7 +126,7 @@ def gossip(
 
 
 @asynccontextmanager
-async def linked(
+async def connect_as(
     identity: Identity, node: Node, credentials: Credentials | None = None
 ) -> AsyncIterator[tuple[ConnectionManager, NodeId]]:
     """Yield a connection manager backed only by a key, and the ID of the target `node`."""
@@ -153,7 +153,7 @@ async def join(
     await pool.request(victim, opening, SyncOpenResponse, LIMIT_S)
 
 
-def noise(seed: int, count: int, most_bytes: int) -> list[bytes]:
+def random_datagrams(seed: int, count: int, most_bytes: int) -> list[bytes]:
     """Return `count` reproducible random datagrams."""
     rng = random.Random(seed)
     return [rng.randbytes(rng.randint(0, most_bytes)) for _ in range(count)]

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from gossipcache.home.directory import parse_ready_line
-from tests.e2e.cluster import Node, cluster_in, random_file
+from tests.e2e.cluster import Node, create_cluster, random_file
 from tests.security.attacker import MIB, rss_bytes
 
-GROWTH_BYTES = 48 * MIB
+MAX_MEMORY_GROWTH_BYTES = 48 * MIB
 """Maximum memory growth during one test, including socket buffers in use."""
 
 
@@ -22,7 +22,7 @@ class Target:
 
     victim: Node
     friend: Node
-    folder: Path
+    directory: Path
     exports: int = 0
 
     @property
@@ -35,10 +35,10 @@ class Target:
     def assert_serving(self) -> None:
         """Assert that the friend can still download the task from the victim."""
         self.exports += 1
-        path = self.folder / f"export-{self.exports}"
+        path = self.directory / f"export-{self.exports}"
         self.friend.delete("precious", local=True, force=True)
         self.friend.export("precious", path)
-        assert path.read_bytes() == (self.folder / "content").read_bytes()
+        assert path.read_bytes() == (self.directory / "content").read_bytes()
         assert self.victim.is_running
         assert self.friend.is_running
 
@@ -46,7 +46,7 @@ class Target:
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     folder = tmp_path_factory.mktemp("nodes")
-    with cluster_in(folder) as cluster:
+    with create_cluster(folder) as cluster:
         victim = cluster.add("--http", "127.0.0.1:0")
         friend = cluster.add()
         victim.expect_members(2)
@@ -64,4 +64,4 @@ def target(pair: Target) -> Iterator[Target]:
     before = rss_bytes(pair.victim)
     yield pair
     pair.assert_serving()
-    assert rss_bytes(pair.victim) - before < GROWTH_BYTES
+    assert rss_bytes(pair.victim) - before < MAX_MEMORY_GROWTH_BYTES

@@ -18,11 +18,11 @@ from tests.node.harness import run_in_cluster
 
 SIZE = 3000
 CID = "index.db"
-WITHIN_S = 30.0
+CONVERGENCE_TIMEOUT_S = 30.0
 
 
 @dataclass
-class Governed:
+class AttackScenario:
     """A simulated cluster and the names of its honest machines."""
 
     world: SimCluster
@@ -33,17 +33,19 @@ class Governed:
         self.honest = [self.world.add_machine().name for _ in range(count)]
         for name in self.honest:
             await self.world.start(name)
-        await self.until_on_ring(self.honest)
+        await self.wait_for_ring(self.honest)
 
     def add_member(self, roles: tuple[Role, ...] | None = ("peer", "scheduler")) -> SimMachine:
         """Add a machine that claims both roles but was admitted with `roles` (None: not at all)."""
         return self.world.add_machine(admitted=roles)
 
-    async def until_on_ring(self, names: list[str]) -> None:
+    async def wait_for_ring(self, names: list[str]) -> None:
         """Wait until the ring of every honest node consists of exactly `names`."""
         wanted = {self.node_id(name) for name in names}
         await self.world.expect_eventually(
-            f"{names} are the ring", lambda: self.rings() == [wanted], within_s=WITHIN_S
+            f"{names} are the ring",
+            lambda: self.rings() == [wanted],
+            within_s=CONVERGENCE_TIMEOUT_S,
         )
 
     def rings(self) -> list[set[NodeId]]:
@@ -58,7 +60,7 @@ class Governed:
     def node_id(self, name: str) -> NodeId:
         return self.world.machines[name].identity.node_id
 
-    def knows(self, name: str, of: str) -> bool:
+    def has_member(self, name: str, of: str) -> bool:
         """Return whether node `name` lists node `of`, in any state."""
         members = self.world.node(name).services.membership.members()
         return self.node_id(of) in [member.node_id for member in members]
@@ -75,45 +77,53 @@ class Governed:
         """Return a counter summed over the honest nodes."""
         return sum(self.world.node(each).metrics.value(name, **labels) for each in self.honest)
 
-    def numbers(self) -> set[int]:
+    def policy_numbers(self) -> set[int]:
         """Return the policy numbers in effect on the honest nodes."""
         return {self.world.node(name).cluster_policy().number for name in self.honest}
 
-    async def decide(self, on: str, **changes: object) -> PolicyUpdate:
+    async def amend_policy(self, on: str, **changes: object) -> PolicyUpdate:
         """Amend the policy on node `on`, wait for it to propagate and return the update."""
-        decisions = self.world.node(on).services.policy
-        await self.world.run_on(on, lambda _node: decisions.amend_policy(**changes))
+        policy = self.world.node(on).services.policy
+        await self.world.run_on(on, lambda _node: policy.amend_policy(**changes))
         number = self.world.node(on).cluster_policy().number
         await self.world.expect_eventually(
-            "all know the policy", lambda: self.numbers() == {number}, within_s=WITHIN_S
+            "all know the policy",
+            lambda: self.policy_numbers() == {number},
+            within_s=CONVERGENCE_TIMEOUT_S,
         )
-        return decisions._build_update()
+        return policy._build_update()
 
-    async def tell(self, liar: str, message: Message, targets: list[str] | None = None) -> None:
+    async def notify(
+        self, attacker: str, message: Message, targets: list[str] | None = None
+    ) -> None:
         """Send a crafted notification from the malicious node to the honest nodes."""
         for target in targets or self.honest:
-            await self.world.run_on(liar, partial(_tell, self.node_id(target), message))
+            await self.world.run_on(attacker, partial(_notify, self.node_id(target), message))
 
-    async def ask(self, liar: str, target: str, message: Message, reply: type[Message]) -> object:
+    async def request(
+        self, attacker: str, target: str, message: Message, reply: type[Message]
+    ) -> object:
         """Send a crafted request from the malicious node and return the response or error."""
-        return await self.world.run_on(liar, partial(_ask, self.node_id(target), message, reply))
+        return await self.world.run_on(
+            attacker, partial(_request, self.node_id(target), message, reply)
+        )
 
 
-async def _tell(target: NodeId, message: Message, node: SimNode) -> None:
+async def _notify(target: NodeId, message: Message, node: SimNode) -> None:
     await node.services.transport.notify(target, message)
 
 
-async def _ask(target: NodeId, message: Message, reply: type[Message], node: SimNode) -> object:
+async def _request(target: NodeId, message: Message, reply: type[Message], node: SimNode) -> object:
     try:
         return await node.services.transport.request(target, message, reply, 5.0)
     except GossipcacheError as error:
         return error
 
 
-def governed(test: Callable[[Governed], Awaitable[None]]) -> None:
+def run_scenario(test: Callable[[AttackScenario], Awaitable[None]]) -> None:
     """Run `test` on virtual time in an empty simulated cluster."""
 
     async def main(world: SimCluster) -> None:
-        await test(Governed(world))
+        await test(AttackScenario(world))
 
     run_in_cluster(main, nodes=0)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 
-class Tap:
+class RecordingProxy:
     """A TCP and UDP proxy that records everything it forwards."""
 
     def __init__(self) -> None:
@@ -64,9 +64,9 @@ class Tap:
 
 
 @contextmanager
-def tapped() -> Iterator[Tap]:
+def recording_proxy() -> Iterator[RecordingProxy]:
     """Yield a recording proxy and close it on exit."""
-    tap = Tap()
+    tap = RecordingProxy()
     try:
         yield tap
     finally:

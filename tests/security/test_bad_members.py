@@ -34,35 +34,37 @@ from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteC
 from gossipcache.protocol.signing import Identity, Signed
 from sim.cluster.machine import SimMachine
 from tests.node.harness import make_delete_request
-from tests.security.governed import CID, SIZE, Governed, governed
+from tests.security.governed import CID, SIZE, AttackScenario, run_scenario
 
 SCHEDULER: tuple[Role, ...] = ("peer", "scheduler")
 
 
-async def with_liar(cluster: Governed, roles: tuple[Role, ...] = SCHEDULER) -> SimMachine:
+async def start_with_attacker(
+    cluster: AttackScenario, roles: tuple[Role, ...] = SCHEDULER
+) -> SimMachine:
     """Start three honest schedulers and a malicious member, and return the latter."""
     await cluster.start(3)
-    liar = cluster.add_member(roles)
-    await cluster.world.start(liar.name)
+    attacker = cluster.add_member(roles)
+    await cluster.world.start(attacker.name)
     await cluster.world.expect_eventually(
-        "the liar is a member", lambda: cluster.states(liar.name) == {"alive"}, within_s=30.0
+        "the liar is a member", lambda: cluster.states(attacker.name) == {"alive"}, within_s=30.0
     )
-    on_ring = [liar.name] if "scheduler" in roles else []
-    await cluster.until_on_ring([*cluster.honest, *on_ring])
-    return liar
+    on_ring = [attacker.name] if "scheduler" in roles else []
+    await cluster.wait_for_ring([*cluster.honest, *on_ring])
+    return attacker
 
 
-def seen(cluster: Governed, name: str, by: str = "n1") -> Member:
+def get_member(cluster: AttackScenario, name: str, by: str = "n1") -> Member:
     member = cluster.world.node(by).services.membership.get_member(cluster.node_id(name))
     assert member is not None
     return member
 
 
-def accusation_of(
-    liar: SimMachine, victim: Member, verdict: Verdict, accuser: bytes = b""
+def make_accusation(
+    attacker: SimMachine, victim: Member, verdict: Verdict, accuser: bytes = b""
 ) -> SyncPush:
     made = sign_accusation(
-        liar.identity, liar.cluster.cluster_id, victim.node_id, victim.incarnation, verdict
+        attacker.identity, attacker.cluster.cluster_id, victim.node_id, victim.incarnation, verdict
     )
     if accuser:
         made = structs.replace(made, accuser=accuser)
@@ -74,11 +76,13 @@ def accusation_of(
 
 @pytest.mark.parametrize("verdict", ["suspect", "dead"])
 def test_repeated_accusations_from_one_member_do_not_kill_node(verdict: Verdict) -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_liar(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_attacker(cluster)
         states: set[str] = set()
         for _ in range(30):
-            await cluster.tell(liar.name, accusation_of(liar, seen(cluster, "n0"), verdict))
+            await cluster.notify(
+                attacker.name, make_accusation(attacker, get_member(cluster, "n0"), verdict)
+            )
             for _ in range(5):
                 await trio.sleep(0.1)
                 states |= cluster.states("n0")
@@ -86,43 +90,47 @@ def test_repeated_accusations_from_one_member_do_not_kill_node(verdict: Verdict)
         assert "dead" not in states
         assert cluster.states("n0") == {"alive"}
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_accusation_with_forged_accuser_is_rejected() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_liar(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_attacker(cluster)
         for other in ("n1", "n2"):
-            push = accusation_of(liar, seen(cluster, "n0"), "dead", cluster.node_id(other))
-            await cluster.tell(liar.name, push)
+            push = make_accusation(
+                attacker, get_member(cluster, "n0"), "dead", cluster.node_id(other)
+            )
+            await cluster.notify(attacker.name, push)
         await trio.sleep(2.0)
         assert cluster.metric("gossip_invalid_signatures") >= 2
         assert cluster.states("n0") == {"alive"}
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_member_cannot_change_address_of_other_member() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_liar(cluster)
-        victim = seen(cluster, "n0")
-        profile = MemberProfile(liar.cluster.cluster_id, "n0", Address(liar.ip, 9), victim.roles)
-        newer = profile.sign_record(liar.identity, victim.incarnation + 1, "active").record
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_attacker(cluster)
+        victim = get_member(cluster, "n0")
+        profile = MemberProfile(
+            attacker.cluster.cluster_id, "n0", Address(attacker.ip, 9), victim.roles
+        )
+        newer = profile.sign_record(attacker.identity, victim.incarnation + 1, "active").record
         records = (
             Signed(newer.payload, victim.public_key, newer.signature),
             Signed(newer.payload, victim.public_key, victim.record.signature),
             victim.record,
         )
-        await cluster.tell(liar.name, SyncPush(records=records, accusations=()))
+        await cluster.notify(attacker.name, SyncPush(records=records, accusations=()))
         await trio.sleep(2.0)
-        assert {seen(cluster, "n0", by).address for by in cluster.honest} == {victim.address}
+        assert {get_member(cluster, "n0", by).address for by in cluster.honest} == {victim.address}
         assert cluster.states("n0") == {"alive"}
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_stolen_credentials_are_useless_without_private_key() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         thief = cluster.add_member(None)
         thief.credentials = cluster.world.machines["n0"].credentials
@@ -131,14 +139,14 @@ def test_stolen_credentials_are_useless_without_private_key() -> None:
         assert cluster.states(thief.name) == {"unknown"}
         assert cluster.metric("handshake_failures", error="other_cluster") > 0
 
-    governed(test)
+    run_scenario(test)
 
 
 # Ring membership
 
 
 def test_nodes_admitted_as_peers_cannot_join_ring() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         minted = [cluster.add_member(("peer",)) for _ in range(3)]
         for machine in minted:
@@ -149,13 +157,13 @@ def test_nodes_admitted_as_peers_cannot_join_ring() -> None:
             within_s=30.0,
         )
         await trio.sleep(20.0)
-        await cluster.until_on_ring(cluster.honest)
+        await cluster.wait_for_ring(cluster.honest)
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_unadmitted_node_cannot_join() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         stranger = cluster.add_member(None)
         await cluster.world.start(stranger.name)
@@ -163,53 +171,53 @@ def test_unadmitted_node_cannot_join() -> None:
         assert cluster.states(stranger.name) == {"unknown"}
         assert cluster.metric("handshake_failures", error="other_cluster") > 0
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_peer_cannot_send_paxos_proposals() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_liar(cluster, ("peer",))
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_attacker(cluster, ("peer",))
         await cluster.world.import_content("n0", CID, SIZE)
-        record = await genuine_record(cluster)
+        record = await read_manifest(cluster)
         ring = cluster.world.node("n0").services.records.ring
         proposal = Proposal(record.task_id, 1, b"")
         message = PaxosAcceptRequest(ring=ring, ballot=NO_BALLOT, proposals=(proposal,))
-        answer = await cluster.ask(liar.name, "n0", message, PaxosResponse)
-        assert isinstance(answer, NotPermitted)
+        response = await cluster.request(attacker.name, "n0", message, PaxosResponse)
+        assert isinstance(response, NotPermitted)
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_accusations_from_unadmitted_keys_are_ignored() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_liar(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_attacker(cluster)
         minted = [Identity(bytes([number]) * 32) for number in range(1, 6)]
         profile = MemberProfile(
-            liar.cluster.cluster_id, "x", Address(liar.ip, 9), frozenset(("peer",))
+            attacker.cluster.cluster_id, "x", Address(attacker.ip, 9), frozenset(("peer",))
         )
         records = tuple(profile.sign_record(each, 1, "active").record for each in minted)
         states: set[str] = set()
         for _ in range(20):
-            victim = seen(cluster, "n0")
+            victim = get_member(cluster, "n0")
             accusations = tuple(
                 sign_accusation(
-                    each, liar.cluster.cluster_id, victim.node_id, victim.incarnation, "dead"
+                    each, attacker.cluster.cluster_id, victim.node_id, victim.incarnation, "dead"
                 )
                 for each in minted
             )
-            await cluster.tell(liar.name, SyncPush(records=records, accusations=accusations))
+            await cluster.notify(attacker.name, SyncPush(records=records, accusations=accusations))
             await trio.sleep(0.2)
             states |= cluster.states("n0")
         assert states == {"alive"}
         assert cluster.metric("members_unauthorized") > 0
 
-    governed(test)
+    run_scenario(test)
 
 
 # Tasks published by other members
 
 
-async def genuine_record(cluster: Governed) -> SignedManifest:
+async def read_manifest(cluster: AttackScenario) -> SignedManifest:
     record = await cluster.world.run_on(
         "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
@@ -219,79 +227,87 @@ async def genuine_record(cluster: Governed) -> SignedManifest:
 
 
 def test_member_cannot_overwrite_task_of_other_publisher() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_liar(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_attacker(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
-        genuine = await genuine_record(cluster)
+        genuine = await read_manifest(cluster)
         for generation in (genuine.manifest.generation, genuine.manifest.generation + 1):
             other = structs.replace(
                 genuine.manifest, generation=generation, digest="blake3:" + "0" * 64
             )
-            mine = sign_manifest(other, liar.identity).signed
+            mine = sign_manifest(other, attacker.identity).signed
             for honest in cluster.honest:
-                assert await refusal(cluster, liar, honest, manifest=mine) == "conflict"
-        assert (await genuine_record(cluster)).hash == genuine.hash
+                assert (
+                    await try_record_change(cluster, attacker, honest, manifest=mine) == "conflict"
+                )
+        assert (await read_manifest(cluster)).hash == genuine.hash
         await cluster.world.export("n2", CID)
 
-    governed(test)
+    run_scenario(test)
 
 
-async def refusal(cluster: Governed, liar: SimMachine, scheduler: str, **change: Any) -> str:
+async def try_record_change(
+    cluster: AttackScenario, attacker: SimMachine, scheduler: str, **change: Any
+) -> str:
     """Send a malicious record change to a scheduler and return the error code."""
     wanted = RecordChange(task_id=derive_task_id(CID, ""), write_id=b"the liar", **change)
     request = WriteRecordsRequest(changes=(wanted,))
-    answer = await cluster.ask(liar.name, scheduler, request, WriteRecordsResponse)
-    if isinstance(answer, GossipcacheError):
-        return answer.code
-    assert isinstance(answer, WriteRecordsResponse)
-    return answer.results[0].code
+    response = await cluster.request(attacker.name, scheduler, request, WriteRecordsResponse)
+    if isinstance(response, GossipcacheError):
+        return response.code
+    assert isinstance(response, WriteRecordsResponse)
+    return response.results[0].code
 
 
-def tombstones(
-    genuine: SignedManifest, liar: SimMachine, numbers: tuple[int, ...]
+def forge_tombstones(
+    genuine: SignedManifest, attacker: SimMachine, numbers: tuple[int, ...]
 ) -> list[SignedTombstone]:
     """Return malicious tombstones for the genuine and a re-signed manifest, per policy number."""
-    own = sign_manifest(genuine.manifest, liar.identity)
+    own = sign_manifest(genuine.manifest, attacker.identity)
     return [
-        sign_tombstone(dead, liar.identity, policy_number=number, deleted_at=0)
+        sign_tombstone(dead, attacker.identity, policy_number=number, deleted_at=0)
         for dead in (genuine, own)
         for number in numbers
     ]
 
 
-async def try_to_delete(cluster: Governed, liar: SimMachine, numbers: tuple[int, ...]) -> None:
+async def try_to_delete(
+    cluster: AttackScenario, attacker: SimMachine, numbers: tuple[int, ...]
+) -> None:
     """Send malicious tombstones to record replicas and holders by every available route."""
-    for stone in tombstones(await genuine_record(cluster), liar, numbers):
-        drop = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
+    for tombstone in forge_tombstones(await read_manifest(cluster), attacker, numbers):
+        drop = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
         for honest in cluster.honest:
-            assert await refusal(cluster, liar, honest, tombstone=stone.signed)
-            await cluster.ask(liar.name, honest, drop, DeleteCopyResponse)
+            assert await try_record_change(cluster, attacker, honest, tombstone=tombstone.signed)
+            await cluster.request(attacker.name, honest, drop, DeleteCopyResponse)
     held = cluster.world.node("n0").list_tasks()
     assert [task.cid for task in held] == [CID]
 
 
-async def still_there(cluster: Governed, liar: SimMachine) -> None:
+async def assert_task_intact(cluster: AttackScenario, attacker: SimMachine) -> None:
     """Assert that the task is intact and that the malicious member cannot delete it."""
-    assert (await genuine_record(cluster)).publisher == cluster.node_id("n0")
+    assert (await read_manifest(cluster)).publisher == cluster.node_id("n0")
     with pytest.raises(NotPermitted):
-        await cluster.world.run_on(liar.name, lambda node: node.delete(make_delete_request(CID)))
+        await cluster.world.run_on(
+            attacker.name, lambda node: node.delete(make_delete_request(CID))
+        )
     await cluster.world.export("n2", CID)
 
 
 @pytest.mark.parametrize("roles", [("peer",), SCHEDULER])
 def test_publisher_policy_prevents_deletion_by_other_members(roles: tuple[Role, ...]) -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_liar(cluster, roles)
-        await cluster.decide("n0", write="publisher")
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_attacker(cluster, roles)
+        await cluster.amend_policy("n0", write="publisher")
         await cluster.world.import_content("n0", CID, SIZE)
         await cluster.world.expect_eventually(
             "the liar has heard of it",
-            lambda: cluster.world.node(liar.name).cluster_policy().write == "publisher",
+            lambda: cluster.world.node(attacker.name).cluster_policy().write == "publisher",
             within_s=30.0,
         )
         # Number 1 pretends not to know the new policy, and 7 claims a policy that does not exist.
-        await try_to_delete(cluster, liar, (0, 1, 2, 7))
-        await still_there(cluster, liar)
+        await try_to_delete(cluster, attacker, (0, 1, 2, 7))
+        await assert_task_intact(cluster, attacker)
         await cluster.world.run_on("n0", lambda node: node.delete(make_delete_request(CID)))
 
-    governed(test)
+    run_scenario(test)

@@ -27,45 +27,45 @@ from gossipcache.protocol.messages.records import (
 from gossipcache.protocol.policy import amend_policy, initial_policy, sign_policy
 from sim.cluster.machine import SimMachine
 from tests.node.harness import make_delete_request
-from tests.security.governed import CID, SIZE, Governed, governed
+from tests.security.governed import CID, SIZE, AttackScenario, run_scenario
 
 
-async def with_fourth(cluster: Governed) -> SimMachine:
+async def start_with_untrusted_scheduler(cluster: AttackScenario) -> SimMachine:
     """Start four schedulers and return the last, which no longer counts as honest."""
     await cluster.start(4)
     fourth = cluster.world.machines[cluster.honest.pop()]
     return fourth
 
 
-async def restarted(cluster: Governed, name: str) -> None:
+async def restart(cluster: AttackScenario, name: str) -> None:
     await cluster.world.kill(name)
     await cluster.world.start(name)
 
 
 def test_revocation_is_immediate_and_permanent() -> None:
-    async def test(cluster: Governed) -> None:
-        fourth = await with_fourth(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        fourth = await start_with_untrusted_scheduler(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
         await cluster.world.export(fourth.name, CID)  # Opens connections to the other nodes.
-        await cluster.decide("n0", revoked_nodes=[fourth.identity.node_id])
+        await cluster.amend_policy("n0", revoked_nodes=[fourth.identity.node_id])
         assert cluster.states(fourth.name) == {"unknown"}
         assert cluster.metric("connections_revoked") > 0
-        await cluster.until_on_ring(["n0", "n1", "n2"])
-        await restarted(cluster, fourth.name)  # Its disk is intact.
+        await cluster.wait_for_ring(["n0", "n1", "n2"])
+        await restart(cluster, fourth.name)  # Its disk is intact.
         await trio.sleep(30.0)
         assert cluster.states(fourth.name) == {"unknown"}
         # The policy survives a restart of every node.
         for name in ("n0", "n1", "n2"):
-            await restarted(cluster, name)
-        await cluster.until_on_ring(["n0", "n1", "n2"])
-        assert cluster.numbers() == {2}
+            await restart(cluster, name)
+        await cluster.wait_for_ring(["n0", "n1", "n2"])
+        assert cluster.policy_numbers() == {2}
         assert cluster.states(fourth.name) == {"unknown"}
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_revoking_invite_removes_its_nodes() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         invited = [cluster.add_member(("peer",)) for _ in range(2)]
         for machine in invited:
@@ -77,14 +77,14 @@ def test_revoking_invite_removes_its_nodes() -> None:
             lambda: all(cluster.states(machine.name) == {"alive"} for machine in invited),
             within_s=30.0,
         )
-        await cluster.decide("n0", revoked_invites=[b"12345"])
+        await cluster.amend_policy("n0", revoked_invites=[b"12345"])
         assert [cluster.states(machine.name) for machine in invited] == [{"unknown"}] * 2
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_unlisted_node_can_be_revoked_by_id() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         # Never started, like a machine that has been off for days.
         stolen = cluster.add_member(("peer",))
@@ -95,12 +95,12 @@ def test_unlisted_node_can_be_revoked_by_id() -> None:
         await trio.sleep(30.0)
         assert cluster.states(stolen.name) == {"unknown"}
 
-    governed(test)
+    run_scenario(test)
 
 
 @pytest.mark.parametrize("is_listed", [True, False])
 def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name(is_listed: bool) -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(1)
         target = cluster.add_member(("peer",))
         target_id = target.identity.node_id.hex()
@@ -114,11 +114,11 @@ def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name(is_listed: 
 
         assert view.revoked_nodes == (target_id,)
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_revoke_applies_to_both_node_and_invite_with_same_name() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         peer = cluster.world.add_machine(admitted=("peer",), name="0123456789")
         await cluster.world.start(peer.name)
@@ -129,11 +129,11 @@ def test_revoke_applies_to_both_node_and_invite_with_same_name() -> None:
         assert view.closed_invites == (peer.config.name,)
         assert view.revoked_nodes == (peer.identity.node_id.hex(),)
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_concurrent_revocations_are_both_applied() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         first, second = b"1" * 16, b"2" * 16
         async with trio.open_nursery() as nursery:
@@ -146,51 +146,51 @@ def test_concurrent_revocations_are_both_applied() -> None:
 
         await cluster.world.expect_eventually("all know both", both_are_known, within_s=30.0)
 
-    governed(test)
+    run_scenario(test)
 
 
-async def _revoke(cluster: Governed, on: str, node: bytes) -> None:
-    decisions = cluster.world.node(on).services.policy
-    await cluster.world.run_on(on, lambda _node: decisions.amend_policy(revoked_nodes=[node]))
+async def _revoke(cluster: AttackScenario, on: str, node: bytes) -> None:
+    policy_service = cluster.world.node(on).services.policy
+    await cluster.world.run_on(on, lambda _node: policy_service.amend_policy(revoked_nodes=[node]))
 
 
 def test_forged_and_replayed_policies_are_ignored() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_fourth(cluster)
-        old = await cluster.decide("n0", write="publisher")
-        await cluster.decide("n0", admission="closed")
-        made_up = structs.replace(initial_policy(liar.cluster.cluster_id, "anyone"), number=9)
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_untrusted_scheduler(cluster)
+        old = await cluster.amend_policy("n0", write="publisher")
+        await cluster.amend_policy("n0", admission="closed")
+        made_up = structs.replace(initial_policy(attacker.cluster.cluster_id, "anyone"), number=9)
         own = PolicyUpdate(
-            signing_keys=old.signing_keys, policy=sign_policy(made_up, liar.identity)
+            signing_keys=old.signing_keys, policy=sign_policy(made_up, attacker.identity)
         )
-        await cluster.tell(liar.name, own)
-        await cluster.tell(liar.name, old)
+        await cluster.notify(attacker.name, own)
+        await cluster.notify(attacker.name, old)
         await trio.sleep(5.0)
         assert cluster.metric("policy_invalid_signatures") == len(cluster.honest)
-        assert cluster.numbers() == {3}
+        assert cluster.policy_numbers() == {3}
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_peer_cannot_change_policy_invite_or_fetch_signing_key() -> None:
-    async def test(cluster: Governed) -> None:
-        peer = await with_peer(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        peer = await start_with_peer(cluster)
         with pytest.raises(NotPermitted, match="not a scheduler"):
             await cluster.world.run_on(
                 peer.name, lambda node: node.change_cluster_policy(write="publisher")
             )
         with pytest.raises(NotPermitted, match="not a scheduler"):
             await cluster.world.run_on(peer.name, lambda node: node.invite(None, None))
-        answer = await cluster.ask(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
-        assert isinstance(answer, NotPermitted)
+        response = await cluster.request(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
+        assert isinstance(response, NotPermitted)
 
-    governed(test)
+    run_scenario(test)
 
 
 # Record replicas with a stale policy
 
 
-async def with_peer(cluster: Governed) -> SimMachine:
+async def start_with_peer(cluster: AttackScenario) -> SimMachine:
     """Start three honest schedulers and a malicious peer, and return the peer."""
     await cluster.start(3)
     peer = cluster.add_member(("peer",))
@@ -201,20 +201,22 @@ async def with_peer(cluster: Governed) -> SimMachine:
     return peer
 
 
-async def deletion(cluster: Governed, liar: SimMachine, number: int) -> WriteRecordsRequest:
+async def make_tombstone_write(
+    cluster: AttackScenario, attacker: SimMachine, number: int
+) -> WriteRecordsRequest:
     record = await cluster.world.run_on(
         "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
     assert record is not None
     assert record.manifest is not None
-    stone = sign_tombstone(record.manifest, liar.identity, policy_number=number, deleted_at=0)
+    stone = sign_tombstone(record.manifest, attacker.identity, policy_number=number, deleted_at=0)
     change = RecordChange(task_id=stone.task_id, write_id=b"the liar", tombstone=stone.signed)
     return WriteRecordsRequest(changes=(change,))
 
 
 def test_stale_replica_fetches_policy_before_authorizing_deletion() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_peer(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_peer(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
         trust = cluster.world.node("n0").services.policy.trust
         assert trust.policy is not None
@@ -222,38 +224,38 @@ def test_stale_replica_fetches_policy_before_authorizing_deletion() -> None:
         policy = sign_policy(amend_policy(trust.policy, write="publisher"), signing_key)
         for ahead in ("n0", "n1"):  # They have not propagated the policy yet.
             cluster.world.node(ahead).services.policy.trust.apply_update(None, policy)
-        assert cluster.numbers() == {1, 2}
-        write = await deletion(cluster, liar, 2)
-        answer = await cluster.ask(liar.name, "n2", write, WriteRecordsResponse)
-        assert isinstance(answer, WriteRecordsResponse)
-        assert answer.results[0].code == "not_permitted"
-        assert cluster.numbers() == {2}
+        assert cluster.policy_numbers() == {1, 2}
+        write = await make_tombstone_write(cluster, attacker, 2)
+        response = await cluster.request(attacker.name, "n2", write, WriteRecordsResponse)
+        assert isinstance(response, WriteRecordsResponse)
+        assert response.results[0].code == "not_permitted"
+        assert cluster.policy_numbers() == {2}
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_deletion_under_unknown_policy_is_deferred() -> None:
-    async def test(cluster: Governed) -> None:
-        liar = await with_peer(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        attacker = await start_with_peer(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
-        write = await deletion(cluster, liar, 7)
+        write = await make_tombstone_write(cluster, attacker, 7)
         for honest in cluster.honest:
-            answer = await cluster.ask(liar.name, honest, write, WriteRecordsResponse)
-            assert isinstance(answer, NotReady)
+            response = await cluster.request(attacker.name, honest, write, WriteRecordsResponse)
+            assert isinstance(response, NotReady)
         await cluster.world.export("n1", CID)
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_deletion_under_earlier_policy_remains_valid() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(4)
         await cluster.world.import_content("n0", CID, SIZE)
         await cluster.world.export("n3", CID)
         await cluster.world.kill("n3")
         await cluster.world.run_on("n1", lambda node: node.delete(make_delete_request(CID)))
         cluster.honest.remove("n3")
-        await cluster.decide("n0", write="publisher")
+        await cluster.amend_policy("n0", write="publisher")
         await cluster.world.start("n3")
         cluster.honest.append("n3")
         await cluster.world.expect_eventually(
@@ -262,45 +264,49 @@ def test_deletion_under_earlier_policy_remains_valid() -> None:
             within_s=60.0,
         )
 
-    governed(test)
+    run_scenario(test)
 
 
 # Signing key rotation
 
 
-async def _recover(cluster: Governed, on: str, without: Sequence[NodeId] = ()) -> tuple[int, int]:
-    decisions = cluster.world.node(on).services.policy
-    assert decisions.trust.keys is not None
+async def _recover(
+    cluster: AttackScenario, on: str, without: Sequence[NodeId] = ()
+) -> tuple[int, int]:
+    policy_service = cluster.world.node(on).services.policy
+    assert policy_service.trust.keys is not None
     root = cluster.world.authority.root_key
-    new = rotate_signing_key(root.seed, b"n" * 32, decisions.trust.keys)
-    return await cluster.world.run_on(on, lambda _node: decisions.rotate_signing_key(new, without))
+    new = rotate_signing_key(root.seed, b"n" * 32, policy_service.trust.keys)
+    return await cluster.world.run_on(
+        on, lambda _node: policy_service.rotate_signing_key(new, without)
+    )
 
 
 def test_rotation_excludes_nodes_admitted_with_stolen_key() -> None:
     """The thief uses the old key to admit its own nodes before and during the rotation."""
 
-    async def test(cluster: Governed) -> None:
-        thief = await with_fourth(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        thief = await start_with_untrusted_scheduler(cluster)
         late = cluster.add_member()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.world.start, late.name)
             done = await _recover(cluster, "n0", [thief.identity.node_id])
         assert done == (3, 3)
-        await cluster.until_on_ring(["n0", "n1", "n2"])
-        await restarted(cluster, late.name)
+        await cluster.wait_for_ring(["n0", "n1", "n2"])
+        await restart(cluster, late.name)
         await trio.sleep(30.0)
         assert cluster.states(thief.name) == cluster.states(late.name) == {"unknown"}
         # The remaining schedulers can sign with the new key.
-        await cluster.decide("n2", write="publisher")
+        await cluster.amend_policy("n2", write="publisher")
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_node_offline_during_rotation_can_be_readmitted() -> None:
-    async def test(cluster: Governed) -> None:
-        away = await with_fourth(cluster)
+    async def test(cluster: AttackScenario) -> None:
+        away = await start_with_untrusted_scheduler(cluster)
         await cluster.world.kill(away.name)
-        await cluster.until_on_ring(["n0", "n1", "n2"])
+        await cluster.wait_for_ring(["n0", "n1", "n2"])
         assert await _recover(cluster, "n1") == (3, 3)
         await cluster.world.start(away.name)
         await trio.sleep(20.0)
@@ -313,6 +319,6 @@ def test_node_offline_during_rotation_can_be_readmitted() -> None:
         cluster.world.wipe_disk(away.name)
         away.credentials = present._replace(admission=admission)
         await cluster.world.start(away.name)
-        await cluster.until_on_ring(["n0", "n1", "n2", away.name])
+        await cluster.wait_for_ring(["n0", "n1", "n2", away.name])
 
-    governed(test)
+    run_scenario(test)

@@ -14,12 +14,12 @@ from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named
 from tests.node.harness import SimCluster, run_in_cluster
 from tests.schedule.fixtures import SchedulerHarness, make_entry
-from tests.security.governed import Governed, governed
-from tests.security.test_bad_members import accusation_of, seen
+from tests.security.governed import AttackScenario, run_scenario
+from tests.security.test_bad_members import get_member, make_accusation
 
 
 def test_sybil_accusations_do_not_kill_node() -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
         keys = [cluster.add_member(("peer",)) for _ in range(2)]
         for key in keys:
@@ -32,14 +32,14 @@ def test_sybil_accusations_do_not_kill_node() -> None:
         )
         states: set[str] = set()
         for _ in range(10):
-            victim = seen(cluster, "n0")
+            victim = get_member(cluster, "n0")
             for key in keys:
-                await cluster.tell(key.name, accusation_of(key, victim, "dead"), ["n1", "n2"])
+                await cluster.notify(key.name, make_accusation(key, victim, "dead"), ["n1", "n2"])
             await trio.sleep(0.1)
             states |= cluster.states("n0")
         assert "dead" not in states
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_fake_holders_do_not_hide_publisher() -> None:
@@ -62,11 +62,11 @@ def test_fake_holders_do_not_hide_publisher() -> None:
 
 def test_announcement_flood_leaves_capacity_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 20)
-    replica, honest, liar = SchedulerHarness(), identity(1), identity(2)
+    replica, honest, attacker = SchedulerHarness(), identity(1), identity(2)
     tasks = [make_entry(manifest_named(str(number))) for number in range(30)]
-    assert len(replica.announce(liar, *tasks).refused) == 10
+    assert len(replica.announce(attacker, *tasks).refused) == 10
     assert len(replica.announce(honest, *tasks).refused) == 20
-    replica.scheduler.on_member_down(liar.node_id, replica.now)
+    replica.scheduler.on_member_down(attacker.node_id, replica.now)
     assert len(replica.announce(honest, *tasks).refused) == 10
 
 

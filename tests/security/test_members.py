@@ -22,34 +22,36 @@ from gossipcache.protocol.messages.schedule import (
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.signing import sign_announcement
 from tests.e2e.cluster import LIMIT_S
-from tests.security.attacker import join, linked, member_record
+from tests.security.attacker import connect_as, join, member_record
 from tests.security.conftest import Target
 
 TASK = derive_task_id("precious", "")
 HOSTS = ["", "\0", "127.0.0.1\0", "..", "x" * 45, "é" * 20, "nonexistent.invalid", "fe80::1%lo"]
 
 
-def key(number: int) -> Identity:
+def make_identity(number: int) -> Identity:
     return Identity(number.to_bytes(32, "big"))
 
 
-def announce(holder: Identity, replica: NodeId, *held: AnnouncedTask) -> AnnounceRequest:
+def make_announcement(holder: Identity, replica: NodeId, *held: AnnouncedTask) -> AnnounceRequest:
     batch = AnnounceBatch(held=held, withdrawn=(TASK,))
     return sign_announcement(batch, holder, cluster_id=LOOPBACK_CLUSTER.cluster_id, replica=replica)
 
 
 @pytest.mark.parametrize("host", HOSTS)
 def test_member_record_with_invalid_address_is_rejected(target: Target, host: str) -> None:
-    liar = key(1)
-    record = member_record(liar, Address(host, 1))
+    attacker = make_identity(1)
+    record = member_record(attacker, Address(host, 1))
     before = target.victim.metric("gossip_invalid_signatures")
 
     async def push() -> None:
-        async with linked(liar, target.victim) as (pool, victim):
+        async with connect_as(attacker, target.victim) as (pool, victim):
             await pool.notify(victim, SyncPush(records=(record,), accusations=()))
             # Messages on one connection are handled in order, so this acts as a barrier.
             with pytest.raises(NotReady):
-                await pool.request(victim, announce(liar, victim), AnnounceResponse, 5.0)
+                await pool.request(
+                    victim, make_announcement(attacker, victim), AnnounceResponse, 5.0
+                )
 
     trio.run(push)
     assert target.victim.metric("gossip_invalid_signatures") == before + 1
@@ -57,16 +59,18 @@ def test_member_record_with_invalid_address_is_rejected(target: Target, host: st
 
 
 def test_member_name_with_control_characters_is_rejected(target: Target) -> None:
-    liar = key(2)
+    attacker = make_identity(2)
     before = target.victim.metric("gossip_invalid_signatures")
     names = ("\x1b[2J", "two\nlines", "\u202e")
-    records = tuple(member_record(liar, Address("127.0.0.1", 9), name) for name in names)
+    records = tuple(member_record(attacker, Address("127.0.0.1", 9), name) for name in names)
 
     async def push() -> None:
-        async with linked(liar, target.victim) as (pool, victim):
+        async with connect_as(attacker, target.victim) as (pool, victim):
             await pool.notify(victim, SyncPush(records=records, accusations=()))
             with pytest.raises(NotReady):
-                await pool.request(victim, announce(liar, victim), AnnounceResponse, 5.0)
+                await pool.request(
+                    victim, make_announcement(attacker, victim), AnnounceResponse, 5.0
+                )
 
     trio.run(push)
     assert target.victim.metric("gossip_invalid_signatures") == before + 3
@@ -74,25 +78,25 @@ def test_member_name_with_control_characters_is_rejected(target: Target) -> None
 
 
 def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
-    liar = key(3)
+    attacker = make_identity(3)
 
     async def attack() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as mute:
             mute.bind(("127.0.0.1", 0))
-            async with linked(liar, target.victim) as (pool, victim):
-                await join(pool, victim, liar, Address(*mute.getsockname()))
+            async with connect_as(attacker, target.victim) as (pool, victim):
+                await join(pool, victim, attacker, Address(*mute.getsockname()))
                 for held in (
                     AnnouncedTask(TASK, bytes(32), 1, 1),
                     AnnouncedTask(TASK, bytes(32), 9, 1),
                 ):
-                    message = announce(liar, victim, held, held)
+                    message = make_announcement(attacker, victim, held, held)
                     await pool.request(victim, message, AnnounceResponse, LIMIT_S)
                 beat = HeartbeatRequest(entries=2**62, set_digest=bytes(16))
                 assert (await pool.request(victim, beat, HeartbeatResponse, LIMIT_S)).resync
 
     trio.run(attack)
     holders = {holder["node"] for holder in target.friend.stat("precious")["holders"]}
-    assert liar.node_id.hex() not in holders
+    assert attacker.node_id.hex() not in holders
 
 
 def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
@@ -100,9 +104,11 @@ def test_replica_rejects_announcement_when_another_node_signed_it(target: Target
     before = target.victim.metric("announcement_invalid_signatures")
 
     async def relay() -> None:
-        async with linked(key(4), target.victim) as (pool, victim):
+        async with connect_as(make_identity(4), target.victim) as (pool, victim):
             with pytest.raises(IntegrityError):
-                await pool.request(victim, announce(holder, victim), AnnounceResponse, LIMIT_S)
+                await pool.request(
+                    victim, make_announcement(holder, victim), AnnounceResponse, LIMIT_S
+                )
 
     trio.run(relay)
     assert target.victim.metric("announcement_invalid_signatures") == before + 1

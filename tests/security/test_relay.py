@@ -32,11 +32,11 @@ MARK = "what nobody else may read"
 Wrap = Callable[[ByteStream, Side], Awaitable[ByteStream]]
 
 
-async def unchanged(stream: ByteStream, _side: Side) -> ByteStream:
+async def passthrough(stream: ByteStream, _side: Side) -> ByteStream:
     return stream
 
 
-def own_certificate(credentials: Credentials) -> Wrap:
+def terminate_tls(credentials: Credentials) -> Wrap:
     """Return a wrapper that terminates TLS on both sides with the attacker's certificate."""
     tls = make_tls(ATTACKER, credentials)
 
@@ -49,7 +49,7 @@ def own_certificate(credentials: Credentials) -> Wrap:
 
 
 @asynccontextmanager
-async def between(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator[bytearray]:
+async def intercept(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator[bytearray]:
     """Route `victim`'s connection to `target` through the attacker and yield the traffic."""
     seen = bytearray()
     port = await TrioNetwork().bind(LOCALHOST)
@@ -84,7 +84,7 @@ async def between(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator
 
 async def test_passive_eavesdropper_sees_no_plaintext() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
-    async with run_nodes(victim, target), between(victim, target, unchanged) as seen:
+    async with run_nodes(victim, target), intercept(victim, target, passthrough) as seen:
         assert await victim.echo(target, MARK) == MARK.upper()
     assert len(seen) > len(MARK)
     for plain in (MARK.encode(), MARK.upper().encode(), CLUSTER.cluster_id):
@@ -93,8 +93,8 @@ async def test_passive_eavesdropper_sees_no_plaintext() -> None:
 
 async def test_relay_from_other_cluster_is_refused() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
-    wrap = own_certificate(FakeCluster("another").credentials(ATTACKER))
-    async with run_nodes(victim, target), between(victim, target, wrap):
+    wrap = terminate_tls(FakeCluster("another").credentials(ATTACKER))
+    async with run_nodes(victim, target), intercept(victim, target, wrap):
         with pytest.raises(ClusterMismatch):
             await victim.echo(target, MARK)
     assert target.received == []
@@ -103,8 +103,8 @@ async def test_relay_from_other_cluster_is_refused() -> None:
 async def test_member_cannot_impersonate_other_member() -> None:
     """The attacker has a valid certificate and controls the target's address."""
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
-    wrap = own_certificate(CLUSTER.credentials(ATTACKER))
-    async with run_nodes(victim, target), between(victim, target, wrap):
+    wrap = terminate_tls(CLUSTER.credentials(ATTACKER))
+    async with run_nodes(victim, target), intercept(victim, target, wrap):
         with pytest.raises(NodeUnreachable, match="different node"):
             await victim.echo(target, MARK)
     assert target.received == []

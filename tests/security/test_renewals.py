@@ -15,7 +15,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from tests.node.harness import SimCluster, run_in_cluster
-from tests.security.governed import CID, SIZE, Governed, governed
+from tests.security.governed import CID, SIZE, AttackScenario, run_scenario
 
 TASK_ID = derive_task_id(CID, "")
 
@@ -31,7 +31,7 @@ async def read_manifest(world: SimCluster) -> Manifest:
 def test_scheduler_refuses_renewal_when_it_reduces_ttl_or_copies(
     expires_at: int | None, copies: int
 ) -> None:
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
         peer = cluster.add_member(("peer",))
@@ -46,14 +46,14 @@ def test_scheduler_refuses_renewal_when_it_reduces_ttl_or_copies(
         signed = peer.identity.sign(RENEWAL_DOMAIN, encode(renewal))
         change = RecordChange(task_id=TASK_ID, write_id=bytes(8), renewal=signed)
         request = WriteRecordsRequest(changes=(change,))
-        response = await cluster.ask(peer.name, "n0", request, WriteRecordsResponse)
+        response = await cluster.request(peer.name, "n0", request, WriteRecordsResponse)
 
         assert isinstance(response, WriteRecordsResponse)
         assert response.results[0].code == Conflict.code
         manifest = await read_manifest(world)
         assert (manifest.expires_at, manifest.copies) == (None, 2)
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_concurrent_imports_keep_longest_ttl_and_most_copies() -> None:

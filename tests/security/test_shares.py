@@ -15,13 +15,13 @@ from gossipcache.node.content.replication import bring
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
 from tests.node.harness import PIECE_BYTES, query
-from tests.security.governed import Governed, governed
+from tests.security.governed import AttackScenario, run_scenario
 
 SIZE = 2 * PIECE_BYTES
 QUOTA = StoreConfig(quota_bytes=16 * SIZE)
 
 
-async def with_peers(cluster: Governed, count: int) -> tuple[str, list[str]]:
+async def start_with_peers(cluster: AttackScenario, count: int) -> tuple[str, list[str]]:
     """Start a scheduler with capacity for 16 tasks, and `count` peers from one invite."""
     await cluster.start(3)
     small = cluster.world.add_machine(store=QUOTA).name
@@ -31,7 +31,9 @@ async def with_peers(cluster: Governed, count: int) -> tuple[str, list[str]]:
     return small, peers
 
 
-async def give(cluster: Governed, peer: str, target: str, count: int, size: int = SIZE) -> int:
+async def replicate_tasks(
+    cluster: AttackScenario, peer: str, target: str, count: int, size: int = SIZE
+) -> int:
     """Replicate `count` new tasks from `peer` to `target` and delete the peer's copies.
 
     Returns the number of the peer's tasks that `target` then stores.
@@ -48,97 +50,97 @@ async def give(cluster: Governed, peer: str, target: str, count: int, size: int 
         cid = f"{number} of {peer}"
         await cluster.world.import_content(peer, cid, size, replace=True)
         await cluster.world.run_on(peer, partial(push, cid))
-    return kept(cluster, target, peer)
+    return count_tasks_from(cluster, target, peer)
 
 
-def kept(cluster: Governed, node: str, publisher: str) -> int:
+def count_tasks_from(cluster: AttackScenario, node: str, publisher: str) -> int:
     tasks = cluster.world.node(node).services.store.tasks()
     return sum(one.signed.publisher == cluster.node_id(publisher) for one in tasks)
 
 
 def test_local_imports_evict_peer_copies_over_quota() -> None:
-    async def test(cluster: Governed) -> None:
-        small, (peer,) = await with_peers(cluster, 1)
-        assert await give(cluster, peer, small, 20) == 16
+    async def test(cluster: AttackScenario) -> None:
+        small, (peer,) = await start_with_peers(cluster, 1)
+        assert await replicate_tasks(cluster, peer, small, 20) == 16
         for number in range(12):
             await cluster.world.import_content(small, f"mine {number}", SIZE)
-        assert kept(cluster, small, peer) == 4
+        assert count_tasks_from(cluster, small, peer) == 4
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_last_copies_within_peer_quota_are_not_evicted() -> None:
-    async def test(cluster: Governed) -> None:
-        small, (peer,) = await with_peers(cluster, 1)
-        assert await give(cluster, peer, small, 5) == 5
+    async def test(cluster: AttackScenario) -> None:
+        small, (peer,) = await start_with_peers(cluster, 1)
+        assert await replicate_tasks(cluster, peer, small, 5) == 5
         for number in range(11):
             await cluster.world.import_content(small, f"mine {number}", SIZE)
         with pytest.raises(NoSpace):
             await cluster.world.import_content(small, "twice as large", 2 * SIZE)
-        assert kept(cluster, small, peer) == 4
+        assert count_tasks_from(cluster, small, peer) == 4
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_replaced_content_counts_toward_peer_quota() -> None:
-    async def test(cluster: Governed) -> None:
-        small, (peer,) = await with_peers(cluster, 1)
-        await give(cluster, peer, small, 14, size=10)
-        assert await give(cluster, peer, small, 14) == 14
+    async def test(cluster: AttackScenario) -> None:
+        small, (peer,) = await start_with_peers(cluster, 1)
+        await replicate_tasks(cluster, peer, small, 14, size=10)
+        assert await replicate_tasks(cluster, peer, small, 14) == 14
         for number in range(12):
             await cluster.world.import_content(small, f"mine {number}", SIZE)
-        assert kept(cluster, small, peer) == 4
+        assert count_tasks_from(cluster, small, peer) == 4
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_resumed_copy_counts_toward_peer_quota() -> None:
-    async def test(cluster: Governed) -> None:
-        small, (peer,) = await with_peers(cluster, 1)
+    async def test(cluster: AttackScenario) -> None:
+        small, (peer,) = await start_with_peers(cluster, 1)
         cid, world = f"0 of {peer}", cluster.world
         await world.import_content(peer, cid, SIZE)
         source, target = (world.node(name).services.store for name in (peer, small))
         signed = source.require(derive_task_id(cid, "")).signed
         target.begin(signed, source.tree(signed))
-        await give(cluster, peer, small, 1)
+        await replicate_tasks(cluster, peer, small, 1)
         assert target.require(signed.task_id).complete
         assert target.require(signed.task_id).invite is not None
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_local_import_removes_copy_from_peer_quota() -> None:
-    async def test(cluster: Governed) -> None:
-        small, (peer,) = await with_peers(cluster, 1)
-        await give(cluster, peer, small, 1)
+    async def test(cluster: AttackScenario) -> None:
+        small, (peer,) = await start_with_peers(cluster, 1)
+        await replicate_tasks(cluster, peer, small, 1)
         cid, store = f"0 of {peer}", cluster.world.node(small).services.store
         assert store.require(derive_task_id(cid, "")).invite is not None
         await cluster.world.import_content(small, cid, SIZE)
         assert store.require(derive_task_id(cid, "")).invite is None
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_each_peer_has_its_own_quota() -> None:
-    async def test(cluster: Governed) -> None:
-        small, (greedy, other) = await with_peers(cluster, 2)
-        await give(cluster, greedy, small, 16)
-        assert await give(cluster, other, small, 6) == 4
-        assert kept(cluster, small, greedy) == 12
+    async def test(cluster: AttackScenario) -> None:
+        small, (greedy, other) = await start_with_peers(cluster, 2)
+        await replicate_tasks(cluster, greedy, small, 16)
+        assert await replicate_tasks(cluster, other, small, 6) == 4
+        assert count_tasks_from(cluster, small, greedy) == 12
 
-    governed(test)
+    run_scenario(test)
 
 
 def test_peers_of_one_invite_are_limited_to_half_of_store() -> None:
-    async def test(cluster: Governed) -> None:
-        small, peers = await with_peers(cluster, 4)
+    async def test(cluster: AttackScenario) -> None:
+        small, peers = await start_with_peers(cluster, 4)
         for peer in peers:
-            await give(cluster, peer, small, 4)
+            await replicate_tasks(cluster, peer, small, 4)
         for number in range(8):
             await cluster.world.import_content(small, f"mine {number}", SIZE)
-        assert sum(kept(cluster, small, peer) for peer in peers) == 8
+        assert sum(count_tasks_from(cluster, small, peer) for peer in peers) == 8
 
-    governed(test)
+    run_scenario(test)
 
 
 @pytest.mark.parametrize("way", ["export", "read", "follow", "push"])
@@ -148,10 +150,10 @@ def test_last_copy_over_quota_is_not_evicted_for_cached_content(way: str) -> Non
             async with node.open_reader(query("other")) as reader:
                 await reader.read(0, SIZE)
 
-    async def test(cluster: Governed) -> None:
+    async def test(cluster: AttackScenario) -> None:
         world = cluster.world
-        small, (peer,) = await with_peers(cluster, 1)
-        await give(cluster, peer, small, 16)
+        small, (peer,) = await start_with_peers(cluster, 1)
+        await replicate_tasks(cluster, peer, small, 16)
         await world.import_content("n0", "other", SIZE)
         if way == "export":
             await world.export(small, "other")
@@ -162,6 +164,6 @@ def test_last_copy_over_quota_is_not_evicted_for_cached_content(way: str) -> Non
         else:
             await world.run_on("n0", lambda node: node.push(PushRequest(query("other"), (small,))))
         await trio.sleep(2.0)
-        assert kept(cluster, small, peer) == 16
+        assert count_tasks_from(cluster, small, peer) == 16
 
-    governed(test)
+    run_scenario(test)

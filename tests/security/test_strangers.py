@@ -14,14 +14,14 @@ from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import LIMIT_S, wait_until
 from tests.net.test_hostile import HOSTILE_INPUTS, TLS_HELLO, UPGRADE
 from tests.security.attacker import (
-    await_end,
-    boxes,
+    connect_tcp,
+    count_open_files,
     key_of,
-    noise,
-    open_files,
-    pour,
-    shoot,
-    tcp,
+    make_cipher,
+    random_datagrams,
+    read_until_closed,
+    send_datagrams,
+    send_ignoring_errors,
 )
 from tests.security.conftest import Target
 
@@ -44,9 +44,9 @@ HTTP = {
 )
 def test_node_port_survives_hostile_input(target: Target, what: str) -> None:
     for _ in range(5):
-        with tcp(target.victim.address) as connection:
-            pour(connection, HOSTILE_INPUTS[what])
-            await_end(connection)
+        with connect_tcp(target.victim.address) as connection:
+            send_ignoring_errors(connection, HOSTILE_INPUTS[what])
+            read_until_closed(connection)
 
 
 @pytest.mark.parametrize("what", HTTP)
@@ -57,49 +57,49 @@ def test_control_api_survives_malformed_http(target: Target, what: str) -> None:
             local = stack.enter_context(socket.socket(socket.AF_UNIX))
             local.settimeout(LIMIT_S)
             local.connect(stack.enter_context(short_socket_path(target.victim.home.control_path)))
-            remote = stack.enter_context(tcp(http))
+            remote = stack.enter_context(connect_tcp(http))
             for connection in (local, remote):
-                pour(connection, HTTP[what])
+                send_ignoring_errors(connection, HTTP[what])
                 with suppress(OSError):  # The node may already have closed the connection.
                     connection.shutdown(socket.SHUT_WR)
-                assert not await_end(connection).startswith(b"HTTP/1.1 2")
+                assert not read_until_closed(connection).startswith(b"HTTP/1.1 2")
 
 
 def test_slow_and_idle_connections_do_not_block_service(target: Target) -> None:
     http = target.http
-    before = open_files(target.victim)
+    before = count_open_files(target.victim)
     beginnings = (b"", TLS_HELLO[:1], TLS_HELLO[:-1])
     with ExitStack() as stack:
         for number in range(300):
-            connection = stack.enter_context(tcp(target.victim.address))
-            pour(connection, beginnings[number % len(beginnings)])
+            connection = stack.enter_context(connect_tcp(target.victim.address))
+            send_ignoring_errors(connection, beginnings[number % len(beginnings)])
         for _ in range(50):
-            connection = stack.enter_context(tcp(http))
-            pour(connection, b"GET /v1/status HTTP/1.1\r\n")
+            connection = stack.enter_context(connect_tcp(http))
+            send_ignoring_errors(connection, b"GET /v1/status HTTP/1.1\r\n")
         target.assert_serving()
-        wait_until(lambda: open_files(target.victim) < before + 150, "they make way")
-    wait_until(lambda: open_files(target.victim) < before + 20, "they are forgotten")
+        wait_until(lambda: count_open_files(target.victim) < before + 150, "they make way")
+    wait_until(lambda: count_open_files(target.victim) < before + 20, "they are forgotten")
 
 
-STRANGER = Identity(b"x" * 32)
+OUTSIDER = Identity(b"x" * 32)
 
 
 def datagram(**fields: object) -> bytes:
-    known = {"t": "g", "c": LOOPBACK_CLUSTER.cluster_id, "s": STRANGER.node_id}
+    known = {"t": "g", "c": LOOPBACK_CLUSTER.cluster_id, "s": OUTSIDER.node_id}
     return cbor2.dumps(known | fields, canonical=True)
 
 
-ODD = (
+UNEXPECTED_VALUES = (
     None, True, 1.5, float("nan"), cbor2.undefined, 2**64 - 1, -(2**64), {1: 2}, "x" * 16
 )  # fmt: skip
 DATAGRAMS = {
-    "noise": noise(1, 2000, 1400),
+    "noise": random_datagrams(1, 2000, 1400),
     "empty": [b""] * 500,
     "too long": [b"\x00" * 60_000] * 200,
     "deep": [b"\x81" * 1300 + b"\x00"] * 500,
     "duplicate keys": [b"\xa2\x61t\x61g\x61t\x61g"] * 500,
     "tags": [datagram(a=cbor2.CBORTag(2, b"\xff" * 1000))] * 200,
-    "odd values": [datagram(s=value) for value in ODD],
+    "odd values": [datagram(s=value) for value in UNEXPECTED_VALUES],
     "cut off": [datagram(r=[[b"p" * 100, b"k" * 32, b"s" * 64]])[:length] for length in range(250)],
     "another cluster": [datagram(c=b"another!")] * 500,
     "a void signature": [datagram(r=[[b"p" * 100, b"k" * 32, b"s" * 64]])] * 200,
@@ -111,16 +111,16 @@ DATAGRAMS = {
 def test_udp_port_survives_malformed_datagrams(target: Target, what: str, is_sealed: bool) -> None:
     datagrams = DATAGRAMS[what]
     if is_sealed:
-        sealing, receiver = boxes(STRANGER), key_of(target.victim)
+        sealing, receiver = make_cipher(OUTSIDER), key_of(target.victim)
         datagrams = [sealing.encrypt_datagram(data, receiver) for data in datagrams]
-    shoot(target.victim, *datagrams)
+    send_datagrams(target.victim, *datagrams)
 
 
 def test_dropped_datagrams_are_counted(target: Target) -> None:
     counted = ("datagram_decrypt_failures", "datagrams_malformed", "gossip_cluster_mismatches")
     before = {name: target.victim.metric(name) for name in counted}
-    sealing, receiver = boxes(STRANGER), key_of(target.victim)
-    shoot(
+    sealing, receiver = make_cipher(OUTSIDER), key_of(target.victim)
+    send_datagrams(
         target.victim,
         datagram(),
         sealing.encrypt_datagram(b"\xff", receiver),

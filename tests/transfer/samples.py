@@ -25,7 +25,7 @@ from tests.fakes.manifests import PIECE, TASK, manifest_for, manifest_of, tree_o
 
 
 @dataclass
-class Shop:
+class StoreHarness:
     """A store on a disk, with a manually controlled clock."""
 
     disk: Disk
@@ -57,7 +57,7 @@ class Shop:
         with closing(self.disk.open(path, "read")) as file:
             return file.read_at(0, file.size())
 
-    def keep(
+    def import_bytes(
         self,
         content: bytes,
         *,
@@ -92,7 +92,7 @@ class Shop:
             staging.discard()
         return signed.task_id
 
-    def keep_folder(self, cid: str, files: Mapping[str, bytes]) -> SignedManifest:
+    def import_directory(self, cid: str, files: Mapping[str, bytes]) -> SignedManifest:
         """Import a directory containing `files` as a published task."""
         for name, content in files.items():
             self.write_source(f"{cid}/{name}", content)
@@ -103,19 +103,19 @@ class Shop:
         self.store.adopt(staging, signed, ingested.tree, published=True)
         return signed
 
-    def keep_packed(self, content: bytes, *cids: str) -> list[TaskId]:
+    def import_batch(self, content: bytes, *cids: str) -> list[TaskId]:
         """Import `content` under each of `cids` in one batch."""
         packing = self.store.pack()
         try:
             for cid in cids:
                 packing.add(manifest_for(content, cid=cid), tree_of(content), content)
-            taken = self.store.adopt_all(packing)
+            task_ids = self.store.adopt_all(packing)
         finally:
             packing.discard()
-        self.store.mark_published(*taken)
-        return taken
+        self.store.mark_published(*task_ids)
+        return task_ids
 
-    def keep_linked(self, path: PurePath) -> TaskId:
+    def import_linked(self, path: PurePath) -> TaskId:
         """Import the file at `path` as a hard link."""
         staging = self.store.stage()
         ingested = ingest(self.disk, staging, path, piece_size=PIECE, link=True)
@@ -127,7 +127,7 @@ class Shop:
         """Return the task's current manifest."""
         return self.store.require(task_id).signed
 
-    def share(self, task_id: TaskId = TASK, umask: int = 0o077) -> DiskFile:
+    def open_for_link(self, task_id: TaskId = TASK, umask: int = 0o077) -> DiskFile:
         """Open a task for hard links."""
         signed = self.manifest(task_id)
         file = self.store.open_complete(signed)
@@ -179,8 +179,8 @@ def ingest_tree(
         return stream.finish(), found.skipped
 
 
-def put_out(
-    shop: Shop,
+def export_task(
+    harness: StoreHarness,
     target: PurePath,
     *,
     umask: int = 0o022,
@@ -189,7 +189,7 @@ def put_out(
     progress: OnBytesDone = ignore_progress,
 ) -> CopyMethod:
     """Export `TASK` from the store, performing both the node's and the client's steps."""
-    store, signed = shop.store, shop.manifest()
+    store, signed = harness.store, harness.manifest()
     manifest = signed.manifest
     with closing(store.open_complete(signed)) as file:
         check_pieces(file, manifest, store.tree(signed), inline_worker, ignore_progress)
@@ -198,4 +198,6 @@ def put_out(
         is_tree = manifest.kind == "tree"
         content = ContentFile(file, manifest.size, manifest.listing_size, is_tree=is_tree)
         options = OutputOptions(umask, overwrite)
-        return place(shop.disk, content, target, options, token="t", link=link, progress=progress)
+        return place(
+            harness.disk, content, target, options, token="t", link=link, progress=progress
+        )

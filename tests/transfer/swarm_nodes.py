@@ -23,7 +23,7 @@ from sim.storage.disk import SimDisk
 from tests.fakes.channels import Wire
 from tests.fakes.env import fake_env
 from tests.fakes.links import Switchboard
-from tests.transfer.samples import Shop
+from tests.transfer.samples import StoreHarness
 
 R = TypeVar("R")
 
@@ -40,12 +40,12 @@ class SwarmNode:
     ) -> None:
         self.links = board.join(identity or Identity(f"node {name}".ljust(32).encode()))
         self.node_id = self.links.me.node_id
-        self.shop = Shop(SimDisk(), PurePath("/home"))
-        self.store = self.shop.store
+        self.harness = StoreHarness(SimDisk(), PurePath("/home"))
+        self.store = self.harness.store
         self.metrics = Metrics()
         self.config = TransferConfig()
         self.limits = TransferLimits(self.config)
-        env = fake_env(self.shop.disk, wall_time=lambda: self.shop.now)
+        env = fake_env(self.harness.disk, wall_time=lambda: self.harness.now)
         self.downloader = Downloader(
             env, self.config, self.links, self.store, self.metrics, self.limits
         )

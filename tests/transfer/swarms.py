@@ -46,59 +46,59 @@ class FakeParent:
     piece_s: float = 0.1
     pieces: int = -1
     """Bitmap of the pieces it has, or -1 for all."""
-    lies: bool = False
-    breaks_off: bool = False
+    sends_corrupt_pieces: bool = False
+    disconnects_on_request: bool = False
     """Whether it closes the connection on a piece request, as it would after a disk error."""
     starts_at: float = 0.0
     dies_at: float = float("inf")
     freezes_at: float = float("inf")
     trickles: bool = False
     """Whether it reports partial progress while a piece is in transit."""
-    chats: bool = False
+    sends_control_messages: bool = False
     """Whether it keeps sending control messages even if it sends no piece."""
     busy_until: float = 0.0
     queue_s: float = 0.0
     """Time that each request spends queued behind other children."""
-    queues_for_ever: bool = False
+    queues_forever: bool = False
     """Whether it sends queue notices indefinitely and never serves a piece."""
     withholds: frozenset[int] = frozenset()
     """Pieces that it announces but refuses to serve."""
     free_at: float = 0.0
     requests: dict[int, int] = field(default_factory=dict)
     served: list[int] = field(default_factory=list)
-    asked_at: list[float] = field(default_factory=list)
+    requested_at: list[float] = field(default_factory=list)
 
 
-class Swarm:
+class SwarmSimulation:
     """A simulation that runs one core against `parents`, checking invariants at each step."""
 
     def __init__(self, piece_count: int, parents: dict[NodeId, FakeParent], seed: int = 0) -> None:
         self.manifest = manifest_for(content_of(piece_count * PIECE - 1))
-        self.everything = (1 << piece_count) - 1
+        self.all_pieces = (1 << piece_count) - 1
         self.parents = parents
         self.core = DownloadCore(
             TransferConfig(), self.manifest.manifest, BUDGET, random.Random(seed)
         )
         self.now = 0.0
         self.finished_at: float | None = None
-        self.given_up_at: float | None = None
+        self.timed_out_at: float | None = None
         self.dropped: dict[NodeId, str | None] = {}
         self.fetched: list[int] = []
         self.present = 0
         self._due: list[tuple[float, int, Event]] = []
         self._order = itertools.count()
-        self._owed: dict[int, tuple[NodeId, int]] = {}
+        self._pending: dict[int, tuple[NodeId, int]] = {}
 
     def at(self, when: float, event: Event) -> None:
         heapq.heappush(self._due, (when, next(self._order), event))
 
-    def run(self, until: float = 300.0) -> Swarm:
+    def run(self, until: float = 300.0) -> SwarmSimulation:
         """Run until the download finishes or the clock reaches `until`."""
         for _ in range(20_000):
             timeout = self.core.next_timeout()
             due = self._due[0][0] if self._due else float("inf")
             following = max(self.now, min(due, float("inf") if timeout is None else timeout))
-            if self.finished_at or self.given_up_at or following > until:
+            if self.finished_at or self.timed_out_at or following > until:
                 return self
             self.now = following
             if due <= self.now:
@@ -107,7 +107,7 @@ class Swarm:
                 self._apply(self._progress() + self.core.handle_timeout(self.now))
         raise AssertionError("the core spins")
 
-    def start(self, present: int = 0) -> Swarm:
+    def start(self, present: int = 0) -> SwarmSimulation:
         """Open the store with the pieces in `present` and assign all parents."""
         self.present = present
         self.at(0.0, DigestTreeReady())
@@ -118,7 +118,7 @@ class Swarm:
     def _progress(self) -> list[Effect]:
         effects: list[Effect] = []
         for node, parent in self.parents.items():
-            if parent.requests and (parent.trickles or parent.chats):
+            if parent.requests and (parent.trickles or parent.sends_control_messages):
                 size_bytes = StallDetector.MIN_PROGRESS_BYTES if parent.trickles else 100
                 effects += self.core.handle(ParentProgressed(node, size_bytes), self.now)
         return effects
@@ -126,22 +126,22 @@ class Swarm:
     def _deliver(self, event: Event) -> None:
         match event:
             case PieceReceived(request_id):
-                if request_id not in self._owed:
+                if request_id not in self._pending:
                     return
-                node, index = self._owed[request_id]
+                node, index = self._pending[request_id]
                 parent = self.parents[node]
                 if self.now >= min(parent.dies_at, parent.freezes_at):
                     return
-                del self._owed[request_id]
+                del self._pending[request_id]
                 del parent.requests[request_id]
                 parent.served.append(index)
             case RequestQueued(node, request_id):
-                if request_id not in self._owed or self.now >= self.parents[node].dies_at:
+                if request_id not in self._pending or self.now >= self.parents[node].dies_at:
                     return
-                if self.parents[node].queues_for_ever:
+                if self.parents[node].queues_forever:
                     self.at(self.now + QUEUED_NOTICE_INTERVAL_S, event)
             case ParentLost(node):
-                self._void(node)
+                self._drop_requests(node)
             case SlotOpened(node) | ParentHasPieces(node):
                 if self.now >= self.parents[node].dies_at:
                     return
@@ -155,21 +155,21 @@ class Swarm:
                 case FetchPiece(node, slot, index, request_id):
                     self._fetch(node, slot, index, request_id)
                 case CheckPiece(node, index, request_id):
-                    valid = not self.parents[node].lies
+                    valid = not self.parents[node].sends_corrupt_pieces
                     if valid:
                         self.present |= 1 << index
                         self.fetched.append(index)
                     self.at(self.now + 0.001, PieceChecked(request_id, valid))
                 case CancelPiece(node, _, request_id):
-                    del self._owed[request_id]
+                    del self._pending[request_id]
                     del self.parents[node].requests[request_id]
                 case DropParent(node, fault):
                     self.dropped[node] = fault
-                    self._void(node)
+                    self._drop_requests(node)
                 case DiagnoseStall(timed_out=True):
-                    self.given_up_at = self.now
+                    self.timed_out_at = self.now
                 case FinishDownload():
-                    assert self.present == self.everything
+                    assert self.present == self.all_pieces
                     self.finished_at = self.now
 
     def _open(self, node: NodeId, connections: int) -> None:
@@ -181,7 +181,7 @@ class Swarm:
         else:
             for slot in range(connections):
                 self.at(self.now, SlotOpened(node, slot, rtt_s=0.001))
-            self.at(self.now, ParentHasPieces(node, parent.pieces & self.everything))
+            self.at(self.now, ParentHasPieces(node, parent.pieces & self.all_pieces))
             if parent.dies_at < float("inf"):
                 self.at(parent.dies_at, ParentLost(node))
 
@@ -190,27 +190,27 @@ class Swarm:
         assert index not in parent.requests.values(), "asked one parent twice at once"
         assert not self.present >> index & 1, "asked for a piece that is there"
         assert parent.pieces >> index & 1, "asked for a piece the parent has not got"
-        assert len(self._owed) < BUDGET
+        assert len(self._pending) < BUDGET
         assert slot in (0, 1)
-        self._owed[request_id] = (node, index)
+        self._pending[request_id] = (node, index)
         parent.requests[request_id] = index
-        parent.asked_at.append(self.now)
-        if parent.breaks_off:
+        parent.requested_at.append(self.now)
+        if parent.disconnects_on_request:
             self.at(self.now, ParentLost(node))
             return
         if index in parent.withholds:
             self.at(self.now, RequestRejected(node, request_id))
             return
-        if parent.queues_for_ever:
+        if parent.queues_forever:
             self.at(self.now + QUEUED_NOTICE_INTERVAL_S, RequestQueued(node, request_id))
             return
         turn_at = max(parent.free_at, self.now) + parent.queue_s
         parent.free_at = turn_at + parent.piece_s
         if parent.queue_s:
-            self._tell_queued(node, request_id, turn_at)
+            self._schedule_queue_notices(node, request_id, turn_at)
         self.at(parent.free_at, PieceReceived(request_id))
 
-    def _tell_queued(self, node: NodeId, request_id: int, turn_at: float) -> None:
+    def _schedule_queue_notices(self, node: NodeId, request_id: int, turn_at: float) -> None:
         """Schedule the queue notices that a parent sends until `turn_at`."""
         at = self.now + QUEUED_NOTICE_INTERVAL_S
         while at < turn_at:
@@ -219,8 +219,8 @@ class Swarm:
         if at > self.now + QUEUED_NOTICE_INTERVAL_S:
             self.at(turn_at, RequestQueued(node, request_id, is_dequeued=True))
 
-    def _void(self, node: NodeId) -> None:
+    def _drop_requests(self, node: NodeId) -> None:
         for request_id in self.parents[node].requests:
-            self._owed.pop(request_id, None)
+            self._pending.pop(request_id, None)
         self.parents[node].requests.clear()
         self.parents[node].free_at = self.now

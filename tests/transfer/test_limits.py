@@ -17,7 +17,7 @@ from gossipcache.transfer.upload.slots import INITIAL_SLOW_THRESHOLD_S, TARGET_C
 
 
 @asynccontextmanager
-async def uploads(limits: TransferLimits, count: int) -> AsyncIterator[list[float]]:
+async def run_uploads(limits: TransferLimits, count: int) -> AsyncIterator[list[float]]:
     """Start endless uploads to `count` children and yield the list of their start times."""
     begun: list[float] = []
 
@@ -35,7 +35,7 @@ async def uploads(limits: TransferLimits, count: int) -> AsyncIterator[list[floa
 
 async def test_raising_limit_starts_waiting_uploads_immediately(autojump_clock: MockClock) -> None:
     limits = TransferLimits(TransferConfig(max_uploads=1))
-    async with uploads(limits, 2) as begun:
+    async with run_uploads(limits, 2) as begun:
         await trio.sleep(0.1)
         assert len(begun) == 1
         limits.update(LimitsChange(max_uploads=2))
@@ -46,7 +46,7 @@ async def test_raising_limit_starts_waiting_uploads_immediately(autojump_clock: 
 async def test_slow_uploads_do_not_block_waiting_uploads(autojump_clock: MockClock) -> None:
     limits = TransferLimits(TransferConfig(max_uploads=64))
     started_at = trio.current_time()
-    async with uploads(limits, TARGET_CONCURRENT_UPLOADS + 1) as begun:
+    async with run_uploads(limits, TARGET_CONCURRENT_UPLOADS + 1) as begun:
         await trio.sleep(1.1 * INITIAL_SLOW_THRESHOLD_S)
     assert begun[TARGET_CONCURRENT_UPLOADS - 1] == started_at
     assert begun[TARGET_CONCURRENT_UPLOADS] == pytest.approx(started_at + INITIAL_SLOW_THRESHOLD_S)

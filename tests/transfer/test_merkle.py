@@ -22,15 +22,15 @@ def tree_of(piece_count: int) -> DigestTree:
 @pytest.mark.parametrize("piece_count", [0, 1, 2, FANOUT, FANOUT + 1, 3 * FANOUT + 7])
 def test_builder_accepts_pages_in_any_order(piece_count: int) -> None:
     tree, rng = tree_of(piece_count), random.Random(1)
-    assembly = DigestTreeBuilder(tree.root, piece_count)
-    while assembly.tree is None:
-        level, index = rng.choice(assembly.missing_pages())
+    builder = DigestTreeBuilder(tree.root, piece_count)
+    while builder.tree is None:
+        level, index = rng.choice(builder.missing_pages())
         page = tree.page(level, index)
         assert len(page) <= MAX_PAGE_BYTES
-        assembly.add_page(level, index, page)
-    assert assembly.tree.digests == tree.digests
-    assert assembly.tree.root == tree.root
-    assert assembly.missing_pages() == ()
+        builder.add_page(level, index, page)
+    assert builder.tree.digests == tree.digests
+    assert builder.tree.root == tree.root
+    assert builder.missing_pages() == ()
 
 
 def test_page_counts_of_three_level_tree() -> None:
@@ -43,10 +43,10 @@ def test_page_counts_of_three_level_tree() -> None:
 
 @pytest.mark.parametrize("forged", [b"", bytes(32), bytes(MAX_PAGE_BYTES)])
 def test_forged_page_is_rejected(forged: bytes) -> None:
-    assembly = DigestTreeBuilder(tree_of(5).root, 5)
+    builder = DigestTreeBuilder(tree_of(5).root, 5)
     with pytest.raises(IntegrityError):
-        assembly.add_page(0, 0, forged)
-    assert assembly.missing_pages() == ((0, 0),)
+        builder.add_page(0, 0, forged)
+    assert builder.missing_pages() == ((0, 0),)
 
 
 def test_page_digests_are_domain_separated_by_level() -> None:
@@ -57,16 +57,16 @@ def test_page_digests_are_domain_separated_by_level() -> None:
 
 def test_page_with_wrong_index_is_rejected() -> None:
     tree = tree_of(2 * FANOUT)
-    assembly = DigestTreeBuilder(tree.root, 2 * FANOUT)
-    assembly.add_page(1, 0, tree.page(1, 0))
+    builder = DigestTreeBuilder(tree.root, 2 * FANOUT)
+    builder.add_page(1, 0, tree.page(1, 0))
     with pytest.raises(IntegrityError):
-        assembly.add_page(0, 0, tree.page(0, 1))
+        builder.add_page(0, 0, tree.page(0, 1))
 
 
 def test_unexpected_page_is_ignored() -> None:
-    assembly = DigestTreeBuilder(tree_of(2 * FANOUT).root, 2 * FANOUT)
-    assembly.add_page(0, 0, b"early")
-    assert assembly.missing_pages() == ((1, 0),)
+    builder = DigestTreeBuilder(tree_of(2 * FANOUT).root, 2 * FANOUT)
+    builder.add_page(0, 0, b"early")
+    assert builder.missing_pages() == ((1, 0),)
 
 
 def test_empty_file_has_fixed_root() -> None:

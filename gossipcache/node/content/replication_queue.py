@@ -308,7 +308,7 @@ class Deliveries:
 
 
 class OneParent:
-    """The `Swarm` of content that one node has, and that no record names yet."""
+    """The `ParentSource` of content that one node has, and that no record names yet."""
 
     cross_zone_plan: CrossZonePlan = NO_CROSS_ZONE_PLAN
 

@@ -34,7 +34,7 @@ from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
 from gossipcache.model.ids import Address
 from sim.cluster.client import SimNode
 from tests.node.content.test_replication_queue import hold, lie_of, publish
-from tests.security.governed import Governed, governed
+from tests.security.governed import AttackScenario, run_scenario
 
 SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"
 ORIGIN_AGE_S = 5.0
@@ -131,10 +131,10 @@ class Recorder:
 
 
 @dataclass
-class Scene:
+class MirrorScenario:
     """Two schedulers and two peers, one of them malicious."""
 
-    cluster: Governed
+    cluster: AttackScenario
     origin: FakeOrigin
 
     async def request(
@@ -177,7 +177,7 @@ class Scene:
     async def put(self, node: str, data: bytes, cid: str = "", tag: str = "") -> None:
         await self.cluster.world.import_content(node, cid or sha256(data), 0, tag=tag, content=data)
 
-    async def put_name(self, node: str, cid: str, tag: str = "", **fields: object) -> None:
+    async def put_ref(self, node: str, cid: str, tag: str = "", **fields: object) -> None:
         # A time in the far future keeps the value from going stale.
         value = {"digest": "", "size": 0, "modified_at": 2**36, **fields}
         await self.put(node, json.dumps(value).encode(), cid, tag)
@@ -190,12 +190,12 @@ class Scene:
         await self.put(node, listing)
         for revision in revisions:
             metadata = {"commit": "ee" * 20, "kind": "heads"}
-            await self.put_name(
+            await self.put_ref(
                 node, cid, revision, digest=sha256(listing), size=len(listing), metadata=metadata
             )
 
 
-Play = Callable[[Callable[[Scene], Awaitable[None]]], None]
+ScenarioRunner = Callable[[Callable[[MirrorScenario], Awaitable[None]]], None]
 
 
 @pytest.fixture
@@ -204,14 +204,14 @@ def write_policy() -> WritePolicy:
 
 
 @pytest.fixture
-def play(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> Play:
+def run_mirror(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> ScenarioRunner:
     origin = FakeOrigin()
     monkeypatch.setattr(api, "UpstreamHub", lambda _address: origin)
     monkeypatch.setattr(mirror, "UPSTREAM_TTL_S", ORIGIN_AGE_S)
     monkeypatch.setattr(mirror, "PEER_DOWNLOAD_GRACE_S", 5.0)
 
-    def run(test: Callable[[Scene], Awaitable[None]]) -> None:
-        async def main(cluster: Governed) -> None:
+    def run(test: Callable[[MirrorScenario], Awaitable[None]]) -> None:
+        async def main(cluster: AttackScenario) -> None:
             world, config = cluster.world, GatewayConfig(hub_origin=origin.address)
             peer: frozenset[Role] = frozenset(["peer"])
             for roles in (ALL_ROLES, ALL_ROLES, peer, peer):
@@ -219,11 +219,11 @@ def play(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> Play:
                 await world.start(machine.name)
             cluster.honest = [SCHEDULER, OTHER_SCHEDULER]
             await world.wait_converged(4)
-            await cluster.until_on_ring(cluster.honest)
-            await cluster.decide(SCHEDULER, write=write_policy)
-            await test(Scene(cluster, origin))
+            await cluster.wait_for_ring(cluster.honest)
+            await cluster.amend_policy(SCHEDULER, write=write_policy)
+            await test(MirrorScenario(cluster, origin))
 
-        governed(main)
+        run_scenario(main)
 
     return run
 
@@ -231,213 +231,223 @@ def play(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> Play:
 @on_each_gateway
 @pytest.mark.parametrize("path", FILES)
 def test_mirror_serves_origin_when_peer_maps_hash_to_other_content(
-    play: Play, gateway: str, path: str
+    run_mirror: ScenarioRunner, gateway: str, path: str
 ) -> None:
-    async def test(scene: Scene) -> None:
+    async def test(scenario: MirrorScenario) -> None:
         forged = bytes(len(FILES[path]))
-        await scene.put(ATTACKER, forged)
+        await scenario.put(ATTACKER, forged)
         metadata = {"sha256": hashlib.sha256(forged).hexdigest()}
-        await scene.put_name(ATTACKER, f"hub/files/{describe(path).etag}", metadata=metadata)
-        assert await scene.download(gateway, path) == FILES[path]
+        await scenario.put_ref(ATTACKER, f"hub/files/{describe(path).etag}", metadata=metadata)
+        assert await scenario.download(gateway, path) == FILES[path]
 
-    play(test)
+    run_mirror(test)
 
 
 @pytest.mark.parametrize("size", [0, len(FILES["model.bin"])])
 @pytest.mark.parametrize("stop", [10, len(FILES["model.bin"])])
 def test_mirror_serves_origin_when_peer_publishes_false_manifest(
-    play: Play, size: int, stop: int
+    run_mirror: ScenarioRunner, size: int, stop: int
 ) -> None:
-    async def test(scene: Scene) -> None:
-        attacker, cid = scene.cluster.world.machines[ATTACKER], sha256(FILES["model.bin"])
+    async def test(scenario: MirrorScenario) -> None:
+        attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(FILES["model.bin"])
         lie = lie_of(attacker, bytes(size), cid=cid, digest=cid)
-        await publish(scene.cluster, attacker, lie)
-        await hold(scene.cluster, attacker, lie, bytes(size))
+        await publish(scenario.cluster, attacker, lie)
+        await hold(scenario.cluster, attacker, lie, bytes(size))
         target = f"/lab/model/resolve/{COMMIT}/model.bin"
-        response = await scene.request(PEER, target, {"range": f"bytes=0-{stop - 1}"})
+        response = await scenario.request(PEER, target, {"range": f"bytes=0-{stop - 1}"})
         assert (response.status, response.data) == (206, FILES["model.bin"][:stop])
 
-    play(test)
+    run_mirror(test)
 
 
 @on_each_gateway
 @pytest.mark.parametrize("write_policy", ["publisher", "anyone"])
-def test_mirror_ignores_revisions_of_peer(play: Play, gateway: str) -> None:
-    async def test(scene: Scene) -> None:
-        await scene.upload(ATTACKER, CID, "main", COMMIT, "v2")
-        scene.origin.is_up = False
-        assert (await scene.request(gateway, "/lab/model/resolve/main/model.py")).status == 503
+def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: str) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.upload(ATTACKER, CID, "main", COMMIT, "v2")
+        scenario.origin.is_up = False
+        assert (await scenario.request(gateway, "/lab/model/resolve/main/model.py")).status == 503
 
-        scene.origin.is_up = True
-        assert (await scene.request(gateway, "/lab/model/resolve/v2/model.py")).status == 404
-        refs = json.loads((await scene.request(gateway, "/api/models/lab/model/refs")).data)
+        scenario.origin.is_up = True
+        assert (await scenario.request(gateway, "/lab/model/resolve/v2/model.py")).status == 404
+        refs = json.loads((await scenario.request(gateway, "/api/models/lab/model/refs")).data)
         assert [(ref["name"], ref["targetCommit"]) for ref in refs["branches"]] == [
             ("main", COMMIT)
         ]
-        assert await scene.download(gateway, "model.py", "main") == FILES["model.py"]
+        assert await scenario.download(gateway, "model.py", "main") == FILES["model.py"]
 
-        scene.origin.is_up = False
+        scenario.origin.is_up = False
         await trio.sleep(ORIGIN_AGE_S + 1)
         for revision in ("main", COMMIT):
-            assert await scene.download(gateway, "model.py", revision) == FILES["model.py"]
+            assert await scenario.download(gateway, "model.py", revision) == FILES["model.py"]
 
-    play(test)
+    run_mirror(test)
 
 
-def test_mirror_serves_origin_when_peer_takes_name_of_gateway(play: Play) -> None:
-    async def test(scene: Scene) -> None:
-        node_id = scene.cluster.node_id(PEER).hex()
-        await scene.upload(ATTACKER, f"hub/nodes/{node_id}/revisions/models/lab/model", "main")
-        await scene.put_name(ATTACKER, f"hub/nodes/{node_id}/absent/models/lab/model")
-        await scene.upload(ATTACKER, CID, "main")
-        assert await scene.download(PEER, "model.py", "main") == FILES["model.py"]
+def test_mirror_serves_origin_when_peer_takes_name_of_gateway(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        node_id = scenario.cluster.node_id(PEER).hex()
+        await scenario.upload(ATTACKER, f"hub/nodes/{node_id}/revisions/models/lab/model", "main")
+        await scenario.put_ref(ATTACKER, f"hub/nodes/{node_id}/absent/models/lab/model")
+        await scenario.upload(ATTACKER, CID, "main")
+        assert await scenario.download(PEER, "model.py", "main") == FILES["model.py"]
 
-    play(test)
+    run_mirror(test)
 
 
 @pytest.mark.parametrize("obstacle", ["claim", "garbage"])
-def test_mirror_serves_origin_when_peer_occupies_names(play: Play, obstacle: str) -> None:
-    async def test(scene: Scene) -> None:
-        attacker_id = scene.cluster.node_id(ATTACKER).hex()
-        members = scene.cluster.world.node(ATTACKER).members()
+def test_mirror_serves_origin_when_peer_occupies_names(
+    run_mirror: ScenarioRunner, obstacle: str
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        attacker_id = scenario.cluster.node_id(ATTACKER).hex()
+        members = scenario.cluster.world.node(ATTACKER).members()
         (signs,) = [_identify_process(member) for member in members if member.id == attacker_id]
         for cid, tag in ((CID, COMMIT), (f"hub/files/{describe('model.py').etag}", "")):
             if obstacle == "claim":
-                await scene.put_name(ATTACKER, cid, tag, type=CLAIM_MEDIA_TYPE, metadata=signs)
+                await scenario.put_ref(ATTACKER, cid, tag, type=CLAIM_MEDIA_TYPE, metadata=signs)
             else:
-                await scene.put(ATTACKER, b"garbage", cid, tag)
-        assert await scene.download(SCHEDULER, "model.py") == FILES["model.py"]
+                await scenario.put(ATTACKER, b"garbage", cid, tag)
+        assert await scenario.download(SCHEDULER, "model.py") == FILES["model.py"]
 
-    play(test)
+    run_mirror(test)
 
 
-def test_mirror_shares_files_of_peers_and_listings_of_schedulers(play: Play) -> None:
-    async def test(scene: Scene) -> None:
+def test_mirror_shares_files_of_peers_and_listings_of_schedulers(
+    run_mirror: ScenarioRunner,
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
         for gateway in (ATTACKER, SCHEDULER, PEER):
             for path, data in FILES.items():
-                assert await scene.download(gateway, path) == data
-        assert scene.origin.requests == {"lab/model": 2, "model.bin": 1, "model.py": 1}
+                assert await scenario.download(gateway, path) == data
+        assert scenario.origin.requests == {"lab/model": 2, "model.bin": 1, "model.py": 1}
 
-    play(test)
+    run_mirror(test)
 
 
-def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(play: Play) -> None:
-    async def test(scene: Scene) -> None:
-        world, size = scene.cluster.world, len(FILES["model.bin"])
-        await scene.download(SCHEDULER, "model.bin")
+def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
+    run_mirror: ScenarioRunner,
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        world, size = scenario.cluster.world, len(FILES["model.bin"])
+        await scenario.download(SCHEDULER, "model.bin")
         result = bytes(size)
         await world.import_content(
             PEER, sha256(result), 0, content=result, needed_by=(BUILD_CONTENT,)
         )
         store = world.node(PEER).services.store
         store.quota_bytes = store.used_bytes + size // 2
-        response = await scene.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
+        response = await scenario.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
         assert sha256(result) in [task.cid for task in world.node(PEER).list_tasks()]
         assert response.status == 507
-        assert scene.origin.requests["model.bin"] == 1
+        assert scenario.origin.requests["model.bin"] == 1
 
-    play(test)
+    run_mirror(test)
 
 
-def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(play: Play) -> None:
-    async def test(scene: Scene) -> None:
-        wall = scene.cluster.world.machines[SCHEDULER].wall_clock
+def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        wall = scenario.cluster.world.machines[SCHEDULER].wall_clock
         wall.ahead_s = 30 * 24 * 3600.0
-        await scene.download(SCHEDULER, "model.py", "main")
+        await scenario.download(SCHEDULER, "model.py", "main")
         wall.ahead_s = 0.0
-        scene.origin.head = "c1" * 20
+        scenario.origin.head = "c1" * 20
         await trio.sleep(ORIGIN_AGE_S + 2)
-        response = await scene.request(PEER, "/api/models/lab/model")
-        assert json.loads(response.data)["sha"] == scene.origin.head
+        response = await scenario.request(PEER, "/api/models/lab/model")
+        assert json.loads(response.data)["sha"] == scenario.origin.head
 
-    play(test)
+    run_mirror(test)
 
 
 @pytest.mark.parametrize("gateway", [SCHEDULER, OTHER_SCHEDULER, PEER])
-def test_mirror_follows_branch_on_every_gateway(play: Play, gateway: str) -> None:
-    async def test(scene: Scene) -> None:
-        await scene.download(SCHEDULER, "model.py", "main")
-        scene.origin.head = "c1" * 20
+def test_mirror_follows_branch_on_every_gateway(run_mirror: ScenarioRunner, gateway: str) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.download(SCHEDULER, "model.py", "main")
+        scenario.origin.head = "c1" * 20
         await trio.sleep(ORIGIN_AGE_S + 1)
         for _ in range(2):
-            response = await scene.request(gateway, "/api/models/lab/model")
-            assert json.loads(response.data)["sha"] == scene.origin.head
-        assert scene.origin.requests["lab/model"] == 2
+            response = await scenario.request(gateway, "/api/models/lab/model")
+            assert json.loads(response.data)["sha"] == scenario.origin.head
+        assert scenario.origin.requests["lab/model"] == 2
 
-    play(test)
+    run_mirror(test)
 
 
-def test_upload_of_scheduler_wins_over_origin(play: Play) -> None:
-    async def test(scene: Scene) -> None:
-        await scene.upload(OTHER_SCHEDULER, CID, "main")
-        assert await scene.download(PEER, "model.py", "main") == FORGED
+def test_upload_of_scheduler_wins_over_origin(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.upload(OTHER_SCHEDULER, CID, "main")
+        assert await scenario.download(PEER, "model.py", "main") == FORGED
 
-    play(test)
+    run_mirror(test)
 
 
 @pytest.mark.parametrize("headers", [{}, {"range": "bytes=10-"}])
 def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
-    play: Play, headers: dict[str, str]
+    run_mirror: ScenarioRunner, headers: dict[str, str]
 ) -> None:
-    async def test(scene: Scene) -> None:
+    async def test(scenario: MirrorScenario) -> None:
         data = FILES["model.bin"] * 8
-        attacker, cid = scene.cluster.world.machines[ATTACKER], sha256(data)
+        attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(data)
         lie = lie_of(attacker, data[::-1], cid=cid, digest=cid)
-        await publish(scene.cluster, attacker, lie)
-        await hold(scene.cluster, attacker, lie, data[::-1])
+        await publish(scenario.cluster, attacker, lie)
+        await hold(scenario.cluster, attacker, lie, data[::-1])
         listing = msgspec.json.encode(Commit({"model.bin": RepoFile(len(data), cid)}, id=COMMIT))
-        await scene.put(SCHEDULER, listing)
-        await scene.put_name(SCHEDULER, CID, "main", digest=sha256(listing), size=len(listing))
-        response = await scene.request(PEER, "/lab/model/resolve/main/model.bin", headers)
+        await scenario.put(SCHEDULER, listing)
+        await scenario.put_ref(SCHEDULER, CID, "main", digest=sha256(listing), size=len(listing))
+        response = await scenario.request(PEER, "/lab/model/resolve/main/model.bin", headers)
         assert response.status == 422
 
-    play(test)
+    run_mirror(test)
 
 
-def test_modification_time_ignores_clock_of_gateway(play: Play) -> None:
-    async def test(scene: Scene) -> None:
-        world = scene.cluster.world
+def test_modification_time_ignores_clock_of_gateway(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        world = scenario.cluster.world
         world.machines[PEER].wall_clock.ahead_s = -DAY_S
-        await scene.request(PEER, "/api/repos/create", post={"name": "team/own"})
-        date = json.loads((await scene.request(PEER, "/api/models/team/own")).data)["lastModified"]
+        await scenario.request(PEER, "/api/repos/create", post={"name": "team/own"})
+        date = json.loads((await scenario.request(PEER, "/api/models/team/own")).data)[
+            "lastModified"
+        ]
         now = world.node(SCHEDULER).services.env.wall_time()
         assert datetime.fromisoformat(date).timestamp() == pytest.approx(now, abs=60)
 
-    play(test)
+    run_mirror(test)
 
 
-def test_upload_of_peer_is_served_when_origin_lacks_repository(play: Play) -> None:
-    async def test(scene: Scene) -> None:
-        await scene.upload(ATTACKER, "hub/models/team/own", "main")
-        for scene.origin.is_up in (True, False):
-            response = await scene.request(PEER, "/team/own/resolve/main/model.py")
+def test_upload_of_peer_is_served_when_origin_lacks_repository(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.upload(ATTACKER, "hub/models/team/own", "main")
+        for scenario.origin.is_up in (True, False):
+            response = await scenario.request(PEER, "/team/own/resolve/main/model.py")
             assert response.data == FORGED
             await trio.sleep(ORIGIN_AGE_S + 1)
 
-    play(test)
+    run_mirror(test)
 
 
-def test_upload_through_peer_is_refused_when_origin_has_repository(play: Play) -> None:
-    async def test(scene: Scene) -> None:
+def test_upload_through_peer_is_refused_when_origin_has_repository(
+    run_mirror: ScenarioRunner,
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
         for target, body, status in (
             ("/api/repos/create", {"name": "lab/model"}, 403),
             ("/api/models/lab/model/commit/main", {}, 403),
             ("/api/models/lab/model/branch/mine", {}, 403),
             ("/api/repos/create", {"name": "team/own"}, 200),
         ):
-            assert (await scene.request(PEER, target, post=body)).status == status
+            assert (await scenario.request(PEER, target, post=body)).status == status
 
-    play(test)
+    run_mirror(test)
 
 
 @pytest.mark.parametrize(("publisher", "status"), [(ATTACKER, 404), (SCHEDULER, 200)])
 def test_registry_mirror_resolves_only_tags_of_schedulers(
-    play: Play, publisher: str, status: int
+    run_mirror: ScenarioRunner, publisher: str, status: int
 ) -> None:
-    async def test(scene: Scene) -> None:
-        await scene.put(publisher, b"{}")
-        await scene.put_name(publisher, "oci/docker.io/app", "v1", digest=sha256(b"{}"), size=2)
-        assert (await scene.request(PEER, "/v2/app/manifests/v1?ns=docker.io")).status == status
-        assert (await scene.request(PEER, "/v2/docker.io/app/manifests/v1")).status == 200
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.put(publisher, b"{}")
+        await scenario.put_ref(publisher, "oci/docker.io/app", "v1", digest=sha256(b"{}"), size=2)
+        assert (await scenario.request(PEER, "/v2/app/manifests/v1?ns=docker.io")).status == status
+        assert (await scenario.request(PEER, "/v2/docker.io/app/manifests/v1")).status == 200
 
-    play(test)
+    run_mirror(test)

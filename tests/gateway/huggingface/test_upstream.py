@@ -31,9 +31,9 @@ from gossipcache.gateway.huggingface.upstream import (
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import LocalNode, cluster
-from tests.gateway.conftest import Door
-from tests.gateway.huggingface.test_api import commit, commit_id, git_id, small
-from tests.gateway.test_tls import certificate
+from tests.gateway.conftest import GatewayClient
+from tests.gateway.huggingface.test_api import commit, commit_id, git_id, regular_file
+from tests.gateway.test_tls import create_certificate
 
 COMMIT = "c0" * 20
 FILES = {
@@ -41,8 +41,8 @@ FILES = {
     "empty": b"",
     **{f"weights/{number}.bin": os.urandom(2**20 + number) for number in range(4)},
 }
-TAKEN_OVER_S = 15.0
-PATIENCE_OF_CLIENTS_S = 10.0
+FAILOVER_TIMEOUT_S = 15.0
+CLIENT_TIMEOUT_S = 10.0
 
 
 class CountingHub(ThreadingHTTPServer):
@@ -52,18 +52,18 @@ class CountingHub(ThreadingHTTPServer):
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.answers: Counter[str] = Counter()
-        self.came = threading.Event()
+        self.requests: Counter[str] = Counter()
+        self.file_requested = threading.Event()
         """Set when a file is requested."""
-        self.holds_back = False
+        self.stall_next_file = False
         """Whether to stall halfway through the next file, leaving the connection open."""
-        self.breaks_after: int | None = None
+        self.disconnect_after_bytes: int | None = None
         """Number of bytes after which each file response is cut off."""
-        self.says: bytes | None = None
+        self.replacement_body: bytes | None = None
         """Body to send in place of every file."""
         self.is_silent = False
         """Whether to leave requests without a response."""
-        self.leads_to = ""
+        self.redirect_to = ""
         """Server to redirect the next file request to."""
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -77,12 +77,12 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]
-        self.server.answers[path] += 1
+        self.server.requests[path] += 1
         if self.server.is_silent:
             time.sleep(60)
         if path.startswith("/api/models/me/model/revision/"):
             about = {"id": "me/model", "sha": COMMIT, "pipeline_tag": "x"}
-            self._send(json.dumps(about | {"downloads": self.server.answers[path]}).encode())
+            self._send(json.dumps(about | {"downloads": self.server.requests[path]}).encode())
         elif path == f"/api/models/me/model/tree/{COMMIT}":
             self._send(json.dumps([entry(path, data) for path, data in FILES.items()]).encode())
         elif path.startswith(f"/me/model/resolve/{COMMIT}/"):
@@ -94,20 +94,22 @@ class _Handler(BaseHTTPRequestHandler):
             self.end_headers()
 
     def _send_file(self, data: bytes) -> None:
-        self.server.came.set()
-        if self.server.leads_to:
+        self.server.file_requested.set()
+        if self.server.redirect_to:
             self.send_response(302)
-            self.send_header("location", self.server.leads_to + self.path)
+            self.send_header("location", self.server.redirect_to + self.path)
             self.send_header("content-length", "0")
             self.end_headers()
-            self.server.leads_to = ""
+            self.server.redirect_to = ""
             return
         start = int(self.headers.get("range", "bytes=0-")[len("bytes=") : -1])
-        if not self.server.holds_back:
-            status, said = 206 if start else 200, self.server.says
-            self._send(data[start:] if said is None else said, status, self.server.breaks_after)
+        if not self.server.stall_next_file:
+            status, said = 206 if start else 200, self.server.replacement_body
+            self._send(
+                data[start:] if said is None else said, status, self.server.disconnect_after_bytes
+            )
             return
-        self.server.holds_back = False
+        self.server.stall_next_file = False
         self.send_response(200)
         self.send_header("content-length", str(len(data)))
         self.end_headers()
@@ -143,20 +145,20 @@ def settings(hub: CountingHub) -> dict[str, object]:
     return {"gateway.listen": "127.0.0.1:0", "gateway.hub_origin": hub.address}
 
 
-def download(door: Door) -> dict[str, bytes]:
+def download(gateway: GatewayClient) -> dict[str, bytes]:
     """Download all of the model's files concurrently, as clients do."""
-    about = json.loads(get(door, "/api/models/me/model/revision/main"))
+    about = json.loads(get(gateway, "/api/models/me/model/revision/main"))
     assert (about["sha"], about["pipeline_tag"]) == (COMMIT, "x")
     names = [file["rfilename"] for file in about["siblings"]]
     with ThreadPoolExecutor(4) as pool:
-        files = pool.map(lambda name: get(door, f"/me/model/resolve/{COMMIT}/{name}"), names)
+        files = pool.map(lambda name: get(gateway, f"/me/model/resolve/{COMMIT}/{name}"), names)
         return dict(zip(names, files, strict=True))
 
 
-def get(door: Door, path: str) -> bytes:
+def get(gateway: GatewayClient, path: str) -> bytes:
     """Return the response body, retrying on 503 and 504 as clients do."""
     for _ in range(5):
-        answer = door("GET", path)
+        answer = gateway("GET", path)
         if answer.status == 200:
             return answer.body
         assert answer.status in (503, 504), answer
@@ -166,56 +168,56 @@ def get(door: Door, path: str) -> bytes:
 
 def test_origin_sends_each_file_once_per_cluster(hub: CountingHub) -> None:
     with cluster(nodes=3, settings=settings(hub)) as nodes:
-        doors = [Door(node) for node in nodes]
+        gateways = [GatewayClient(node) for node in nodes]
         with ThreadPoolExecutor(3) as pool:
-            for files in pool.map(download, doors):
+            for files in pool.map(download, gateways):
                 assert files == FILES
-        assert set(hub.answers.values()) == {1}, hub.answers
-        assert doors[0]("GET", "/api/models/me/other").headers["x-error-code"] == "RepoNotFound"
+        assert set(hub.requests.values()) == {1}, hub.requests
+        assert gateways[0]("GET", "/api/models/me/other").headers["x-error-code"] == "RepoNotFound"
         hub.shutdown()
         hub.server_close()
         nodes[0].kill()
-        assert download(doors[1]) == FILES
-        assert doors[1]("GET", "/api/models/me/new").status == 503
+        assert download(gateways[1]) == FILES
+        assert gateways[1]("GET", "/api/models/me/new").status == 503
 
-        own = commit_id(commit(doors[1], "models/me/model", small("config.json", b"own")))
-        assert doors[2]("GET", "/me/model/resolve/main/config.json").body == b"own"
-        assert doors[2]("GET", f"/me/model/resolve/{own}/empty").body == b""
+        own = commit_id(commit(gateways[1], "models/me/model", regular_file("config.json", b"own")))
+        assert gateways[2]("GET", "/me/model/resolve/main/config.json").body == b"own"
+        assert gateways[2]("GET", f"/me/model/resolve/{own}/empty").body == b""
 
 
 def test_download_fails_over_when_fetching_node_dies(hub: CountingHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/weights/0.bin"
     with cluster(nodes=3, settings=settings(hub)) as nodes, ThreadPoolExecutor(2) as pool:
-        doors = [Door(node) for node in nodes]
-        hub.holds_back = True
-        lost = pool.submit(doors[0], "GET", path)
-        assert hub.came.wait(30)
-        got = pool.submit(get, doors[1], path)
+        gateways = [GatewayClient(node) for node in nodes]
+        hub.stall_next_file = True
+        lost = pool.submit(gateways[0], "GET", path)
+        assert hub.file_requested.wait(30)
+        got = pool.submit(get, gateways[1], path)
         time.sleep(1)
-        assert hub.answers[path] == 1
+        assert hub.requests[path] == 1
         nodes[0].kill()
         began_at = time.monotonic()
         assert got.result() == FILES["weights/0.bin"]
-        assert time.monotonic() - began_at < TAKEN_OVER_S
-        assert hub.answers[path] == 2
+        assert time.monotonic() - began_at < FAILOVER_TIMEOUT_S
+        assert hub.requests[path] == 2
         assert lost.exception() is not None
 
 
 def test_download_fails_over_when_fetching_node_restarts(hub: CountingHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/weights/0.bin"
     with cluster(nodes=3, settings=settings(hub)) as nodes, ThreadPoolExecutor(2) as pool:
-        doors = [Door(node) for node in nodes]
-        hub.holds_back = True
-        pool.submit(doors[0], "GET", path)
-        assert hub.came.wait(30)
+        gateways = [GatewayClient(node) for node in nodes]
+        hub.stall_next_file = True
+        pool.submit(gateways[0], "GET", path)
+        assert hub.file_requested.wait(30)
         nodes[0].kill()
         nodes[0].start()
-        assert get(doors[1], path) == FILES["weights/0.bin"]
+        assert get(gateways[1], path) == FILES["weights/0.bin"]
 
 
 def test_refs_of_uncached_model_come_from_origin(hub: CountingHub) -> None:
     with cluster(nodes=1, settings=settings(hub)) as (node,):
-        refs = json.loads(get(Door(node), "/api/models/me/model/refs"))
+        refs = json.loads(get(GatewayClient(node), "/api/models/me/model/refs"))
         assert [each["name"] for each in refs["branches"]] == ["main"]
 
 
@@ -228,7 +230,7 @@ def test_gateway_serves_origin_when_member_forges_files(hub: CountingHub) -> Non
             value = {"digest": "", "size": 0, "modified_at": 0, "metadata": {"sha256": digest}}
             attacker.import_bytes(forged, f"sha256:{digest}")
             attacker.import_bytes(json.dumps(value).encode(), f"hub/files/{etag}")
-        assert download(Door(node)) == FILES
+        assert download(GatewayClient(node)) == FILES
 
 
 async def test_origin_reports_whether_it_has_repository(hub: CountingHub) -> None:
@@ -244,7 +246,7 @@ def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) ->
     navigation = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
     path = "/me/model/resolve/main/config.json"
     with cluster(nodes=1, settings=settings(hub)) as (node,):
-        door = Door(node)
+        gateway = GatewayClient(node)
         for headers in (
             navigation | {"Sec-Fetch-Site": "cross-site"},
             navigation | {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-User": "?1"},
@@ -254,12 +256,12 @@ def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) ->
             {"Origin": "null"},
             {"Host": "rebound.example"},
         ):
-            assert door("GET", path, headers=headers).status == 403, headers
-        assert not hub.answers
-        assert door("GET", path, headers=navigation | {"Sec-Fetch-Site": "none"}).status == 200
+            assert gateway("GET", path, headers=headers).status == 403, headers
+        assert not hub.requests
+        assert gateway("GET", path, headers=navigation | {"Sec-Fetch-Site": "none"}).status == 200
 
 
-def make_old(node: LocalNode) -> None:
+def expire_branch(node: LocalNode) -> None:
     """Backdate the cached branch, so that the next request revalidates it with the origin."""
     branch = "hub/models/me/model", "main"
     value = json.loads(node.read(*branch)) | {"modified_at": 1}
@@ -268,25 +270,25 @@ def make_old(node: LocalNode) -> None:
 
 def test_unchanged_branch_is_not_stored_again(hub: CountingHub) -> None:
     with cluster(nodes=1, settings=settings(hub)) as (node,):
-        get(Door(node), "/api/models/me/model")
+        get(GatewayClient(node), "/api/models/me/model")
         before = len(node.tasks())
-        make_old(node)
-        get(Door(node), "/api/models/me/model")
-        assert hub.answers["/api/models/me/model/revision/main"] == 2
+        expire_branch(node)
+        get(GatewayClient(node), "/api/models/me/model")
+        assert hub.requests["/api/models/me/model/revision/main"] == 2
         assert len(node.tasks()) == before
 
 
 def test_stale_branch_is_served_promptly_when_origin_hangs(hub: CountingHub) -> None:
     with cluster(nodes=1, settings=settings(hub)) as (node,):
-        get(Door(node), "/api/models/me/model")
-        make_old(node)
+        get(GatewayClient(node), "/api/models/me/model")
+        expire_branch(node)
         hub.is_silent = True
         began_at = time.monotonic()
-        get(Door(node), "/api/models/me/model")
-        assert time.monotonic() - began_at < PATIENCE_OF_CLIENTS_S
+        get(GatewayClient(node), "/api/models/me/model")
+        assert time.monotonic() - began_at < CLIENT_TIMEOUT_S
 
 
-async def download_by_itself(hub: CountingHub, path: str, size: int) -> bytes:
+async def download_from_origin(hub: CountingHub, path: str, size: int) -> bytes:
     """Download a file of the listed `size` directly from the origin, without a cluster."""
     origin, data = UpstreamHub(hub.address), b""
     async with trio.open_nursery() as nursery:
@@ -304,9 +306,9 @@ async def test_download_retries_while_each_attempt_makes_progress(
 ) -> None:
     monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
     monkeypatch.setattr(origin_module, "CHUNK_BYTES", 1000)
-    hub.breaks_after = 2**20 // 10
+    hub.disconnect_after_bytes = 2**20 // 10
     whole = FILES["weights/0.bin"]
-    assert await download_by_itself(hub, "weights/0.bin", len(whole)) == whole
+    assert await download_from_origin(hub, "weights/0.bin", len(whole)) == whole
 
 
 @pytest.mark.parametrize("said", [b"", b"<html>Log in first</html>"])
@@ -314,10 +316,12 @@ async def test_download_stops_retrying_when_origin_sends_short_body(
     hub: CountingHub, monkeypatch: pytest.MonkeyPatch, said: bytes
 ) -> None:
     monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
-    hub.says = said
+    hub.replacement_body = said
     with trio.fail_after(10):
-        assert await download_by_itself(hub, "weights/0.bin", 2**20) == MAX_DOWNLOAD_ATTEMPTS * said
-    assert hub.answers[f"/me/model/resolve/{COMMIT}/weights/0.bin"] == MAX_DOWNLOAD_ATTEMPTS
+        assert (
+            await download_from_origin(hub, "weights/0.bin", 2**20) == MAX_DOWNLOAD_ATTEMPTS * said
+        )
+    assert hub.requests[f"/me/model/resolve/{COMMIT}/weights/0.bin"] == MAX_DOWNLOAD_ATTEMPTS
 
 
 @pytest.mark.parametrize(("version", "status"), [("1.1", b"100"), ("1.0", b"200")])
@@ -346,31 +350,31 @@ async def test_interim_response_is_sent_only_to_http_1_1_clients(
 def test_origin_ca_can_be_set_with_ssl_cert_file(
     hub: CountingHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cert, key = certificate(tmp_path)
+    cert, key = create_certificate(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(cert, key)
     hub.socket = context.wrap_socket(hub.socket, server_side=True)
     secure = settings(hub) | {"gateway.hub_origin": hub.address.replace("http", "https")}
     with cluster(nodes=1, settings=secure) as (node,):
-        answer = Door(node)("GET", "/api/models/me/model")
+        answer = GatewayClient(node)("GET", "/api/models/me/model")
         assert answer.status == 503
         assert "its certificate is refused: " in answer.headers["x-error-message"]
     monkeypatch.setenv("SSL_CERT_FILE", str(cert))
     with cluster(nodes=1, settings=secure) as (node,):
-        assert download(Door(node)) == FILES
+        assert download(GatewayClient(node)) == FILES
 
 
 def test_redirect_to_other_local_server_is_refused(hub: CountingHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/config.json"
     with cluster(nodes=1, settings=settings(hub)) as (node,):
-        door = Door(node)
-        hub.leads_to = hub.address.replace("127.0.0.1", "localhost")
-        answer = door("GET", path)
+        gateway = GatewayClient(node)
+        hub.redirect_to = hub.address.replace("127.0.0.1", "localhost")
+        answer = gateway("GET", path)
         assert answer.status == 403
         assert "leads to http://localhost" in answer.headers["x-error-message"]
-        assert hub.answers[path] == 1
-        hub.leads_to = hub.address
-        assert door("GET", path).body == FILES["config.json"]
+        assert hub.requests[path] == 1
+        hub.redirect_to = hub.address
+        assert gateway("GET", path).body == FILES["config.json"]
 
 
 @pytest.mark.parametrize(

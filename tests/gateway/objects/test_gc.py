@@ -19,8 +19,8 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import FetchRequest, TaskQuery
 from gossipcache.testing import cluster
 from tests.fakes.manifests import PUBLISHER, TASK, manifest_named
-from tests.gateway.conftest import Door
-from tests.gateway.test_oci import digest_of, image, push_blob
+from tests.gateway.conftest import GatewayClient
+from tests.gateway.test_oci import digest_of, make_manifest, push_blob
 
 MIB = 2**20
 QUOTA_BYTES = 16 * MIB
@@ -32,14 +32,14 @@ SINGLE_COPY_SETTINGS = {
 
 
 @pytest.fixture(scope="module")
-def small() -> Iterator[Door]:
+def small() -> Iterator[GatewayClient]:
     """A node with little room."""
     settings = {"gateway.listen": "127.0.0.1:0", "store.quota_bytes": QUOTA_BYTES}
     with cluster(nodes=1, settings=settings) as (node,):
-        yield Door(node)
+        yield GatewayClient(node)
 
 
-def test_a_name_that_moves_often_never_fills_the_store(small: Door) -> None:
+def test_a_name_that_moves_often_never_fills_the_store(small: GatewayClient) -> None:
     kept = os.urandom(2 * MIB)
     assert small("PUT", "/cache/kept", kept).status == 201
     small.node.import_bytes(kept[:MIB], "sha256:" + digest_of(kept[:MIB])[7:])
@@ -55,7 +55,7 @@ def test_a_name_that_moves_often_never_fills_the_store(small: Door) -> None:
 
 def test_a_full_node_makes_room_for_what_it_fetches() -> None:
     with cluster(nodes=2, settings=SINGLE_COPY_SETTINGS) as nodes:
-        one, two = map(Door, nodes)
+        one, two = map(GatewayClient, nodes)
         data = os.urandom(5 * MIB)
         assert one("PUT", "/cache/file", data).status == 201
         for _ in range(3):
@@ -63,7 +63,7 @@ def test_a_full_node_makes_room_for_what_it_fetches() -> None:
         assert two("GET", "/cache/file").body == data
 
 
-def test_content_with_two_names_stays_until_both_have_gone(small: Door) -> None:
+def test_content_with_two_names_stays_until_both_have_gone(small: GatewayClient) -> None:
     data = os.urandom(4 * MIB)
     for name in ("one", "two"):
         assert small("PUT", f"/cache/{name}", data).status == 201
@@ -77,11 +77,11 @@ def test_content_with_two_names_stays_until_both_have_gone(small: Door) -> None:
     assert small("HEAD", f"/cache/cas/{digest_of(data)[7:]}").status == 404
 
 
-def test_an_image_keeps_its_layers_until_its_tag_moves(small: Door) -> None:
+def test_an_image_keeps_its_layers_until_its_tag_moves(small: GatewayClient) -> None:
     layers = []
     for _ in range(6):
         layers.append(push_blob(small, os.urandom(4 * MIB)))
-        manifest = image(push_blob(small, b"config"), layers[-1])
+        manifest = make_manifest(push_blob(small, b"config"), layers[-1])
         assert small("PUT", "/v2/app/manifests/latest", manifest).status == 201
         assert small("HEAD", f"/v2/app/blobs/{layers[-1]}").status == 200
     assert small("HEAD", f"/v2/app/blobs/{layers[0]}").status == 404
@@ -98,7 +98,9 @@ def test_an_image_keeps_its_layers_until_its_tag_moves(small: Door) -> None:
     assert small("DELETE", f"/v2/app/blobs/{layers[-1]}").status == 404
 
 
-def test_results_of_builds_go_when_room_is_needed_and_the_latest_used_stay(small: Door) -> None:
+def test_results_of_builds_go_when_room_is_needed_and_the_latest_used_stay(
+    small: GatewayClient,
+) -> None:
     wheel, used = os.urandom(MIB), os.urandom(MIB)
     assert small("PUT", "/cache/wheels/a.whl", wheel).status == 201
     assert small("PUT", "/cache/ccache/ab/used", used).status == 201
@@ -208,7 +210,7 @@ async def test_content_stays_while_nobody_knows_whether_its_name_is_there() -> N
 
 def test_get_keeps_only_copy_of_build_result_when_store_is_full() -> None:
     with cluster(nodes=2, settings=SINGLE_COPY_SETTINGS) as nodes:
-        one, two = map(Door, nodes)
+        one, two = map(GatewayClient, nodes)
         result = os.urandom(10 * MIB)
         assert two("PUT", "/cache/ac/result", result).status == 201
         assert one("PUT", "/cache/file", os.urandom(10 * MIB)).status == 201

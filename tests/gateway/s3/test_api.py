@@ -28,21 +28,21 @@ from gossipcache.gateway.s3.sigv4 import (
 )
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.units import format_utc
-from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Answer, Door
+from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, GatewayClient, GatewayResponse
 
-Doors = tuple[Door, Door]
+Gateways = tuple[GatewayClient, GatewayClient]
 SECRET = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
 """The secret key used in the examples in the AWS documentation."""
 EMPTY = hashlib.sha256().hexdigest()
 
 
-def texts(answer: Answer, name: str) -> list[str]:
+def xml_texts(response: GatewayResponse, name: str) -> list[str]:
     """Return the text of every XML element called `name` in a response."""
-    found = ElementTree.fromstring(answer.body).iter()
+    found = ElementTree.fromstring(response.body).iter()
     return [one.text or "" for one in found if one.tag.rpartition("}")[2] == name]
 
 
-def example(
+def aws_example_request(
     method: str, target: str, signed: Mapping[str, str], signature: str = "", *, host: str = ""
 ) -> HttpRequest:
     """Build a request from the AWS documentation, signed on 24 May 2013."""
@@ -97,7 +97,7 @@ def example(
 def test_sigv4_matches_aws_examples(
     method: str, target: str, headers: Mapping[str, str], signature: str
 ) -> None:
-    claim = parse_sigv4(example(method, target, headers, signature))
+    claim = parse_sigv4(aws_example_request(method, target, headers, signature))
     assert claim is not None
     assert claim.is_signed_by(SECRET)
     assert not claim.is_signed_by("another")
@@ -112,7 +112,7 @@ def test_presigned_url_matches_aws_example() -> None:
         "X-Amz-SignedHeaders": "host",
         "X-Amz-Signature": "aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404",
     }
-    request = example("GET", f"/test.txt?{urlencode(query)}", {})
+    request = aws_example_request("GET", f"/test.txt?{urlencode(query)}", {})
     del request.headers["x-amz-content-sha256"]
     claim = parse_sigv4(request)
     assert claim is not None
@@ -123,7 +123,7 @@ def test_presigned_url_matches_aws_example() -> None:
 def test_canonical_request_preserves_header_bytes() -> None:
     """Go clients send "à" as UTF-8, and its second byte is a no-break space in Latin-1."""
     headers = {"x-amz-meta-a": "à  la carte".encode().decode("latin-1")}
-    signed = build_canonical_request(example("GET", "/", headers), list(headers), "")
+    signed = build_canonical_request(aws_example_request("GET", "/", headers), list(headers), "")
     assert "x-amz-meta-a:à la carte\n".encode() in signed
 
 
@@ -138,7 +138,9 @@ def chunked_example() -> tuple[ChunkSignatureVerifier, bytes]:
     }
     signature = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9"
     target = "/examplebucket/chunkObject.txt"
-    claim = parse_sigv4(example("PUT", target, headers, signature, host="s3.amazonaws.com"))
+    claim = parse_sigv4(
+        aws_example_request("PUT", target, headers, signature, host="s3.amazonaws.com")
+    )
     assert claim is not None
     assert claim.is_signed_by(SECRET)
     body = b"".join(
@@ -163,7 +165,7 @@ def test_chunked_upload_matches_aws_example(step: int) -> None:
 
 
 def test_signed_trailers_match_aws_example() -> None:
-    request = example("PUT", "/examplebucket/chunkObject.txt", {}, "?")
+    request = aws_example_request("PUT", "/examplebucket/chunkObject.txt", {}, "?")
     claim = parse_sigv4(request)
     assert claim is not None
     seed = "106e2a8a18243abcf37539882f36619c00e2dfc72633413f02d3b74544bfeb8e"
@@ -200,11 +202,13 @@ def test_invalid_chunks_are_rejected() -> None:
             AwsChunkedDecoder(None).decode(wrong)
 
 
-def signed(door: Door, method: str, target: str, body: bytes, token: str, at: float) -> Answer:
+def send_signed(
+    gateway: GatewayClient, method: str, target: str, body: bytes, token: str, at: float
+) -> GatewayResponse:
     """Send a request signed with `token` at time `at`."""
     time = format_utc(at).translate(str.maketrans(" ", "T", "-:"))
     headers = {
-        "host": door.address,
+        "host": gateway.address,
         "x-amz-date": time,
         "x-amz-content-sha256": hashlib.sha256(body).hexdigest(),
     }
@@ -218,23 +222,28 @@ def signed(door: Door, method: str, target: str, body: bytes, token: str, at: fl
     claim = parse_sigv4(HttpRequest(method, (), pairs, authorized(""), None, target))
     assert claim is not None
     signature = hmac.digest(claim.derive_key(token), claim.string_to_sign.encode(), "sha256").hex()
-    return door(method, target, body, authorized(signature))
+    return gateway(method, target, body, authorized(signature))
 
 
-def test_gateway_token_is_used_as_secret_key(guarded: Door) -> None:
+def test_gateway_token_is_used_as_secret_key(token_gateway: GatewayClient) -> None:
     now = time.time()
-    assert signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", WRITE_TOKEN, now).status == 200
-    assert signed(guarded, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now).body == b"data"
-    refused = signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", READ_TOKEN, now)
-    assert (refused.status, texts(refused, "Code")) == (403, ["AccessDenied"])
-    wrong = signed(guarded, "GET", "/s3/bucket/a%20b", b"", "wrong", now)
-    assert (wrong.status, texts(wrong, "Code")) == (403, ["SignatureDoesNotMatch"])
+    assert (
+        send_signed(token_gateway, "PUT", "/s3/bucket/a%20b", b"data", WRITE_TOKEN, now).status
+        == 200
+    )
+    assert (
+        send_signed(token_gateway, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now).body == b"data"
+    )
+    refused = send_signed(token_gateway, "PUT", "/s3/bucket/a%20b", b"data", READ_TOKEN, now)
+    assert (refused.status, xml_texts(refused, "Code")) == (403, ["AccessDenied"])
+    wrong = send_signed(token_gateway, "GET", "/s3/bucket/a%20b", b"", "wrong", now)
+    assert (wrong.status, xml_texts(wrong, "Code")) == (403, ["SignatureDoesNotMatch"])
     for skew_s in (-1000, 1000):
-        old = signed(guarded, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now + skew_s)
-        assert texts(old, "Code") == ["RequestTimeTooSkewed"]
-    assert texts(guarded("GET", "/s3/bucket/a%20b"), "Code") == ["AccessDenied"]
+        old = send_signed(token_gateway, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now + skew_s)
+        assert xml_texts(old, "Code") == ["RequestTimeTooSkewed"]
+    assert xml_texts(token_gateway("GET", "/s3/bucket/a%20b"), "Code") == ["AccessDenied"]
     malformed = {"Authorization": "AWS4-HMAC-SHA256 ?"}
-    assert guarded("GET", "/s3/bucket/x", headers=malformed).status == 400
+    assert token_gateway("GET", "/s3/bucket/x", headers=malformed).status == 400
 
 
 def test_sigv2_presigned_url_is_verified() -> None:
@@ -243,7 +252,7 @@ def test_sigv2_presigned_url_is_verified() -> None:
         "/s3/bucket/a%20b?response-content-type=a%2Fb&AWSAccessKeyId=any"
         "&Signature=qTtyyiAqaxgvEycEQuAuCfT%2FctI%3D&Expires=1798070327"
     )
-    claim = parse_sigv2(replace(example("GET", target, {}), headers={}))
+    claim = parse_sigv2(replace(aws_example_request("GET", target, {}), headers={}))
     assert claim is not None
     assert claim.is_signed_by("token")
     assert not claim.is_signed_by("another")
@@ -251,8 +260,8 @@ def test_sigv2_presigned_url_is_verified() -> None:
 
 
 @pytest.mark.parametrize("key", ["a b+c%é&<>\"'", "a//b/", "/a", "../a", "k" * 1024, "é" * 512])
-def test_unusual_keys_round_trip(doors: Doors, key: str) -> None:
-    one, two = doors
+def test_unusual_keys_round_trip(gateways: Gateways, key: str) -> None:
+    one, two = gateways
     bucket = "any-key" + "-" * 55 + "b"
     put = one("PUT", f"/s3/{bucket}/{quote(key)}", key.encode(), {"x-amz-meta-a": "b"})
     assert put.status == 200
@@ -262,13 +271,13 @@ def test_unusual_keys_round_trip(doors: Doors, key: str) -> None:
     assert len(put.headers["etag"].strip('"')) != 32, "no MD5"
     for coding in ("", "&encoding-type=url"):
         listed = two("GET", f"/s3/{bucket}?prefix={quote(key, safe='')}{coding}")
-        assert texts(listed, "Key") == [quote(key) if coding else key]
+        assert xml_texts(listed, "Key") == [quote(key) if coding else key]
     assert two("DELETE", f"/s3/{bucket}/{quote(key)}").status == 204
     assert one("GET", f"/s3/{bucket}/{quote(key)}").status == 404
 
 
-def test_list_objects_paginates_with_prefix_and_delimiter(doors: Doors) -> None:
-    one, two = doors
+def test_list_objects_paginates_with_prefix_and_delimiter(gateways: Gateways) -> None:
+    one, two = gateways
     keys = ["a", "b/", "b/1", "b/2", "c", "d/1", "d/2/3", "e"]
     for key in keys:
         one("PUT", f"/s3/lists/{key}", key.encode())
@@ -277,10 +286,10 @@ def test_list_objects_paginates_with_prefix_and_delimiter(doors: Doors) -> None:
         found, more = [], ""
         while True:
             page = two("GET", f"/s3/lists?{query}{more}")
-            found.append(texts(page, "Key") + texts(page, "Prefix")[1:])
-            if texts(page, "IsTruncated") == ["false"]:
+            found.append(xml_texts(page, "Key") + xml_texts(page, "Prefix")[1:])
+            if xml_texts(page, "IsTruncated") == ["false"]:
                 return found
-            more = f"&{mark}={quote(texts(page, next_mark)[0])}"
+            more = f"&{mark}={quote(xml_texts(page, next_mark)[0])}"
 
     first = ("marker", "NextMarker")
     second = ("continuation-token", "NextContinuationToken")
@@ -296,33 +305,35 @@ def test_list_objects_paginates_with_prefix_and_delimiter(doors: Doors) -> None:
     assert two("GET", "/s3/lists?max-keys=x").status == 400
 
 
-def test_buckets_can_be_created_listed_and_deleted(doors: Doors) -> None:
-    one, two = doors
+def test_buckets_can_be_created_listed_and_deleted(gateways: Gateways) -> None:
+    one, two = gateways
     assert two("HEAD", "/s3/made").status == 404
-    assert texts(two("GET", "/s3/made"), "Code") == ["NoSuchBucket"]
-    assert texts(two("GET", "/s3/made/key"), "Code") == ["NoSuchKey"], "nobody looks at the bucket"
+    assert xml_texts(two("GET", "/s3/made"), "Code") == ["NoSuchBucket"]
+    assert xml_texts(two("GET", "/s3/made/key"), "Code") == ["NoSuchKey"], (
+        "nobody looks at the bucket"
+    )
     assert one("PUT", "/s3/made").status == 200
     assert two("HEAD", "/s3/made").status == 200
     assert two("GET", "/s3/made?location").status == 200
-    assert texts(two("GET", "/s3/made/key"), "Code") == ["NoSuchKey"]
+    assert xml_texts(two("GET", "/s3/made/key"), "Code") == ["NoSuchKey"]
     one("PUT", "/s3/made-by-an-object/key", b"data")
-    listed = texts(two("GET", "/s3/"), "Name")
+    listed = xml_texts(two("GET", "/s3/"), "Name")
     assert {"made", "made-by-an-object"} <= set(listed)
     assert len(listed) == len(set(listed))
-    assert texts(two("DELETE", "/s3/made-by-an-object"), "Code") == ["BucketNotEmpty"]
+    assert xml_texts(two("DELETE", "/s3/made-by-an-object"), "Code") == ["BucketNotEmpty"]
     assert two("DELETE", "/s3/made").status == 204
     assert one("HEAD", "/s3/made").status == 404
     one("DELETE", "/s3/made-by-an-object/key")
     assert two("DELETE", "/s3/made-by-an-object").status == 204, "as `aws s3 rb --force` needs"
-    assert texts(one("PUT", "/s3/No_Bucket"), "Code") == ["InvalidBucketName"]
+    assert xml_texts(one("PUT", "/s3/No_Bucket"), "Code") == ["InvalidBucketName"]
 
 
-def test_conditional_and_range_requests(doors: Doors) -> None:
-    one, two = doors
+def test_conditional_and_range_requests(gateways: Gateways) -> None:
+    one, two = gateways
     path = "/s3/conditions/key"
     etag = one("PUT", path, b"0123456789", {"If-None-Match": "*"}).headers["etag"]
     again = two("PUT", path, b"second", {"If-None-Match": "*"})
-    assert (again.status, texts(again, "Code")) == (412, ["PreconditionFailed"])
+    assert (again.status, xml_texts(again, "Code")) == (412, ["PreconditionFailed"])
     assert two("GET", path, headers={"If-None-Match": etag}).status == 304
     assert two("GET", path, headers={"If-Match": '"other"'}).status == 412
     assert two("GET", path, headers={"If-Match": etag, "Range": "bytes=2-3"}).body == b"23"
@@ -331,8 +342,8 @@ def test_conditional_and_range_requests(doors: Doors) -> None:
     assert one("GET", path).body == b"second"
 
 
-def test_put_rejects_checksum_mismatch(doors: Doors) -> None:
-    one, _ = doors
+def test_put_rejects_checksum_mismatch(gateways: Gateways) -> None:
+    one, _ = gateways
     path, data = "/s3/checked/key", b"data" * 1000
     right = hashlib.sha256(data).hexdigest()
     assert one("PUT", path, data, {"x-amz-content-sha256": right}).status == 200
@@ -341,14 +352,14 @@ def test_put_rejects_checksum_mismatch(doors: Doors) -> None:
         {"Content-MD5": "AAAAAAAAAAAAAAAAAAAAAA=="},
         {"x-amz-checksum-crc32": "AAAAAA=="},
     ):
-        assert texts(one("PUT", path, data + b"?", headers), "Code") == ["BadDigest"]
+        assert xml_texts(one("PUT", path, data + b"?", headers), "Code") == ["BadDigest"]
     assert one("GET", path).body == data
 
 
 @pytest.mark.parametrize("size", [0, 5, 3 * 2**20])
-def test_unsigned_chunked_upload_verifies_trailing_checksum(doors: Doors, size: int) -> None:
+def test_unsigned_chunked_upload_verifies_trailing_checksum(gateways: Gateways, size: int) -> None:
     """This is how boto3 uploads over TLS."""
-    one, two = doors
+    one, two = gateways
     data, path = os.urandom(size), f"/s3/chunks/{size}"
     headers = {
         "content-encoding": "gzip,aws-chunked",
@@ -366,18 +377,18 @@ def test_unsigned_chunked_upload_verifies_trailing_checksum(doors: Doors, size: 
     assert (got.body, got.headers["content-encoding"]) == (data, "gzip")
 
 
-def test_multipart_upload_accepts_parts_in_any_order_on_any_node(doors: Doors) -> None:
-    one, two = doors
+def test_multipart_upload_accepts_parts_in_any_order_on_any_node(gateways: Gateways) -> None:
+    one, two = gateways
     path, parts = "/s3/parts/key", [os.urandom(2**20 + 5), b"", b"end"]
     begun = one("POST", f"{path}?uploads", headers={"Content-Type": "x/y", "x-amz-meta-a": "b"})
-    (upload_id,) = texts(begun, "UploadId")
+    (upload_id,) = xml_texts(begun, "UploadId")
     etags = {}
     for number in (3, 1, 2):
         query = f"partNumber={number}&uploadId={upload_id}"
         put = (one, two)[number % 2]("PUT", f"{path}?{query}", parts[number - 1])
         etags[number] = put.headers["etag"]
 
-    def complete(*numbers: int, etag: str = "") -> Answer:
+    def complete(*numbers: int, etag: str = "") -> GatewayResponse:
         rows = [
             f"<Part><PartNumber>{number}</PartNumber><ETag>{etag or etags[number]}</ETag></Part>"
             for number in numbers
@@ -385,26 +396,26 @@ def test_multipart_upload_accepts_parts_in_any_order_on_any_node(doors: Doors) -
         document = f"<CompleteMultipartUpload>{''.join(rows)}</CompleteMultipartUpload>"
         return two("POST", f"{path}?uploadId={upload_id}", document.encode())
 
-    assert texts(complete(2, 1), "Code") == ["InvalidPartOrder"]
-    assert texts(complete(), "Code") == ["InvalidPartOrder"]
-    assert texts(complete(1, etag=EMPTY.replace("e", "f")), "Code") == ["InvalidPart"]
-    assert texts(complete(1, etag="?"), "Code") == ["InvalidPart"]
+    assert xml_texts(complete(2, 1), "Code") == ["InvalidPartOrder"]
+    assert xml_texts(complete(), "Code") == ["InvalidPartOrder"]
+    assert xml_texts(complete(1, etag=EMPTY.replace("e", "f")), "Code") == ["InvalidPart"]
+    assert xml_texts(complete(1, etag="?"), "Code") == ["InvalidPart"]
     assert one("GET", path).status == 404
-    (etag,) = texts(complete(1, 2, 3), "ETag")
+    (etag,) = xml_texts(complete(1, 2, 3), "ETag")
     got = one("GET", path)
     assert (got.body, got.headers["etag"]) == (b"".join(parts), etag)
     assert (got.headers["content-type"], got.headers["x-amz-meta-a"]) == ("x/y", "b")
     across = one("GET", path, headers={"Range": f"bytes={2**20}-"})
     assert across.body == parts[0][-5:] + b"end"
-    assert texts(two("POST", f"{path}?uploadId=none", b"<a/>"), "Code") == ["NoSuchUpload"]
+    assert xml_texts(two("POST", f"{path}?uploadId=none", b"<a/>"), "Code") == ["NoSuchUpload"]
     assert two("DELETE", f"{path}?uploadId={upload_id}").status == 204
 
 
-def test_copy_object_and_upload_part_copy(doors: Doors) -> None:
-    one, two = doors
+def test_copy_object_and_upload_part_copy(gateways: Gateways) -> None:
+    one, two = gateways
     one("PUT", "/s3/copies/a%20b", b"0123456789", {"x-amz-meta-a": "b"})
     source = {"x-amz-copy-source": "/copies/a%20b"}
-    assert len(texts(two("PUT", "/s3/copies/same", headers=source), "ETag")) == 1
+    assert len(xml_texts(two("PUT", "/s3/copies/same", headers=source), "ETag")) == 1
     assert one("GET", "/s3/copies/same").headers["x-amz-meta-a"] == "b"
     fresh = source | {"x-amz-metadata-directive": "REPLACE", "x-amz-meta-c": "d"}
     assert two("PUT", "/s3/copies/fresh", headers=fresh).status == 200
@@ -416,13 +427,13 @@ def test_copy_object_and_upload_part_copy(doors: Doors) -> None:
     assert hashlib.sha256(b"234").hexdigest() in copied.body.decode()
     beyond = source | {"x-amz-copy-source-range": "bytes=8-10"}
     cut = two("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=beyond)
-    assert (cut.status, texts(cut, "Code")) == (416, ["InvalidRange"])
+    assert (cut.status, xml_texts(cut, "Code")) == (416, ["InvalidRange"])
     missing = {"x-amz-copy-source": "/copies/none"}
-    assert texts(two("PUT", "/s3/copies/x", headers=missing), "Code") == ["NoSuchKey"]
+    assert xml_texts(two("PUT", "/s3/copies/x", headers=missing), "Code") == ["NoSuchKey"]
 
 
-def test_upload_part_copy_succeeds_when_range_spans_pieces(doors: Doors) -> None:
-    one, _ = doors
+def test_upload_part_copy_succeeds_when_range_spans_pieces(gateways: Gateways) -> None:
+    one, _ = gateways
     data = os.urandom(10 * 2**20)
     one("PUT", "/s3/copies/large", data)
     source = {
@@ -430,46 +441,46 @@ def test_upload_part_copy_succeeds_when_range_spans_pieces(doors: Doors) -> None
         "x-amz-copy-source-range": f"bytes=1-{len(data) - 1}",
     }
     copied = one("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=source)
-    assert texts(copied, "ETag") == [f'"{hashlib.sha256(data[1:]).hexdigest()}"']
+    assert xml_texts(copied, "ETag") == [f'"{hashlib.sha256(data[1:]).hexdigest()}"']
 
 
-def test_delete_objects_removes_multiple_keys(doors: Doors) -> None:
-    one, two = doors
+def test_delete_objects_removes_multiple_keys(gateways: Gateways) -> None:
+    one, two = gateways
     for key in ("a", "b", "c"):
         one("PUT", f"/s3/many/{key}", b"data")
     rows = "<Object><Key>a</Key></Object><Object><Key>&lt;&#38;</Key></Object>"
     namespace = 'xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
     deleted = two("POST", "/s3/many?delete", f"<Delete {namespace}>{rows}</Delete>".encode())
-    assert sorted(texts(deleted, "Key")) == ["<&", "a"]
+    assert sorted(xml_texts(deleted, "Key")) == ["<&", "a"]
     quiet = b"<Delete><Quiet>true</Quiet><Object><Key>b</Key></Object></Delete>"
-    assert texts(two("POST", "/s3/many?delete", quiet), "Key") == []
-    assert texts(one("GET", "/s3/many"), "Key") == ["c"]
+    assert xml_texts(two("POST", "/s3/many?delete", quiet), "Key") == []
+    assert xml_texts(one("GET", "/s3/many"), "Key") == ["c"]
     space = "\n" + 50 * " "  # Some tools indent their documents.
     rows = "".join(f"<Object>{space}<Key>{key}</Key>{space}</Object>" for key in range(50))
     indented = f"<Delete>{rows}</Delete>".encode()
-    assert len(texts(two("POST", "/s3/many?delete", indented), "Key")) == 50
+    assert len(xml_texts(two("POST", "/s3/many?delete", indented), "Key")) == 50
 
 
-def test_xml_with_entities_or_bad_syntax_is_rejected(doors: Doors) -> None:
-    one, _ = doors
+def test_xml_with_entities_or_bad_syntax_is_rejected(gateways: Gateways) -> None:
+    one, _ = gateways
     bomb = b'<!DOCTYPE a [<!ENTITY b "c">]><Delete><Object><Key>&b;</Key></Object></Delete>'
     for document in (bomb, b"<Delete>", b"", b"<Delete/>"):
         refused = one("POST", "/s3/many?delete", document)
-        assert (refused.status, texts(refused, "Code")) == (400, ["MalformedXML"])
+        assert (refused.status, xml_texts(refused, "Code")) == (400, ["MalformedXML"])
 
 
-def test_unsupported_operations_are_rejected(doors: Doors) -> None:
-    one, _ = doors
+def test_unsupported_operations_are_rejected(gateways: Gateways) -> None:
+    one, _ = gateways
     one("PUT", "/s3/others/key", b"data")
     refused = one("PUT", "/s3/others/key?acl", b"<x/>")
-    assert (refused.status, texts(refused, "Code")) == (501, ["NotImplemented"])
+    assert (refused.status, xml_texts(refused, "Code")) == (501, ["NotImplemented"])
     assert one("GET", "/s3/others/key").body == b"data"
-    assert texts(one("GET", "/s3/others?versioning"), "Status") == []
-    assert texts(one("PATCH", "/s3/others/key"), "Code") == ["MethodNotAllowed"]
+    assert xml_texts(one("GET", "/s3/others?versioning"), "Status") == []
+    assert xml_texts(one("PATCH", "/s3/others/key"), "Code") == ["MethodNotAllowed"]
 
 
-def test_concurrent_small_objects_round_trip(doors: Doors) -> None:
-    one, two = doors
+def test_concurrent_small_objects_round_trip(gateways: Gateways) -> None:
+    one, two = gateways
     paths = [f"/s3/crowd/{number}" for number in range(40)]
     with ThreadPoolExecutor(len(paths)) as pool:
         for turn in ("first", "second"):
@@ -478,17 +489,17 @@ def test_concurrent_small_objects_round_trip(doors: Doors) -> None:
             assert [got.body for got in pool.map(partial(two, "GET"), paths)] == bodies
 
 
-def test_concurrent_puts_of_identical_content_succeed(doors: Doors) -> None:
+def test_concurrent_puts_of_identical_content_succeed(gateways: Gateways) -> None:
     """`aws s3 sync` does this when a directory contains duplicate files."""
-    one, _ = doors
+    one, _ = gateways
     with ThreadPoolExecutor(10) as pool:
         paths = [f"/s3/equal/{number}" for number in range(40)]
         puts = pool.map(lambda path: one("PUT", path, b"a licence").status, paths)
         assert set(puts) == {200}
 
 
-def test_put_skips_body_when_content_is_already_stored(doors: Doors) -> None:
-    one, _ = doors
+def test_put_skips_body_when_content_is_already_stored(gateways: Gateways) -> None:
+    one, _ = gateways
     data = os.urandom(2**20 + 1)
     assert one("PUT", "/s3/here/one", data).status == 200
     connection = http.client.HTTPConnection(one.address, timeout=LIMIT_S)
@@ -497,7 +508,7 @@ def test_put_skips_body_when_content_is_already_stored(doors: Doors) -> None:
     connection.putheader("X-Amz-Content-Sha256", hashlib.sha256(data).hexdigest())
     connection.putheader("Expect", "100-continue")
     connection.endheaders()
-    answer = connection.getresponse()
-    assert (answer.status, answer.getheader("connection")) == (200, "close")
+    response = connection.getresponse()
+    assert (response.status, response.getheader("connection")) == (200, "close")
     connection.close()
     assert one("GET", "/s3/here/two").body == data

@@ -13,8 +13,8 @@ from zlib import crc32
 import pytest
 
 from gossipcache.gateway.s3.sigv4 import parse_sigv2
-from tests.gateway.conftest import LIMIT_S, Answer, Door
-from tests.gateway.s3.test_api import example, texts
+from tests.gateway.conftest import LIMIT_S, GatewayClient, GatewayResponse
+from tests.gateway.s3.test_api import aws_example_request, xml_texts
 
 PAST, FUTURE = "Sat, 01 Jan 2000 00:00:00 GMT", "Thu, 01 Jan 2099 00:00:00 GMT"
 KEY = "/s3/strict/key"
@@ -33,19 +33,19 @@ CHECKSUMS = {
 
 
 @pytest.fixture(scope="module")
-def gateway(doors: tuple[Door, Door]) -> Door:
-    doors[0]("PUT", "/s3/strict/source", b"source")
-    return doors[0]
+def gateway(gateways: tuple[GatewayClient, GatewayClient]) -> GatewayClient:
+    gateways[0]("PUT", "/s3/strict/source", b"source")
+    return gateways[0]
 
 
 @pytest.fixture
-def etag(gateway: Door) -> str:
+def etag(gateway: GatewayClient) -> str:
     """Store b"first" at `KEY`, and return its ETag."""
     return gateway("PUT", KEY, b"first").headers["etag"]
 
 
-def error_of(response: Answer) -> tuple[int, list[str]]:
-    return response.status, texts(response, "Code")
+def error_of(response: GatewayResponse) -> tuple[int, list[str]]:
+    return response.status, xml_texts(response, "Code")
 
 
 def encode_crc32(data: bytes) -> str:
@@ -86,20 +86,20 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
 
 @pytest.mark.parametrize(("method", "query", "headers"), UNSUPPORTED)
 def test_request_is_refused_when_parameter_is_unsupported(
-    gateway: Door, etag: str, method: str, query: str, headers: dict[str, str]
+    gateway: GatewayClient, etag: str, method: str, query: str, headers: dict[str, str]
 ) -> None:
     assert error_of(gateway(method, f"{KEY}?{query}", b"", headers)) == (501, ["NotImplemented"])
     assert gateway("HEAD", KEY).headers["etag"] == etag
 
 
-def test_request_succeeds_when_parameter_is_harmless(gateway: Door) -> None:
+def test_request_succeeds_when_parameter_is_harmless(gateway: GatewayClient) -> None:
     headers = {"x-amz-acl": "private", "x-amz-storage-class": "STANDARD", "x-amz-user-agent": "a"}
     assert gateway("PUT", f"{KEY}?x-id=PutObject", b"data", headers).status == 200
     assert gateway("GET", f"{KEY}?versionId=null&partNumber=1").body == b"data"
     assert gateway("DELETE", f"{KEY}?versionId=null").status == 204
 
 
-def test_put_honours_headers_in_query(gateway: Door) -> None:
+def test_put_honours_headers_in_query(gateway: GatewayClient) -> None:
     query = urlencode({"X-Amz-Meta-A": "b", "x-amz-checksum-crc32": encode_crc32(b"data")})
     assert error_of(gateway("PUT", f"{KEY}?{query}", b"other")) == (400, ["BadDigest"])
     assert gateway("PUT", f"{KEY}?{query}", b"data").status == 200
@@ -109,7 +109,7 @@ def test_put_honours_headers_in_query(gateway: Door) -> None:
 def test_signature_v2_covers_headers_in_query_in_any_case() -> None:
     target = f"{KEY}?AWSAccessKeyId=any&Signature=x&Expires=1"
     plain, copying = (
-        parse_sigv2(replace(example("PUT", target + more, {}), headers={}))
+        parse_sigv2(replace(aws_example_request("PUT", target + more, {}), headers={}))
         for more in ("", "&X-Amz-Copy-Source=private/object")
     )
     assert plain != copying
@@ -128,13 +128,13 @@ def test_signature_v2_covers_headers_in_query_in_any_case() -> None:
     ],
 )
 def test_request_changes_nothing_when_condition_fails(
-    gateway: Door, etag: str, method: str, headers: dict[str, str]
+    gateway: GatewayClient, etag: str, method: str, headers: dict[str, str]
 ) -> None:
     assert error_of(gateway(method, KEY, b"", headers)) == (412, ["PreconditionFailed"])
     assert gateway("HEAD", KEY).headers["etag"] == etag
 
 
-def test_request_succeeds_when_condition_holds(gateway: Door, etag: str) -> None:
+def test_request_succeeds_when_condition_holds(gateway: GatewayClient, etag: str) -> None:
     assert gateway("GET", KEY, headers={"if-modified-since": PAST}).body == b"first"
     modified = gateway("HEAD", KEY).headers["last-modified"]
     assert gateway("GET", KEY, headers={"if-modified-since": modified}).status == 304
@@ -144,10 +144,12 @@ def test_request_succeeds_when_condition_holds(gateway: Door, etag: str) -> None
     assert gateway("HEAD", KEY).status == 404
 
 
-def test_delete_objects_honours_or_refuses_each_condition(gateway: Door, etag: str) -> None:
+def test_delete_objects_honours_or_refuses_each_condition(
+    gateway: GatewayClient, etag: str
+) -> None:
     def delete(condition: str) -> list[str]:
         document = f"<Delete><Object><Key>key</Key>{condition}</Object></Delete>"
-        return texts(gateway("POST", "/s3/strict?delete", document.encode()), "Code")
+        return xml_texts(gateway("POST", "/s3/strict?delete", document.encode()), "Code")
 
     assert delete('<ETag>"other"</ETag>') == ["PreconditionFailed"]
     assert delete("<VersionId>older</VersionId>") == ["NotImplemented"]
@@ -158,7 +160,7 @@ def test_delete_objects_honours_or_refuses_each_condition(gateway: Door, etag: s
 
 
 @pytest.mark.usefixtures("etag")
-def test_delete_objects_deletes_nothing_when_checksum_is_wrong(gateway: Door) -> None:
+def test_delete_objects_deletes_nothing_when_checksum_is_wrong(gateway: GatewayClient) -> None:
     document = b"<Delete><Object><Key>key</Key></Object></Delete>"
     headers = {"x-amz-checksum-crc32": encode_crc32(b"other")}
     assert error_of(gateway("POST", "/s3/strict?delete", document, headers)) == (400, ["BadDigest"])
@@ -166,7 +168,7 @@ def test_delete_objects_deletes_nothing_when_checksum_is_wrong(gateway: Door) ->
 
 
 @pytest.mark.parametrize("name", CHECKSUMS)
-def test_put_verifies_checksum_in_header_and_trailer(gateway: Door, name: str) -> None:
+def test_put_verifies_checksum_in_header_and_trailer(gateway: GatewayClient, name: str) -> None:
     checksum = b64encode(CHECKSUMS[name]).decode()
     for data, status in ((CHECK_INPUT, 200), (b"987654321", 400)):
         headers = {name: checksum, "x-amz-content-sha256": hashlib.sha256(data).hexdigest()}
@@ -177,7 +179,7 @@ def test_put_verifies_checksum_in_header_and_trailer(gateway: Door, name: str) -
     assert gateway("GET", KEY).body == CHECK_INPUT
 
 
-def test_put_is_refused_when_chunks_contradict_headers(gateway: Door, etag: str) -> None:
+def test_put_is_refused_when_chunks_contradict_headers(gateway: GatewayClient, etag: str) -> None:
     headers = {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
     unannounced = b"1\r\na\r\n0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n"
     assert error_of(gateway("PUT", KEY, unannounced, headers)) == (400, ["InvalidRequest"])
@@ -187,7 +189,7 @@ def test_put_is_refused_when_chunks_contradict_headers(gateway: Door, etag: str)
     assert gateway("HEAD", KEY).headers["etag"] == etag
 
 
-def test_put_verifies_checksum_when_content_is_already_stored(gateway: Door) -> None:
+def test_put_verifies_checksum_when_content_is_already_stored(gateway: GatewayClient) -> None:
     data = os.urandom(2**20 + 1)
     assert gateway("PUT", "/s3/strict/large", data).status == 200
     for checksum, status in ((encode_crc32(b"other"), 400), (encode_crc32(data), 200)):
@@ -203,8 +205,8 @@ def test_put_verifies_checksum_when_content_is_already_stored(gateway: Door) -> 
         connection.close()
 
 
-def test_complete_multipart_upload_verifies_whole_object(gateway: Door, etag: str) -> None:
-    upload = f"{KEY}?uploadId={texts(gateway('POST', f'{KEY}?uploads'), 'UploadId')[0]}"
+def test_complete_multipart_upload_verifies_whole_object(gateway: GatewayClient, etag: str) -> None:
+    upload = f"{KEY}?uploadId={xml_texts(gateway('POST', f'{KEY}?uploads'), 'UploadId')[0]}"
     rows = ""
     for number, part in enumerate((b"one", b"two"), 1):
         part_etag = gateway("PUT", f"{upload}&partNumber={number}", part).headers["etag"]
@@ -223,7 +225,7 @@ def test_complete_multipart_upload_verifies_whole_object(gateway: Door, etag: st
     assert gateway("GET", f"{KEY}?partNumber=1").status == 501
 
 
-def test_condition_holds_when_header_is_repeated(gateway: Door, etag: str) -> None:
+def test_condition_holds_when_header_is_repeated(gateway: GatewayClient, etag: str) -> None:
     # The names differ in case only, so the client sends two lines of the same field.
     headers = {"If-None-Match": etag, "if-none-match": '"other"'}
     assert gateway("PUT", KEY, b"second", headers).status == 412

@@ -24,8 +24,8 @@ from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, tree_of
 from tests.node.harness import PIECE_BYTES
-from tests.security.governed import Governed, governed
-from tests.security.test_bad_members import with_liar
+from tests.security.governed import AttackScenario, run_scenario
+from tests.security.test_bad_members import start_with_attacker
 
 CONTENT = b"the true content" * 20_000
 FALSE = bytes(len(CONTENT))
@@ -34,18 +34,18 @@ PEER = "n4"
 LATER = int(1000 * START_S) + 100_000
 
 
-def with_peers(test: Callable[[Governed, SimMachine], Awaitable[None]]) -> None:
+def with_peers(test: Callable[[AttackScenario, SimMachine], Awaitable[None]]) -> None:
     """Runs `test` with three schedulers, the liar `n3` and another peer, `n4`."""
 
-    async def main(cluster: Governed) -> None:
-        liar = await with_liar(cluster, ("peer",))
-        await cluster.decide("n0", write="publisher")
+    async def main(cluster: AttackScenario) -> None:
+        liar = await start_with_attacker(cluster, ("peer",))
+        await cluster.amend_policy("n0", write="publisher")
         assert cluster.add_member(("peer",)).name == PEER
         await cluster.world.start(PEER)
         await cluster.world.wait_converged(5)
         await test(cluster, liar)
 
-    governed(main)
+    run_scenario(main)
 
 
 def lie_of(liar: SimMachine, content: bytes = b"", **fields: object) -> SignedManifest:
@@ -57,13 +57,17 @@ def lie_of(liar: SimMachine, content: bytes = b"", **fields: object) -> SignedMa
 
 
 async def publish(
-    cluster: Governed, liar: SimMachine, lie: SignedManifest, **fields: object
+    cluster: AttackScenario, liar: SimMachine, lie: SignedManifest, **fields: object
 ) -> None:
     change = RecordChange(task_id=lie.task_id, write_id=lie.hash[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
-    await cluster.ask(liar.name, "n0", WriteRecordsRequest(changes=(change,)), WriteRecordsResponse)
+    await cluster.request(
+        liar.name, "n0", WriteRecordsRequest(changes=(change,)), WriteRecordsResponse
+    )
 
 
-async def hold(cluster: Governed, liar: SimMachine, lie: SignedManifest, content: bytes) -> None:
+async def hold(
+    cluster: AttackScenario, liar: SimMachine, lie: SignedManifest, content: bytes
+) -> None:
     """The liar serves the content of its manifest."""
 
     def adopt(store: Store) -> None:
@@ -81,11 +85,11 @@ async def hold(cluster: Governed, liar: SimMachine, lie: SignedManifest, content
     await cluster.world.run_on(liar.name, announce_it)
 
 
-async def import_true(cluster: Governed, name: str) -> None:
+async def import_true(cluster: AttackScenario, name: str) -> None:
     await cluster.world.import_content(name, CID, 0, content=CONTENT)
 
 
-async def publisher(cluster: Governed) -> str:
+async def publisher(cluster: AttackScenario) -> str:
     return cluster.world.name_of((await cluster.world.stat("n0", CID)).publisher)
 
 
@@ -99,7 +103,7 @@ async def publisher(cluster: Governed) -> str:
     ],
 )
 def test_import_replaces_forged_manifest(importer: str, wrong: dict[str, int]) -> None:
-    async def test(cluster: Governed, liar: SimMachine) -> None:
+    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE, **wrong))
         with pytest.raises(NodeUnreachable):
             await cluster.world.export("n2", CID)
@@ -112,7 +116,7 @@ def test_import_replaces_forged_manifest(importer: str, wrong: dict[str, int]) -
 
 
 def test_export_rejects_forged_content_and_succeeds_after_import() -> None:
-    async def test(cluster: Governed, liar: SimMachine) -> None:
+    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
         lie = lie_of(liar, FALSE)
         await publish(cluster, liar, lie)
         await hold(cluster, liar, lie, FALSE)
@@ -125,7 +129,7 @@ def test_export_rejects_forged_content_and_succeeds_after_import() -> None:
 
 
 def test_running_export_switches_to_genuine_manifest() -> None:
-    async def test(cluster: Governed, liar: SimMachine) -> None:
+    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.world.export, "n2", CID)
@@ -136,7 +140,7 @@ def test_running_export_switches_to_genuine_manifest() -> None:
 
 
 def test_concurrent_imports_all_succeed_over_forged_manifest() -> None:
-    async def test(cluster: Governed, liar: SimMachine) -> None:
+    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE))
         async with trio.open_nursery() as nursery:
             for name in ("n0", "n1", "n2", PEER):
@@ -150,13 +154,13 @@ def test_concurrent_imports_all_succeed_over_forged_manifest() -> None:
 def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
     """Also not by one that is true, but has other pieces."""
 
-    async def test(cluster: Governed, liar: SimMachine) -> None:
+    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
         await import_true(cluster, PEER)
         lie = lie_of(liar, content, generation=LATER)
         await hold(cluster, liar, lie, content)
         for name in cluster.honest:
             question = ReplicateRequest(manifest=lie.signed, wait=True)
-            await cluster.ask(liar.name, name, question, ReplicateResponse)
+            await cluster.request(liar.name, name, question, ReplicateResponse)
         standing = await cluster.world.run_on(
             "n0", lambda node: node.services.records.read(lie.task_id, timeout_s=5.0)
         )

@@ -8,9 +8,9 @@ from tests.fakes.manifests import TASK
 
 
 def test_live_pieces_are_reported_until_unregistered() -> None:
-    arrivals = LivePieces()
-    arrivals.register(TASK, PieceSet.empty(8))
-    arrivals.add(TASK, 3)
-    assert arrivals.get_bitmap(TASK) == 1 << 3
-    arrivals.unregister(TASK)
-    assert arrivals.get_bitmap(TASK) is None
+    live_pieces = LivePieces()
+    live_pieces.register(TASK, PieceSet.empty(8))
+    live_pieces.add(TASK, 3)
+    assert live_pieces.get_bitmap(TASK) == 1 << 3
+    live_pieces.unregister(TASK)
+    assert live_pieces.get_bitmap(TASK) is None

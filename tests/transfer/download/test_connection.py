@@ -109,16 +109,16 @@ class BreakingChannel:
 async def test_final_parent_message_takes_precedence_over_connection_error(
     last_word: TaskRefused | Exception, ending: Event
 ) -> None:
-    assert (await events_of(BreakingChannel(last_word)))[-1] == ending
+    assert (await collect_events(BreakingChannel(last_word)))[-1] == ending
 
 
 async def test_connection_error_during_close_emits_no_event() -> None:
     """A late event could be mistaken for one from a new connection to the same parent."""
-    events = await events_of(BreakingChannel(trio.EndOfChannel()), closes=True)
+    events = await collect_events(BreakingChannel(trio.EndOfChannel()), closes=True)
     assert [type(event) for event in events] == [SlotOpened, ParentHasPieces]
 
 
-async def events_of(channel: BreakingChannel, *, closes: bool = False) -> list[Event]:
+async def collect_events(channel: BreakingChannel, *, closes: bool = False) -> list[Event]:
     """Run a connection until it breaks and return its events.
 
     With `closes`, the child closes the connection at the moment it breaks.

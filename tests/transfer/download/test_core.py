@@ -51,19 +51,19 @@ from gossipcache.transfer.download.events import (
 )
 from gossipcache.transfer.limits import PIECE_TIMEOUT_S
 from tests.fakes.manifests import PIECE
-from tests.transfer.swarms import BUDGET, FakeParent, Swarm
+from tests.transfer.swarms import BUDGET, FakeParent, SwarmSimulation
 
 A, B, C, D, E, F = (NodeId(bytes([byte]) * 16) for byte in b"abcdef")
 
 
 def test_single_parent_serves_each_piece_once() -> None:
-    swarm = Swarm(20, {A: FakeParent()}).start().run()
+    swarm = SwarmSimulation(20, {A: FakeParent()}).start().run()
     assert swarm.finished_at is not None
     assert swarm.fetched == list(range(20))
 
 
 def test_parents_connect_early_but_requests_wait_for_store() -> None:
-    core = Swarm(20, {}).core
+    core = SwarmSimulation(20, {}).core
     assert core.handle(ParentsAssigned((A,)), 0.0) == [OpenParent(A, 2)]
     assert core.handle(SlotOpened(A, 0, 0.001), 0.0) == []
     assert core.handle(ParentHasPieces(A, 0b1), 0.0) == []
@@ -71,16 +71,16 @@ def test_parents_connect_early_but_requests_wait_for_store() -> None:
 
 
 def test_zone_relay_fetches_only_its_stripe_from_other_zone() -> None:
-    core = Swarm(16, {}).core
+    core = SwarmSimulation(16, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A,), CrossZonePlan(parents=(A,), stripes=0b1)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
     effects = core.handle(ParentHasPieces(A, (1 << 16) - 1), 0.0)
-    assert [one.index for one in effects if isinstance(one, FetchPiece)] == [0, 8]
+    assert [item.index for item in effects if isinstance(item, FetchPiece)] == [0, 8]
 
 
 def test_requests_alternate_between_connections() -> None:
-    core = Swarm(20, {}).core
+    core = SwarmSimulation(20, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A,)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
@@ -91,38 +91,38 @@ def test_requests_alternate_between_connections() -> None:
 
 
 def test_small_task_uses_one_connection() -> None:
-    core = Swarm(2, {}).core
+    core = SwarmSimulation(2, {}).core
     assert core.handle(ParentsAssigned((A,)), 0.0) == [OpenParent(A, 1)]
 
 
 def test_present_pieces_are_not_fetched() -> None:
-    swarm = Swarm(20, {A: FakeParent()}).start(present=0b1111).run()
+    swarm = SwarmSimulation(20, {A: FakeParent()}).start(present=0b1111).run()
     assert sorted(swarm.fetched) == list(range(4, 20))
 
 
 def test_complete_task_finishes_immediately() -> None:
-    swarm = Swarm(3, {})
+    swarm = SwarmSimulation(3, {})
     assert swarm.core.handle(StoreReady(0b111), 0.0) == [FinishDownload()]
 
 
 def test_faster_parent_serves_more_pieces() -> None:
     slow, fast = FakeParent(piece_s=0.4), FakeParent(piece_s=0.1)
-    swarm = Swarm(100, {A: slow, B: fast}).start().run()
+    swarm = SwarmSimulation(100, {A: slow, B: fast}).start().run()
     assert swarm.finished_at is not None
     assert swarm.finished_at < 12.0
     assert len(fast.served) > 2 * len(slow.served)
 
 
 def test_equal_parents_are_used_round_robin_when_budget_is_small() -> None:
-    core = opened(A, B, C)
+    core = connected_core(A, B, C)
     core.handle(BufferBudgetChanged(1), 0.0)
-    asked = core.handle(ParentHasPieces(A, 0b1111), 0.0)
+    requested = core.handle(ParentHasPieces(A, 0b1111), 0.0)
     for node in (B, C):
-        asked += core.handle(ParentHasPieces(node, 0b1111), 0.0)
+        requested += core.handle(ParentHasPieces(node, 0b1111), 0.0)
     for request_id in (1, 2, 3):
-        asked += core.handle(PieceReceived(request_id), float(request_id))
-        asked += core.handle(PieceChecked(request_id, valid=True), float(request_id))
-    asked_of = [effect.parent for effect in asked if isinstance(effect, FetchPiece)]
+        requested += core.handle(PieceReceived(request_id), float(request_id))
+        requested += core.handle(PieceChecked(request_id, valid=True), float(request_id))
+    asked_of = [effect.parent for effect in requested if isinstance(effect, FetchPiece)]
     assert asked_of == [A, B, C, A]
 
 
@@ -136,23 +136,23 @@ def test_parent_load_is_relative_to_its_window() -> None:
 
 
 def test_malicious_parent_is_banned_and_its_pieces_refetched() -> None:
-    liar, honest = FakeParent(lies=True), FakeParent()
-    swarm = Swarm(30, {A: liar, B: honest}).start()
+    malicious, honest = FakeParent(sends_corrupt_pieces=True), FakeParent()
+    swarm = SwarmSimulation(30, {A: malicious, B: honest}).start()
     swarm.at(1.5, ParentsAssigned((A, B)))
     assert swarm.run().finished_at is not None
     assert swarm.dropped[A] is not None
     assert sorted(swarm.fetched) == list(range(30))
-    assert len(liar.served) == 1
+    assert len(malicious.served) == 1
 
 
 def test_parent_crash_causes_no_duplicate_fetches() -> None:
-    swarm = Swarm(30, {A: FakeParent(dies_at=0.55), B: FakeParent()}).start().run()
+    swarm = SwarmSimulation(30, {A: FakeParent(dies_at=0.55), B: FakeParent()}).start().run()
     assert swarm.finished_at is not None
     assert len(swarm.fetched) == 30
 
 
 def test_download_waits_for_new_assignment_when_all_parents_are_lost() -> None:
-    swarm = Swarm(30, {A: FakeParent(dies_at=0.55), B: FakeParent()})
+    swarm = SwarmSimulation(30, {A: FakeParent(dies_at=0.55), B: FakeParent()})
     swarm.at(0.0, StoreReady(0))
     swarm.at(0.0, ParentsAssigned((A,)))
     swarm.at(40.0, ParentsAssigned((B,)))
@@ -164,14 +164,14 @@ def test_download_waits_for_new_assignment_when_all_parents_are_lost() -> None:
 
 def test_stalled_parent_requests_are_reassigned() -> None:
     frozen = FakeParent(freezes_at=0.25)
-    swarm = Swarm(12, {A: frozen, B: FakeParent(piece_s=0.5)}).start().run()
+    swarm = SwarmSimulation(12, {A: frozen, B: FakeParent(piece_s=0.5)}).start().run()
     assert swarm.finished_at is not None
     assert swarm.finished_at < 10.0
     assert A not in swarm.dropped
 
 
 def test_only_parent_is_dropped_when_it_stops_sending() -> None:
-    swarm = Swarm(3, {A: FakeParent(freezes_at=0.15)}).start()
+    swarm = SwarmSimulation(3, {A: FakeParent(freezes_at=0.15)}).start()
     swarm.at(60.0, ParentsAssigned((A,)))
     swarm.run(until=59.0)
     assert swarm.dropped == {A: "stopped sending data"}
@@ -179,7 +179,7 @@ def test_only_parent_is_dropped_when_it_stops_sending() -> None:
 
 def test_slow_parent_is_kept_while_it_sends_data() -> None:
     slow = FakeParent(piece_s=40.0, trickles=True)
-    swarm = Swarm(4, {A: slow}).start().run(until=1000.0)
+    swarm = SwarmSimulation(4, {A: slow}).start().run(until=1000.0)
     assert swarm.finished_at is not None
     assert swarm.dropped == {}
     assert slow.served == [0, 1, 2, 3]
@@ -187,13 +187,13 @@ def test_slow_parent_is_kept_while_it_sends_data() -> None:
 
 def test_endgame_moves_last_pieces_to_idle_fast_parent() -> None:
     slow, fast = FakeParent(piece_s=10.0, trickles=True), FakeParent(piece_s=0.1)
-    swarm = Swarm(16, {A: slow, B: fast}).start().run()
+    swarm = SwarmSimulation(16, {A: slow, B: fast}).start().run()
     assert swarm.finished_at is not None
     assert swarm.finished_at < 5.0
 
 
 def test_unmeasured_parent_gets_equal_share_of_budget() -> None:
-    core = Swarm(40, {}).core
+    core = SwarmSimulation(40, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, B)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
@@ -201,46 +201,46 @@ def test_unmeasured_parent_gets_equal_share_of_budget() -> None:
 
 
 def test_equally_fast_parents_get_few_duplicate_requests() -> None:
-    swarm = Swarm(50, {A: FakeParent(), B: FakeParent()}).start().run()
-    asked = sum(len(parent.asked_at) for parent in swarm.parents.values())
-    assert asked <= 52
+    swarm = SwarmSimulation(50, {A: FakeParent(), B: FakeParent()}).start().run()
+    requested = sum(len(parent.requested_at) for parent in swarm.parents.values())
+    assert requested <= 52
 
 
 @pytest.mark.parametrize(("piece_s", "owed"), [(1.0, 3), (0.005, 7)])
 def test_request_window_exceeds_bandwidth_delay_product_by_one(piece_s: float, owed: int) -> None:
     """With two connections and 21 ms of latency, a fast parent has four pieces in transit."""
     parent = FakeParent(piece_s=piece_s)
-    Swarm(1000, {A: parent}).start().run(until=20 * piece_s)
+    SwarmSimulation(1000, {A: parent}).start().run(until=20 * piece_s)
     assert len(parent.requests) == owed
 
 
 def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
-    pace = RateLimiter(TokenBucket(PIECE / 100, burst=0.0))
-    manifest = Swarm(4, {}).manifest.manifest
-    core = DownloadCore(TransferConfig(), manifest, BUDGET, random.Random(0), pace)
+    limiter = RateLimiter(TokenBucket(PIECE / 100, burst=0.0))
+    manifest = SwarmSimulation(4, {}).manifest.manifest
+    core = DownloadCore(TransferConfig(), manifest, BUDGET, random.Random(0), limiter)
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A,)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    assert pieces_asked(core.handle(ParentHasPieces(A, 0b1111), 0.0)) == [0]
+    assert requested_pieces(core.handle(ParentHasPieces(A, 0b1111), 0.0)) == [0]
     for index in (1, 2, 3):
         core.handle(PieceReceived(index), 100.0 * index - 90.0)
         core.handle(PieceChecked(index, valid=True), 100.0 * index - 90.0)
         assert core.next_timeout() == 100.0 * index, "until then nothing is missed"
-        assert pieces_asked(core.handle_timeout(100.0 * index)) == [index]
+        assert requested_pieces(core.handle_timeout(100.0 * index)) == [index]
     due = core.next_timeout()
     assert due is not None
     assert due > 300.0, "nothing is left to ask for"
 
 
 def test_throughput_estimate_is_in_bytes_per_second() -> None:
-    meter = ThroughputEstimator()
+    estimator = ThroughputEstimator()
     for tenth in range(1, 50):
-        meter.record(100, tenth / 10)
-    assert meter.rate == pytest.approx(1000)
+        estimator.record(100, tenth / 10)
+    assert estimator.rate == pytest.approx(1000)
 
 
 def test_piece_duration_excludes_time_spent_on_previous_piece() -> None:
-    core = opened(A)
+    core = connected_core(A)
     core.handle(ParentHasPieces(A, 0b1111), 0.0)
     for request_id in (1, 2):
         check, *_ = core.handle(PieceReceived(request_id), float(request_id))
@@ -249,25 +249,29 @@ def test_piece_duration_excludes_time_spent_on_previous_piece() -> None:
 
 
 def test_single_piece_is_requested_from_one_parent() -> None:
-    swarm = Swarm(1, {A: FakeParent(), B: FakeParent()}).start().run()
-    assert sum(len(parent.asked_at) for parent in swarm.parents.values()) == 1
+    swarm = SwarmSimulation(1, {A: FakeParent(), B: FakeParent()}).start().run()
+    assert sum(len(parent.requested_at) for parent in swarm.parents.values()) == 1
 
 
 def test_busy_parent_is_retried() -> None:
-    swarm = Swarm(5, {A: FakeParent(busy_until=3.0)}).start().run()
+    swarm = SwarmSimulation(5, {A: FakeParent(busy_until=3.0)}).start().run()
     assert swarm.finished_at is not None
     assert 3.0 < swarm.finished_at < 10.0
     assert swarm.dropped == {}
 
 
 def test_refused_piece_is_fetched_from_other_parent() -> None:
-    swarm = Swarm(5, {A: FakeParent(withholds=frozenset((2,))), B: FakeParent()}).start().run()
+    swarm = (
+        SwarmSimulation(5, {A: FakeParent(withholds=frozenset((2,))), B: FakeParent()})
+        .start()
+        .run()
+    )
     assert swarm.finished_at is not None
     assert 2 in swarm.parents[B].served
 
 
 def test_parent_cannot_reject_request_sent_to_other_parent() -> None:
-    core = Swarm(5, {}).core
+    core = SwarmSimulation(5, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, B)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
@@ -279,7 +283,7 @@ def test_parent_cannot_reject_request_sent_to_other_parent() -> None:
 
 def test_partial_parent_serves_pieces_as_it_announces_them() -> None:
     partial = FakeParent(pieces=0b0011)
-    swarm = Swarm(4, {A: partial}).start()
+    swarm = SwarmSimulation(4, {A: partial}).start()
     swarm.run(until=5.0)
     assert swarm.present == 0b0011
     partial.pieces = 0b1111
@@ -290,7 +294,7 @@ def test_partial_parent_serves_pieces_as_it_announces_them() -> None:
 
 def test_newly_assigned_parent_replaces_unassigned_parent() -> None:
     parents = {node: FakeParent(piece_s=1.0) for node in (A, B, C, D, E, F)}
-    swarm = Swarm(60, parents)
+    swarm = SwarmSimulation(60, parents)
     swarm.at(0.0, StoreReady(0))
     swarm.at(0.0, ParentsAssigned((A, B, C, D, E)))
     swarm.at(2.5, ParentsAssigned((B, C, D, E, F)))
@@ -301,26 +305,26 @@ def test_newly_assigned_parent_replaces_unassigned_parent() -> None:
 
 
 def test_empty_assignment_keeps_current_parents() -> None:
-    swarm = Swarm(30, {node: FakeParent() for node in (A, B, C, D)}).start()
+    swarm = SwarmSimulation(30, {node: FakeParent() for node in (A, B, C, D)}).start()
     swarm.at(0.5, ParentsAssigned(()))
     assert swarm.run().finished_at is not None
     assert swarm.dropped == {}
 
 
 def test_pending_pieces_of_lost_parent_are_requested_first() -> None:
-    core, everything = opened(A, B, total=40), (1 << 40) - 1
-    owed = pieces_asked(core.handle(ParentHasPieces(A, everything), 0.0))
+    core, everything = connected_core(A, B, total=40), (1 << 40) - 1
+    owed = requested_pieces(core.handle(ParentHasPieces(A, everything), 0.0))
     core.handle(ParentLost(A), 0.0)
-    assert pieces_asked(core.handle(ParentHasPieces(B, everything), 0.0))[: len(owed)] == owed
+    assert requested_pieces(core.handle(ParentHasPieces(B, everything), 0.0))[: len(owed)] == owed
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_requests_are_deterministic_for_given_seed(seed: int) -> None:
-    def asked() -> list[int]:
+    def requested() -> list[int]:
         parents = {A: FakeParent(pieces=0x5555555), B: FakeParent(piece_s=0.03)}
-        return Swarm(28, parents, seed).start().run().fetched
+        return SwarmSimulation(28, parents, seed).start().run().fetched
 
-    assert asked() == asked()
+    assert requested() == requested()
 
 
 fake_parents = st.builds(
@@ -341,7 +345,7 @@ fake_parents = st.builds(
 def test_slowloris_parents_cannot_block_download() -> None:
     loris, other = (FakeParent(freezes_at=0.0, trickles=True) for _ in range(2))
     parents = {A: loris, B: other, C: FakeParent()}
-    assert Swarm(3, parents).start().run().finished_at is not None
+    assert SwarmSimulation(3, parents).start().run().finished_at is not None
 
 
 @settings(max_examples=60)
@@ -358,50 +362,50 @@ def test_download_completes_with_one_honest_parent(
     parents = dict(zip((A, B, C, D), others, strict=False)) | {E: honest}
     for parent in parents.values():
         parent.pieces &= (1 << piece_count) - 1
-    swarm = Swarm(piece_count, parents, seed).start(present & (1 << piece_count) - 1)
+    swarm = SwarmSimulation(piece_count, parents, seed).start(present & (1 << piece_count) - 1)
     for second in range(10, 300, 10):
-        swarm.at(float(second), ParentsAssigned((E, *others_of(parents))))
+        swarm.at(float(second), ParentsAssigned((E, *unreliable_parents(parents))))
     assert swarm.run().finished_at is not None
     assert len(swarm.fetched) == len(set(swarm.fetched))
 
 
-def others_of(parents: dict[NodeId, FakeParent]) -> list[NodeId]:
+def unreliable_parents(parents: dict[NodeId, FakeParent]) -> list[NodeId]:
     return [node for node in parents if node != E]
 
 
 def test_parent_gets_two_connections_only_when_it_is_sole_parent() -> None:
     for parents, connections in (((A,), 2), ((A, B), 1)):
-        core = Swarm(40, {}).core
+        core = SwarmSimulation(40, {}).core
         opened = core.handle(ParentsAssigned(parents), 0.0)
         assert opened == [OpenParent(node, connections) for node in parents]
 
 
 def test_partial_parent_gets_two_requests_until_first_piece_arrives() -> None:
-    core = opened(A, total=40)
+    core = connected_core(A, total=40)
     first = core.handle(ParentHasPieces(A, (1 << 20) - 1), 0.0)
-    assert len(pieces_asked(first)) == 2
+    assert len(requested_pieces(first)) == 2
     check, *more = core.handle(PieceReceived(1), 0.1)
     assert isinstance(check, CheckPiece)
     assert more, "its speed is known now"
 
 
 def test_scarce_pieces_are_spread_across_partial_parents() -> None:
-    core = Swarm(40, {}).core
+    core = SwarmSimulation(40, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, B)), 0.0)
     for node in (A, B):
         core.handle(SlotOpened(node, 0, 0.001), 0.0)
     of_a = core.handle(ParentHasPieces(A, 0b11), 0.0)
     of_b = core.handle(ParentHasPieces(B, 0b11), 0.0)
-    asked = [effect for effect in of_a + of_b if isinstance(effect, FetchPiece)]
-    assert [fetch.parent for fetch in asked] == [A, B]
-    assert {fetch.index for fetch in asked} == {0, 1}
+    requested = [effect for effect in of_a + of_b if isinstance(effect, FetchPiece)]
+    assert [fetch.parent for fetch in requested] == [A, B]
+    assert {fetch.index for fetch in requested} == {0, 1}
 
 
 def test_replaced_slow_parents_are_dropped_despite_pending_requests() -> None:
     slow = {NodeId(bytes([n]) * 16): FakeParent(piece_s=4.0, trickles=True) for n in range(5)}
     quick = {NodeId(bytes([n]) * 16): FakeParent(piece_s=0.1) for n in range(5, 10)}
-    swarm = Swarm(60, slow | quick)
+    swarm = SwarmSimulation(60, slow | quick)
     swarm.at(0.0, StoreReady(0))
     swarm.at(0.0, ParentsAssigned(tuple(slow)))
     swarm.at(5.0, ParentsAssigned(tuple(quick)))
@@ -411,9 +415,9 @@ def test_replaced_slow_parents_are_dropped_despite_pending_requests() -> None:
     assert all(swarm.dropped[node] is None for node in slow)
 
 
-def offered_by_a(*others: NodeId) -> DownloadCore:
+def core_with_super_seeder(*others: NodeId) -> DownloadCore:
     """Return a core connected to `others` and to A, which is super-seeding."""
-    core = Swarm(8, {}).core
+    core = SwarmSimulation(8, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, *others)), 0.0)
     for node in (A, *others):
@@ -423,25 +427,25 @@ def offered_by_a(*others: NodeId) -> DownloadCore:
 
 
 def test_partial_parent_is_preferred_over_super_seeder() -> None:
-    core = offered_by_a(B)
+    core = core_with_super_seeder(B)
     core.handle(ParentHasPieces(B, 0b11), 0.0)
-    asked = core.handle(ParentHasPieces(A, 0b110), 0.0)
-    assert [(fetch.parent, fetch.index) for fetch in asked if isinstance(fetch, FetchPiece)] == [
-        (A, 2)
-    ]
+    requested = core.handle(ParentHasPieces(A, 0b110), 0.0)
+    assert [
+        (fetch.parent, fetch.index) for fetch in requested if isinstance(fetch, FetchPiece)
+    ] == [(A, 2)]
 
 
 def test_super_seeder_is_notified_of_pieces_requested_elsewhere() -> None:
-    core = offered_by_a(B)
+    core = core_with_super_seeder(B)
     core.handle(SuperSeedingAnnounced(B), 0.0)
-    asked = core.handle(ParentHasPieces(B, 0b11), 0.0)
-    assert asked == [FetchPiece(B, 0, 0, request_id=1), FetchPiece(B, 0, 1, request_id=2)]
+    requested = core.handle(ParentHasPieces(B, 0b11), 0.0)
+    assert requested == [FetchPiece(B, 0, 0, request_id=1), FetchPiece(B, 0, 1, request_id=2)]
     assert core.handle(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
     assert core.handle(ParentHasPieces(A, 0b100), 0.0) == [FetchPiece(A, 0, 2, request_id=3)]
 
 
 def test_super_seeder_is_dropped_when_it_rejects_request() -> None:
-    core = offered_by_a(B)
+    core = core_with_super_seeder(B)
     core.handle(ParentHasPieces(A, 0b1), 0.0)
     dropped, *_ = core.handle(RequestRejected(A, 1), 0.0)
     assert isinstance(dropped, DropParent)
@@ -449,7 +453,7 @@ def test_super_seeder_is_dropped_when_it_rejects_request() -> None:
 
 
 def test_unconnected_parent_does_not_delay_have_updates() -> None:
-    core = offered_by_a(B)
+    core = core_with_super_seeder(B)
     core.handle(ParentsAssigned((A, B, C)), 0.0)
     core.handle(SuperSeedingAnnounced(B), 0.0)
     core.handle(ParentHasPieces(B, 0b11), 0.0)
@@ -457,13 +461,13 @@ def test_unconnected_parent_does_not_delay_have_updates() -> None:
 
 
 def test_have_update_is_withheld_when_regular_parent_is_connected() -> None:
-    core = offered_by_a(B)
+    core = core_with_super_seeder(B)
     core.handle(ParentHasPieces(B, 0b11), 0.0)
     assert core.handle(ParentHasPieces(A, 0b11), 0.0) == []
 
 
 def test_unoffered_pieces_are_requested_after_offer_timeout() -> None:
-    core = offered_by_a()
+    core = core_with_super_seeder()
     assert core.next_timeout() == OFFER_TIMEOUT_S
     assert core.handle_timeout(0.0) == []
     assert {type(effect) for effect in core.handle_timeout(OFFER_TIMEOUT_S)} == {FetchPiece}
@@ -473,40 +477,42 @@ def test_unoffered_pieces_are_requested_after_offer_timeout() -> None:
 
 
 def test_unoffered_pieces_are_requested_when_other_parents_queue() -> None:
-    core = offered_by_a(B)
+    core = core_with_super_seeder(B)
     assert core.handle(ParentHasPieces(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
     core.handle(RequestQueued(B, 1), 0.0)
-    assert len(pieces_asked(core.handle_timeout(OFFER_TIMEOUT_S))) == 2
+    assert len(requested_pieces(core.handle_timeout(OFFER_TIMEOUT_S))) == 2
 
 
 @pytest.mark.parametrize("trickles", [False, True])
 def test_super_seeder_takes_over_when_complete_parent_stalls(
     trickles: bool,
 ) -> None:
-    core = offered_by_a(B)
-    assert {one.parent for one in fetches(core.handle(ParentHasPieces(B, 0b11111111), 0.0))} == {B}
+    core = core_with_super_seeder(B)
+    assert {
+        item.parent for item in fetch_effects(core.handle(ParentHasPieces(B, 0b11111111), 0.0))
+    } == {B}
     late_s = PIECE_TIMEOUT_S if trickles else PARENT_STALL_TIMEOUT_S
     if trickles:
         core.handle(ParentProgressed(B, 1), late_s - 1.0)
     core.handle_timeout(late_s)
-    asked = fetches(core.handle_timeout(late_s + OFFER_TIMEOUT_S))
-    assert {one.parent for one in asked} == {A}
+    requested = fetch_effects(core.handle_timeout(late_s + OFFER_TIMEOUT_S))
+    assert {item.parent for item in requested} == {A}
 
 
 def test_unoffered_requests_stop_when_other_parent_has_pieces() -> None:
-    core = offered_by_a(B)
+    core = core_with_super_seeder(B)
     core.handle_timeout(0.0)
-    assert pieces_asked(core.handle_timeout(OFFER_TIMEOUT_S)) == [0, 1]
+    assert requested_pieces(core.handle_timeout(OFFER_TIMEOUT_S)) == [0, 1]
     assert core.handle(ParentHasPieces(B, 1 << 7), 1.0) == [FetchPiece(B, 0, 7, request_id=3)]
-    assert pieces_asked(core.handle(PieceReceived(1), 1.0)) == []
+    assert requested_pieces(core.handle(PieceReceived(1), 1.0)) == []
 
 
-def opened(*parents: NodeId, total: int = 4, present: int = 0) -> DownloadCore:
+def connected_core(*parents: NodeId, total: int = 4, present: int = 0) -> DownloadCore:
     """Return a core with `total` pieces, connected to parents that have announced none yet.
 
     `present` is the bitmap of pieces that are already stored.
     """
-    core = Swarm(total, {}).core
+    core = SwarmSimulation(total, {}).core
     core.handle(StoreReady(present), 0.0)
     core.handle(ParentsAssigned(parents), 0.0)
     for node in parents:
@@ -514,29 +520,29 @@ def opened(*parents: NodeId, total: int = 4, present: int = 0) -> DownloadCore:
     return core
 
 
-def queued_by_a(*others: NodeId) -> DownloadCore:
+def core_with_queued_requests(*others: NodeId) -> DownloadCore:
     """Return a core whose requests for the two missing pieces are queued at parent A.
 
     The parents in `others` are connected but have no pieces yet.
     """
-    core = opened(A, *others, present=0b1100)
-    asked = core.handle(ParentHasPieces(A, 0b1111), 0.0)
-    assert asked == [FetchPiece(A, 0, 0, request_id=1), FetchPiece(A, 0, 1, request_id=2)]
+    core = connected_core(A, *others, present=0b1100)
+    requested = core.handle(ParentHasPieces(A, 0b1111), 0.0)
+    assert requested == [FetchPiece(A, 0, 0, request_id=1), FetchPiece(A, 0, 1, request_id=2)]
     assert core.handle(RequestQueued(A, 1), 0.0) == []
     return core
 
 
 def test_queued_request_is_duplicated_and_cancelled_on_arrival() -> None:
-    core = queued_by_a(B)
-    asked = core.handle(ParentHasPieces(B, 0b1111), 1.0)
-    assert asked == [FetchPiece(B, 0, 0, request_id=3), FetchPiece(B, 0, 1, request_id=4)]
+    core = core_with_queued_requests(B)
+    requested = core.handle(ParentHasPieces(B, 0b1111), 1.0)
+    assert requested == [FetchPiece(B, 0, 0, request_id=3), FetchPiece(B, 0, 1, request_id=4)]
     check, *others = core.handle(PieceReceived(3), 2.0)
     assert check == CheckPiece(B, 0, 3, elapsed_s=1.0)
     assert others == [CancelPiece(A, 0, 1)]
 
 
 def test_queue_position_is_kept_by_requesting_another_piece() -> None:
-    core = opened(A, B)
+    core = connected_core(A, B)
     assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
     core.handle(RequestQueued(A, 1), 0.0)
     assert core.handle(ParentHasPieces(A, 0b0010), 1.0) == [], "one request holds the place"
@@ -546,30 +552,30 @@ def test_queue_position_is_kept_by_requesting_another_piece() -> None:
 
 
 def test_queue_timeout_restarts_after_idle_period() -> None:
-    core, later = opened(A, B), PARENT_QUEUE_TIMEOUT_S + 100.0
+    core, later = connected_core(A, B), PARENT_QUEUE_TIMEOUT_S + 100.0
     core.handle(ParentHasPieces(A, 0b0001), 0.0)
     core.handle(RequestQueued(A, 1), 0.0)
     core.handle(ParentHasPieces(B, 0b0001), 1.0)
     core.handle(PieceReceived(2), 2.0)
     assert core.handle(ParentHasPieces(A, 0b0010), later) == [FetchPiece(A, 0, 1, request_id=3)]
-    assert dropped_by(core.handle_timeout(later + 1.0)) == []
+    assert drop_effects(core.handle_timeout(later + 1.0)) == []
 
 
 def test_dequeued_request_cancels_queued_duplicates() -> None:
-    core = queued_by_a(B)
+    core = core_with_queued_requests(B)
     core.handle(ParentHasPieces(B, 0b1111), 1.0)
     core.handle(RequestQueued(B, 3), 1.0)
     assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == [CancelPiece(B, 0, 3)]
 
 
 def test_dequeued_request_keeps_duplicate_that_is_in_transit() -> None:
-    core = queued_by_a(B)
+    core = core_with_queued_requests(B)
     core.handle(ParentHasPieces(B, 0b1111), 1.0)
     assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == []
 
 
 def test_dequeued_request_is_duplicated_only_after_piece_timeout() -> None:
-    core = opened(A, B)
+    core = connected_core(A, B)
     assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
     core.handle(RequestQueued(A, 1), 0.0)
     core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0)
@@ -582,44 +588,44 @@ def test_dequeued_request_is_duplicated_only_after_piece_timeout() -> None:
 
 
 def test_parent_with_overdue_pieces_gets_no_new_requests() -> None:
-    core, late_at = opened(A, total=40), PIECE_TIMEOUT_S
+    core, late_at = connected_core(A, total=40), PIECE_TIMEOUT_S
     core.handle(BufferBudgetChanged(2), 0.0)
-    assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
+    assert requested_pieces(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle(ParentProgressed(A), late_at - 1.0)
     core.handle_timeout(late_at)
     assert core.handle(BufferBudgetChanged(BUDGET), late_at) == []
-    assert pieces_asked(core.handle(PieceReceived(1), late_at)) == [2], "until one comes"
+    assert requested_pieces(core.handle(PieceReceived(1), late_at)) == [2], "until one comes"
 
 
 def test_parent_is_dropped_when_queue_notices_stop() -> None:
-    core = queued_by_a()
+    core = core_with_queued_requests()
     core.handle(RequestQueued(A, 1), 8.0)
     assert core.next_timeout() == 8.0 + PARENT_STALL_TIMEOUT_S
-    assert dropped_by(core.handle_timeout(8.0 + PARENT_STALL_TIMEOUT_S)) == []
+    assert drop_effects(core.handle_timeout(8.0 + PARENT_STALL_TIMEOUT_S)) == []
     dropped = core.handle_timeout(8.0 + PIECE_TIMEOUT_S)
-    assert dropped_by(dropped) == [DropParent(A, "stopped sending data")]
+    assert drop_effects(dropped) == [DropParent(A, "stopped sending data")]
     assert not any(isinstance(effect, OpenParent) for effect in dropped), "there is a pause"
     assert [fault.cause for fault in core.collect_faults(8.0 + PIECE_TIMEOUT_S)] == ["silent"]
 
 
 def test_parent_activity_does_not_clear_queued_state() -> None:
-    core, stall_s = queued_by_a(B), PARENT_STALL_TIMEOUT_S
+    core, stall_s = core_with_queued_requests(B), PARENT_STALL_TIMEOUT_S
     core.handle_timeout(stall_s)
     core.handle(ParentProgressed(A), stall_s + 1.0)
-    assert pieces_asked(core.handle(ParentHasPieces(B, 0b1111), stall_s + 1.0)) == [0, 1]
+    assert requested_pieces(core.handle(ParentHasPieces(B, 0b1111), stall_s + 1.0)) == [0, 1]
 
 
 def test_download_waits_in_queue_without_duplicate_requests() -> None:
-    swarm = Swarm(4, {A: FakeParent(queue_s=200.0)}).start().run(until=2000.0)
+    swarm = SwarmSimulation(4, {A: FakeParent(queue_s=200.0)}).start().run(until=2000.0)
     assert swarm.finished_at is not None
     assert swarm.finished_at < 4 * 200.2 + 1
     assert swarm.dropped == {}
-    assert len(swarm.parents[A].asked_at) == 4
+    assert len(swarm.parents[A].requested_at) == 4
 
 
 def test_busy_parent_does_not_delay_download_from_idle_parent() -> None:
     busy, free = FakeParent(queue_s=100.0), FakeParent(piece_s=0.5)
-    swarm = Swarm(20, {A: busy, B: free}).start().run()
+    swarm = SwarmSimulation(20, {A: busy, B: free}).start().run()
     assert swarm.finished_at is not None
     assert swarm.finished_at < 11.0
     assert swarm.dropped == {}
@@ -627,7 +633,9 @@ def test_busy_parent_does_not_delay_download_from_idle_parent() -> None:
 
 def test_parent_is_dropped_after_queue_timeout() -> None:
     swarm = (
-        Swarm(4, {A: FakeParent(queues_for_ever=True)}).start().run(until=PARENT_QUEUE_TIMEOUT_S)
+        SwarmSimulation(4, {A: FakeParent(queues_forever=True)})
+        .start()
+        .run(until=PARENT_QUEUE_TIMEOUT_S)
     )
     assert swarm.dropped == {}
     swarm.run(until=PARENT_QUEUE_TIMEOUT_S + 3.0)
@@ -635,33 +643,33 @@ def test_parent_is_dropped_after_queue_timeout() -> None:
 
 
 def test_endlessly_queueing_parents_do_not_delay_download() -> None:
-    liars = {node: FakeParent(queues_for_ever=True) for node in (A, B, C, D)}
-    swarm = Swarm(20, {**liars, E: FakeParent()}).start().run()
+    malicious = {node: FakeParent(queues_forever=True) for node in (A, B, C, D)}
+    swarm = SwarmSimulation(20, {**malicious, E: FakeParent()}).start().run()
     assert swarm.finished_at is not None
     assert swarm.finished_at < 4.0
 
 
 @pytest.mark.parametrize("answer", [PieceReceived(1), RequestRejected(A, 1)])
 def test_stalled_parent_is_used_again_after_it_responds(answer: Event) -> None:
-    core, stall_s = opened(A, total=40), PARENT_STALL_TIMEOUT_S
+    core, stall_s = connected_core(A, total=40), PARENT_STALL_TIMEOUT_S
     core.handle(BufferBudgetChanged(2), 0.0)
-    assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
+    assert requested_pieces(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle_timeout(stall_s)
-    asked = core.handle(answer, stall_s + 1.0)
-    asked += core.handle(PieceChecked(1, valid=True), stall_s + 1.0)
-    assert len(pieces_asked(asked)) == 1
+    requested = core.handle(answer, stall_s + 1.0)
+    requested += core.handle(PieceChecked(1, valid=True), stall_s + 1.0)
+    assert len(requested_pieces(requested)) == 1
 
 
 def test_idle_time_does_not_count_toward_piece_timeout() -> None:
-    core = opened(A)
+    core = connected_core(A)
     core.handle(ParentHasPieces(A, 0b0001), 0.0)
     core.handle(PieceReceived(1), 1.0)
     core.handle(PieceChecked(1, valid=True), 1.0)
-    assert pieces_asked(core.handle(ParentHasPieces(A, 0b0010), 30.0)) == [1]
-    assert dropped_by(core.handle_timeout(29.0 + PIECE_TIMEOUT_S)) == []
+    assert requested_pieces(core.handle(ParentHasPieces(A, 0b0010), 30.0)) == [1]
+    assert drop_effects(core.handle_timeout(29.0 + PIECE_TIMEOUT_S)) == []
 
 
-def dropped_by(effects: list[Effect]) -> list[DropParent]:
+def drop_effects(effects: list[Effect]) -> list[DropParent]:
     return [effect for effect in effects if isinstance(effect, DropParent)]
 
 
@@ -673,32 +681,34 @@ LIMIT_S = TransferConfig().no_progress_timeout_s
     [
         (FakeParent(dies_at=0.0), "unreachable"),
         (FakeParent(freezes_at=0.0), "silent"),
-        (FakeParent(breaks_off=True), "broken"),
+        (FakeParent(disconnects_on_request=True), "broken"),
     ],
 )
 def test_download_fails_after_no_progress_timeout(parent: FakeParent, cause: str) -> None:
-    swarm = Swarm(3, {A: parent}).start().run()
-    assert swarm.given_up_at == pytest.approx(LIMIT_S, abs=PARENT_STALL_TIMEOUT_S)
+    swarm = SwarmSimulation(3, {A: parent}).start().run()
+    assert swarm.timed_out_at == pytest.approx(LIMIT_S, abs=PARENT_STALL_TIMEOUT_S)
     assert [(fault.parent, fault.cause) for fault in swarm.core.collect_faults(swarm.now)] == [
         (A, cause)
     ]
 
 
 def test_slow_download_does_not_time_out_while_bytes_arrive() -> None:
-    swarm = Swarm(3, {A: FakeParent(piece_s=400.0, trickles=True)}).start().run(until=2000.0)
+    swarm = (
+        SwarmSimulation(3, {A: FakeParent(piece_s=400.0, trickles=True)}).start().run(until=2000.0)
+    )
     assert swarm.finished_at is not None
-    assert swarm.given_up_at is None
+    assert swarm.timed_out_at is None
 
 
 def test_download_times_out_when_parent_sends_only_control_messages() -> None:
-    parent = FakeParent(piece_s=float("inf"), chats=True)
-    swarm = Swarm(3, {A: parent}).start().run(until=1000.0)
-    assert swarm.given_up_at == LIMIT_S
+    parent = FakeParent(piece_s=float("inf"), sends_control_messages=True)
+    swarm = SwarmSimulation(3, {A: parent}).start().run(until=1000.0)
+    assert swarm.timed_out_at == LIMIT_S
 
 
 def test_only_parent_is_kept_when_it_slows_down() -> None:
     parent = FakeParent(piece_s=0.1, trickles=True)
-    swarm = Swarm(30, {A: parent}).start().run(until=1.0)
+    swarm = SwarmSimulation(30, {A: parent}).start().run(until=1.0)
     parent.piece_s = 100.0
     swarm.run(until=5000.0)
     assert swarm.finished_at is not None
@@ -706,14 +716,14 @@ def test_only_parent_is_kept_when_it_slows_down() -> None:
 
 
 def test_download_recovers_when_parent_returns_before_timeout() -> None:
-    swarm = Swarm(3, {A: FakeParent(starts_at=LIMIT_S - 30.0)}).start().run()
+    swarm = SwarmSimulation(3, {A: FakeParent(starts_at=LIMIT_S - 30.0)}).start().run()
     assert swarm.finished_at is not None
     assert swarm.core.collect_faults(swarm.now) == ()
 
 
 def test_refused_piece_is_retried_after_ten_seconds_without_progress() -> None:
     parent = FakeParent(piece_s=5.0, withholds=frozenset((2,)))
-    swarm = Swarm(5, {A: parent}).start().run(until=24.0)
+    swarm = SwarmSimulation(5, {A: parent}).start().run(until=24.0)
     assert swarm.present == 0b11011
     parent.withholds = frozenset()
     swarm.run()
@@ -723,7 +733,7 @@ def test_refused_piece_is_retried_after_ten_seconds_without_progress() -> None:
 
 
 def test_locally_copied_pieces_count_as_progress() -> None:
-    core = Swarm(40, {}).core
+    core = SwarmSimulation(40, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)
     for index in range(20):
@@ -733,36 +743,36 @@ def test_locally_copied_pieces_count_as_progress() -> None:
 
 
 def test_stall_detector_resets_only_after_minimum_bytes() -> None:
-    standstill, most_bytes = StallDetector(45.0, now=0.0), StallDetector.MIN_PROGRESS_BYTES - 1
+    detector, most_bytes = StallDetector(45.0, now=0.0), StallDetector.MIN_PROGRESS_BYTES - 1
     for now, size_bytes, since in ((10, most_bytes, 0), (20, 1, 20), (30, most_bytes, 20)):
-        standstill.record_bytes(size_bytes, now)
-        assert standstill.since == since
+        detector.record_bytes(size_bytes, now)
+        assert detector.since == since
 
 
 def test_queue_notice_does_not_shorten_rate_limit_postponement() -> None:
-    standstill = StallDetector(45.0, now=0.0)
-    standstill.postpone(100.0)
-    standstill.record_queued(50.0)
-    assert standstill.since == 100.0
+    detector = StallDetector(45.0, now=0.0)
+    detector.postpone(100.0)
+    detector.record_queued(50.0)
+    assert detector.since == 100.0
 
 
 def test_stall_checks_back_off_exponentially() -> None:
-    standstill, looks = StallDetector(45.0, now=100.0), list[float]()
+    detector, checks = StallDetector(45.0, now=100.0), list[float]()
     for _ in range(7):
-        now = standstill.next_check_at
-        looks.append(now - 100.0)
-        assert standstill.record_check(now) == (looks[-1] >= 45.0)
-    assert looks == [1, 3, 7, 15, 31, 45, 90]
+        now = detector.next_check_at
+        checks.append(now - 100.0)
+        assert detector.record_check(now) == (checks[-1] >= 45.0)
+    assert checks == [1, 3, 7, 15, 31, 45, 90]
 
 
 def test_stall_does_not_drop_parent_that_is_still_connecting() -> None:
-    core = opened(A)
+    core = connected_core(A)
     core.handle(ParentsAssigned((A, B)), 8.0)
-    assert dropped_by(core.handle_timeout(15.0)) == [DropParent(A, None)]
+    assert drop_effects(core.handle_timeout(15.0)) == [DropParent(A, None)]
 
 
 def test_valid_piece_does_not_clear_earlier_corruption_fault() -> None:
-    core = opened(A)
+    core = connected_core(A)
     core.handle(ParentHasPieces(A, 0b11), 0.0)
     for request_id in (1, 2):
         core.handle(PieceReceived(request_id), 0.1)
@@ -772,14 +782,14 @@ def test_valid_piece_does_not_clear_earlier_corruption_fault() -> None:
 
 
 def test_total_time_in_upload_queues_is_bounded() -> None:
-    liar = FakeParent(queues_for_ever=True)
-    swarm = Swarm(3, {A: liar}).start().run(until=10_000.0)
-    assert swarm.given_up_at is not None
-    assert 3600.0 < swarm.given_up_at < 3600.0 + PARENT_QUEUE_TIMEOUT_S + LIMIT_S
+    malicious = FakeParent(queues_forever=True)
+    swarm = SwarmSimulation(3, {A: malicious}).start().run(until=10_000.0)
+    assert swarm.timed_out_at is not None
+    assert 3600.0 < swarm.timed_out_at < 3600.0 + PARENT_QUEUE_TIMEOUT_S + LIMIT_S
 
 
 def test_queueing_and_opening_store_do_not_count_as_stall() -> None:
-    swarm = Swarm(3, {A: FakeParent(queue_s=3 * LIMIT_S)}).start().run(until=1000.0)
+    swarm = SwarmSimulation(3, {A: FakeParent(queue_s=3 * LIMIT_S)}).start().run(until=1000.0)
     assert swarm.finished_at is not None
     core = DownloadCore(TransferConfig(), swarm.manifest.manifest, BUDGET, random.Random(0))
     core.handle(DigestTreeReady(), 0.0)
@@ -789,7 +799,7 @@ def test_queueing_and_opening_store_do_not_count_as_stall() -> None:
 def test_busy_parent_retry_is_jittered() -> None:
     opened_at: set[float | None] = set()
     for seed in range(5):
-        core = Swarm(4, {}, seed).core
+        core = SwarmSimulation(4, {}, seed).core
         core.handle(ParentsAssigned((A,)), 0.0)
         core.handle(ParentRefused(A, "busy"), 0.0)
         opened_at.add(due := core.next_timeout())
@@ -799,7 +809,7 @@ def test_busy_parent_retry_is_jittered() -> None:
     assert len(opened_at) == 5
 
 
-def opens_at(core: DownloadCore) -> float:
+def run_until_reconnect(core: DownloadCore) -> float:
     """Advance the core until it reconnects to A, and return that time."""
     while (due := core.next_timeout()) is not None:
         if OpenParent(A, 1) in core.handle_timeout(due):
@@ -808,10 +818,10 @@ def opens_at(core: DownloadCore) -> float:
 
 
 def test_reconnect_backoff_grows_and_resets_after_valid_piece() -> None:
-    core, now = opened(A), 0.0
+    core, now = connected_core(A), 0.0
     for pause_s in (1.0, 2.0, 4.0):
         core.handle(ParentLost(A), now)
-        opened_at = opens_at(core)
+        opened_at = run_until_reconnect(core)
         assert now + pause_s <= opened_at <= now + 1.5 * pause_s
         now = opened_at
     core.handle(SlotOpened(A, 0, 0.001), now)
@@ -819,55 +829,55 @@ def test_reconnect_backoff_grows_and_resets_after_valid_piece() -> None:
     core.handle(PieceReceived(1), now)
     core.handle(PieceChecked(1, valid=True), now)
     core.handle(ParentLost(A), now)
-    assert opens_at(core) <= now + 1.5
+    assert run_until_reconnect(core) <= now + 1.5
 
 
 def test_graceful_close_does_not_increase_reconnect_backoff() -> None:
     """Parents close idle connections, and a reader may resume after an hour."""
-    core, now = opened(A), 0.0
+    core, now = connected_core(A), 0.0
     for _ in range(10):
         core.handle(ParentLost(A, graceful=True), now)
         assert core.collect_faults(now) == ()
-        opened_at = opens_at(core)
+        opened_at = run_until_reconnect(core)
         assert now + 1.0 <= opened_at <= now + 1.5
         core.handle(SlotOpened(A, 0, 0.001), opened_at)
         now = opened_at + 300.0
 
 
-def among_quick(slow: FakeParent, pieces: int = 400) -> Swarm:
+def start_with_fast_parents(slow: FakeParent, pieces: int = 400) -> SwarmSimulation:
     """Start a download from `slow` (as A) and three fast parents."""
     quick = {node: FakeParent() for node in (B, C, D)}
-    return Swarm(pieces, {A: slow, **quick}).start()
+    return SwarmSimulation(pieces, {A: slow, **quick}).start()
 
 
 def test_parent_of_similar_speed_is_not_treated_as_slow() -> None:
     parent = FakeParent(piece_s=0.2)
-    swarm = among_quick(parent).run()
-    asked = sum(len(one.asked_at) for one in swarm.parents.values())
-    assert asked <= 402
+    swarm = start_with_fast_parents(parent).run()
+    requested = sum(len(item.requested_at) for item in swarm.parents.values())
+    assert requested <= 402
     assert len(parent.served) > 50
 
 
 def test_trickling_piece_is_requested_elsewhere_when_overdue() -> None:
     loris = FakeParent(freezes_at=0.0, trickles=True)
-    swarm = among_quick(loris, pieces=300).run(until=0.0)
-    asked = list(loris.requests.values())
-    assert asked
+    swarm = start_with_fast_parents(loris, pieces=300).run(until=0.0)
+    requested = list(loris.requests.values())
+    assert requested
     swarm.run(until=PARENT_STALL_TIMEOUT_S + 1.0)
     assert swarm.finished_at is None
-    assert all(swarm.present >> index & 1 for index in asked)
+    assert all(swarm.present >> index & 1 for index in requested)
 
 
-def fetches(effects: list[Effect]) -> list[FetchPiece]:
+def fetch_effects(effects: list[Effect]) -> list[FetchPiece]:
     return [effect for effect in effects if isinstance(effect, FetchPiece)]
 
 
-def pieces_asked(effects: list[Effect]) -> list[int]:
-    return [fetch.index for fetch in fetches(effects)]
+def requested_pieces(effects: list[Effect]) -> list[int]:
+    return [fetch.index for fetch in fetch_effects(effects)]
 
 
 def test_priority_piece_is_requested_first() -> None:
-    swarm = Swarm(100, {A: FakeParent()}).start()
+    swarm = SwarmSimulation(100, {A: FakeParent()}).start()
     swarm.at(1.0, DemandChanged(1 << 99))
     swarm.run()
     assert sorted(swarm.fetched) == list(range(100))
@@ -875,13 +885,13 @@ def test_priority_piece_is_requested_first() -> None:
 
 
 def test_priority_piece_is_requested_from_super_seeder_without_offer() -> None:
-    core = offered_by_a()
-    assert pieces_asked(core.handle(DemandChanged(1 << 7), 0.0)) == [7]
-    assert pieces_asked(core.handle(DemandChanged(0), 0.0)) == []
+    core = core_with_super_seeder()
+    assert requested_pieces(core.handle(DemandChanged(1 << 7), 0.0)) == [7]
+    assert requested_pieces(core.handle(DemandChanged(0), 0.0)) == []
 
 
 def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:
-    swarm = Swarm(50, {A: FakeParent(piece_s=1.0)}).start()
+    swarm = SwarmSimulation(50, {A: FakeParent(piece_s=1.0)}).start()
     swarm.run(until=10.5)
     before, owed = len(swarm.fetched), len(swarm.parents[A].requests)
     assert owed > 2
@@ -894,53 +904,53 @@ def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:
 
 
 def test_priority_requests_respect_pipeline_depth() -> None:
-    core, everything = opened(A, B, total=40), (1 << 40) - 1
+    core, everything = connected_core(A, B, total=40), (1 << 40) - 1
     core.handle(DemandChanged(everything, fetch_all=False), 0.0)
-    asked = pieces_asked(core.handle(ParentHasPieces(A, everything), 0.0))
-    assert len(asked) == PIPELINE_DEPTH
+    requested = requested_pieces(core.handle(ParentHasPieces(A, everything), 0.0))
+    assert len(requested) == PIPELINE_DEPTH
 
 
 def test_priority_piece_bypasses_busy_parent() -> None:
-    core = queued_by_a(B)
+    core = core_with_queued_requests(B)
     core.handle(DemandChanged(0b0001), 0.0)
-    asked = core.handle(ParentHasPieces(B, 0b0011), 1.0)
-    assert FetchPiece(B, 0, 0, request_id=3) in asked
+    requested = core.handle(ParentHasPieces(B, 0b0011), 1.0)
+    assert FetchPiece(B, 0, 0, request_id=3) in requested
 
 
 def test_priority_piece_bypasses_stalled_parent() -> None:
-    core, stall_s = opened(A, B, total=40), PARENT_STALL_TIMEOUT_S
+    core, stall_s = connected_core(A, B, total=40), PARENT_STALL_TIMEOUT_S
     core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)
     core.handle_timeout(stall_s)
-    assert pieces_asked(core.handle(DemandChanged(1 << 39), stall_s)) == []
-    assert pieces_asked(core.handle(ParentHasPieces(B, 1 << 39), stall_s)) == [39]
+    assert requested_pieces(core.handle(DemandChanged(1 << 39), stall_s)) == []
+    assert requested_pieces(core.handle(ParentHasPieces(B, 1 << 39), stall_s)) == [39]
 
 
 def test_priority_piece_is_requested_from_one_parent() -> None:
-    core, everything = opened(A, B, total=40), (1 << 40) - 1
+    core, everything = connected_core(A, B, total=40), (1 << 40) - 1
     for parent in (A, B):
         core.handle(DemandChanged(0, fetch_all=False), 0.0)
         core.handle(ParentHasPieces(parent, everything), 0.0)
-    assert pieces_asked(core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)) == [39]
+    assert requested_pieces(core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)) == [39]
 
 
 def test_only_priority_pieces_are_fetched_without_fetch_all() -> None:
-    swarm = Swarm(100, {A: FakeParent()})
+    swarm = SwarmSimulation(100, {A: FakeParent()})
     swarm.at(0.0, DemandChanged(0b11 << 50, fetch_all=False))
     swarm.start()
     swarm.at(100.0, DemandChanged(1 << 7, fetch_all=False))
     swarm.run(until=200.0)
     assert swarm.fetched == [50, 51, 7]
-    assert swarm.given_up_at is None, "to want nothing is no lack of progress"
+    assert swarm.timed_out_at is None, "to want nothing is no lack of progress"
     swarm.at(200.0, DemandChanged(0))
     swarm.run()
     assert sorted(swarm.fetched) == list(range(100))
 
 
 def test_partial_read_times_out_when_parent_stalls() -> None:
-    swarm = Swarm(100, {A: FakeParent(freezes_at=10.0)})
+    swarm = SwarmSimulation(100, {A: FakeParent(freezes_at=10.0)})
     swarm.at(0.0, DemandChanged(0, fetch_all=False))
     swarm.start()
     swarm.at(20.0, DemandChanged(1, fetch_all=False))
     swarm.run()
-    assert swarm.given_up_at is not None
-    assert swarm.given_up_at > 20.0 + TransferConfig().no_progress_timeout_s - 1
+    assert swarm.timed_out_at is not None
+    assert swarm.timed_out_at > 20.0 + TransferConfig().no_progress_timeout_s - 1

@@ -14,7 +14,7 @@ from gossipcache.transfer.download import dedup
 from gossipcache.transfer.download.dedup import LocalDedup
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, PUBLISHER, content_of, manifest_for, tree_of
-from tests.transfer.samples import Shop
+from tests.transfer.samples import StoreHarness
 
 OLD = {name: content_of(5 * PIECE + 1, seed) for seed, name in enumerate("abcd")}
 CHANGED = content_of(3 * PIECE, seed=9)
@@ -22,38 +22,42 @@ NEW = {"a": OLD["a"], "b": CHANGED, "c": OLD["d"], "d": OLD["c"], "e": b"", "f":
 
 
 @pytest.fixture
-def here() -> Shop:
-    return Shop(SimDisk(), PurePath("/home"))
+def local_store() -> StoreHarness:
+    return StoreHarness(SimDisk(), PurePath("/home"))
 
 
 @pytest.fixture
-def elsewhere() -> Shop:
+def remote_store() -> StoreHarness:
     """Return the remote store that holds the content to download."""
-    return Shop(SimDisk(), PurePath("/home"))
+    return StoreHarness(SimDisk(), PurePath("/home"))
 
 
-def found(here: Shop, elsewhere: Shop, signed: SignedManifest) -> LocalDedup:
+def find_local_matches(
+    local_store: StoreHarness, remote_store: StoreHarness, signed: SignedManifest
+) -> LocalDedup:
     """Return the local matches for a task, as they are once its listing has been fetched."""
-    local = LocalDedup(here.store, signed)
+    local = LocalDedup(local_store.store, signed)
     if local.may_share_files:
-        with closing(elsewhere.store.open_data(signed)) as file:
+        with closing(remote_store.store.open_data(signed)) as file:
             local.find_files(file)
     return local
 
 
-def pieces(local: LocalDedup) -> dict[int, bytes | None]:
+def read_copyable_pieces(local: LocalDedup) -> dict[int, bytes | None]:
     read = ((index, local.read_piece(index)) for index in local.copyable_pieces)
     return {index: None if piece is None else bytes(piece) for index, piece in read}
 
 
-def in_pieces(content: bytes, indexes: Iterable[int]) -> dict[int, bytes | None]:
+def split_pieces(content: bytes, indexes: Iterable[int]) -> dict[int, bytes | None]:
     return {index: content[index * PIECE : (index + 1) * PIECE] for index in indexes}
 
 
-def test_dedup_finds_files_shared_with_stored_directory(here: Shop, elsewhere: Shop) -> None:
-    here.keep_folder("old", OLD)
-    signed = elsewhere.keep_folder("new", NEW)
-    content = elsewhere.content(signed.task_id)
+def test_dedup_finds_files_shared_with_stored_directory(
+    local_store: StoreHarness, remote_store: StoreHarness
+) -> None:
+    local_store.import_directory("old", OLD)
+    signed = remote_store.import_directory("new", NEW)
+    content = remote_store.content(signed.task_id)
     listing_size = signed.manifest.listing_size
     assert listing_size < PIECE
     # Start and end of the changed file.
@@ -63,83 +67,98 @@ def test_dedup_finds_files_shared_with_stored_directory(here: Shop, elsewhere: S
         for index in range(1, signed.manifest.piece_count)
         if (index + 1) * PIECE <= ends[0] or index * PIECE >= ends[1]
     ]
-    assert pieces(found(here, elsewhere, signed)) == in_pieces(content, inside)
+    assert read_copyable_pieces(
+        find_local_matches(local_store, remote_store, signed)
+    ) == split_pieces(content, inside)
 
 
-def test_dedup_finds_file_inside_directory_or_under_other_name(here: Shop, elsewhere: Shop) -> None:
-    here.keep_folder("old", OLD)
-    here.keep(content_of(3 * PIECE), cid="of the same size")
-    here.keep(CHANGED, cid="alone")
+def test_dedup_finds_file_inside_directory_or_under_other_name(
+    local_store: StoreHarness, remote_store: StoreHarness
+) -> None:
+    local_store.import_directory("old", OLD)
+    local_store.import_bytes(content_of(3 * PIECE), cid="of the same size")
+    local_store.import_bytes(CHANGED, cid="alone")
     for content in (OLD["c"], CHANGED):
-        local = found(here, elsewhere, manifest_for(content, cid="other"))
+        local = find_local_matches(local_store, remote_store, manifest_for(content, cid="other"))
         assert not local.may_share_files, "only a folder has a listing to wait for"
-        assert pieces(local) == in_pieces(content, range(-(-len(content) // PIECE)))
+        assert read_copyable_pieces(local) == split_pieces(
+            content, range(-(-len(content) // PIECE))
+        )
 
 
-def test_dedup_finds_directory_member_stored_as_single_file(here: Shop, elsewhere: Shop) -> None:
-    here.keep(OLD["a"], cid="alone")
-    signed = elsewhere.keep_folder("old", OLD)
-    content = elsewhere.content(signed.task_id)
-    assert pieces(found(here, elsewhere, signed)) == in_pieces(content, range(1, 5))
+def test_dedup_finds_directory_member_stored_as_single_file(
+    local_store: StoreHarness, remote_store: StoreHarness
+) -> None:
+    local_store.import_bytes(OLD["a"], cid="alone")
+    signed = remote_store.import_directory("old", OLD)
+    content = remote_store.content(signed.task_id)
+    assert read_copyable_pieces(
+        find_local_matches(local_store, remote_store, signed)
+    ) == split_pieces(content, range(1, 5))
 
 
 @pytest.mark.parametrize("piece_size", [PIECE, 2 * PIECE])
 def test_dedup_finds_identical_directory_including_listing(
-    here: Shop, elsewhere: Shop, piece_size: int
+    local_store: StoreHarness, remote_store: StoreHarness, piece_size: int
 ) -> None:
-    here.keep_folder("old", OLD)
-    signed = elsewhere.keep_folder("new", OLD)
+    local_store.import_directory("old", OLD)
+    signed = remote_store.import_directory("new", OLD)
     manifest = replace(signed.manifest, piece_size=piece_size)
-    local = LocalDedup(here.store, sign_manifest(manifest, PUBLISHER))
+    local = LocalDedup(local_store.store, sign_manifest(manifest, PUBLISHER))
     assert not local.may_share_files
-    assert b"".join(piece or b"" for piece in pieces(local).values()) == elsewhere.content(
-        signed.task_id
+    assert b"".join(
+        piece or b"" for piece in read_copyable_pieces(local).values()
+    ) == remote_store.content(signed.task_id)
+
+
+def test_dedup_finds_identical_pieces_under_different_digest(local_store: StoreHarness) -> None:
+    local_store.import_bytes(OLD["a"], cid="alone")
+    other = manifest_for(OLD["a"], cid="other", digest=f"sha256:{'0' * 64}")
+    local = LocalDedup(local_store.store, other)
+    assert read_copyable_pieces(local) == split_pieces(OLD["a"], range(6))
+
+
+def test_dedup_finds_pieces_of_other_version(local_store: StoreHarness) -> None:
+    old = content_of(9 * PIECE + 5)
+    new = old[: 2 * PIECE] + CHANGED[:PIECE] + old[5 * PIECE :]
+    local_store.import_bytes(old, cid="model", tag="1")
+    local_store.import_bytes(old, cid="something else")
+    local = LocalDedup(local_store.store, manifest_for(new, cid="model", tag="2"))
+    assert read_copyable_pieces(local) == {}
+    local.find_pieces(tree_of(new))
+    assert read_copyable_pieces(local) == split_pieces(new, [0, 1, 3, 4, 5, 6, 7])
+    unrelated = LocalDedup(local_store.store, manifest_for(new, cid="other"))
+    unrelated.find_pieces(tree_of(new))
+    assert read_copyable_pieces(unrelated) == {}
+
+
+def test_dedup_ignores_incomplete_task(local_store: StoreHarness) -> None:
+    partial = manifest_for(OLD["a"], cid="partial")
+    local_store.store.begin(partial, tree_of(OLD["a"]))
+    assert (
+        read_copyable_pieces(LocalDedup(local_store.store, manifest_for(OLD["a"], cid="other")))
+        == {}
     )
 
 
-def test_dedup_finds_identical_pieces_under_different_digest(here: Shop) -> None:
-    here.keep(OLD["a"], cid="alone")
-    other = manifest_for(OLD["a"], cid="other", digest=f"sha256:{'0' * 64}")
-    local = LocalDedup(here.store, other)
-    assert pieces(local) == in_pieces(OLD["a"], range(6))
-
-
-def test_dedup_finds_pieces_of_other_version(here: Shop) -> None:
-    old = content_of(9 * PIECE + 5)
-    new = old[: 2 * PIECE] + CHANGED[:PIECE] + old[5 * PIECE :]
-    here.keep(old, cid="model", tag="1")
-    here.keep(old, cid="something else")
-    local = LocalDedup(here.store, manifest_for(new, cid="model", tag="2"))
-    assert pieces(local) == {}
-    local.find_pieces(tree_of(new))
-    assert pieces(local) == in_pieces(new, [0, 1, 3, 4, 5, 6, 7])
-    unrelated = LocalDedup(here.store, manifest_for(new, cid="other"))
-    unrelated.find_pieces(tree_of(new))
-    assert pieces(unrelated) == {}
-
-
-def test_dedup_ignores_incomplete_task(here: Shop) -> None:
-    partial = manifest_for(OLD["a"], cid="partial")
-    here.store.begin(partial, tree_of(OLD["a"]))
-    assert pieces(LocalDedup(here.store, manifest_for(OLD["a"], cid="other"))) == {}
-
-
-def test_dedup_reads_nothing_from_removed_task(here: Shop) -> None:
-    here.keep(OLD["a"], cid="alone")
-    local = LocalDedup(here.store, manifest_for(OLD["a"], cid="other"))
-    here.store.remove(here.store.tasks()[0].task_id, "deleted")
-    assert set(pieces(local).values()) == {None}
+def test_dedup_reads_nothing_from_removed_task(local_store: StoreHarness) -> None:
+    local_store.import_bytes(OLD["a"], cid="alone")
+    local = LocalDedup(local_store.store, manifest_for(OLD["a"], cid="other"))
+    local_store.store.remove(local_store.store.tasks()[0].task_id, "deleted")
+    assert set(read_copyable_pieces(local).values()) == {None}
 
 
 def test_dedup_scans_only_most_recently_used_listings(
-    here: Shop, monkeypatch: pytest.MonkeyPatch
+    local_store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = set()
     for name in "abc":
-        here.now += 1
-        sizes.add(here.keep_folder(f"only {name}", {"file": OLD[name]}).manifest.listing_size)
+        local_store.now += 1
+        sizes.add(
+            local_store.import_directory(f"only {name}", {"file": OLD[name]}).manifest.listing_size
+        )
     (listing_size,) = sizes
     monkeypatch.setattr(dedup, "MAX_SCANNED_LISTING_BYTES", 2 * listing_size)
     for name, is_found in (("a", False), ("b", True), ("c", True)):
-        local = LocalDedup(here.store, manifest_for(OLD[name], cid="other"))
+        local = LocalDedup(local_store.store, manifest_for(OLD[name], cid="other"))
         assert bool(local.copyable_pieces) is is_found

@@ -16,14 +16,14 @@ from sim.storage.disk import SimDisk
 from tests.fakes.channels import Wire
 from tests.fakes.links import Switchboard
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for
-from tests.transfer.samples import Shop
+from tests.transfer.samples import StoreHarness
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 CONTENT = content_of(8 * PIECE) + bytes(PIECE) + content_of(5)
 SIGNED = manifest_for(CONTENT)
 
 
-class After(trio.abc.Instrument):
+class InterruptAfterSteps(trio.abc.Instrument):
     """An instrument that calls `interrupt` once, after a given number of task steps."""
 
     def __init__(self, steps: int, interrupt: Callable[[], None]) -> None:
@@ -56,14 +56,14 @@ async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
     for steps in range(1, 400, 13):
         board = Switchboard(nursery)
         parent, child = SwarmNode(board, "p"), SwarmNode(board, "c")
-        parent.shop.keep(CONTENT)
+        parent.harness.import_bytes(CONTENT)
         parent.serve(Wire(piece_s=0.02))
-        disk = child.shop.disk
+        disk = child.harness.disk
         assert isinstance(disk, SimDisk)
         open_before = disk.open_files
         with trio.CancelScope() as scope, suppress(OSError):
             interrupt = scope.cancel if fault == "cancel" else partial(disk.fail_next, fault)
-            trio.lowlevel.add_instrument(After(steps, interrupt))
+            trio.lowlevel.add_instrument(InterruptAfterSteps(steps, interrupt))
             await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
         count = check_pieces(child.store)
         outcomes.add(count)
@@ -71,5 +71,5 @@ async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
         assert disk.open_files == open_before
         assert not child.store.files.in_use()
         assert child.downloader.live_pieces.get_bitmap(TASK) is None
-        check_pieces(Shop(disk.crash(power_loss=True), PurePath("/home")).store)
+        check_pieces(StoreHarness(disk.crash(power_loss=True), PurePath("/home")).store)
     assert {0, 10} <= outcomes, "some were interrupted in time, and some were not"

@@ -13,24 +13,24 @@ A, B = (NodeId(name * 16) for name in (b"a", b"b"))
 
 
 def test_reports_cover_only_pieces_since_previous_report() -> None:
-    ledger = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
-    ledger.record_received(A, 0, elapsed_s=0.5)
-    ledger.record_received(A, 3, elapsed_s=0.25)
-    ledger.record_failure(B)
-    assert ledger.take_reports() == (
+    stats = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
+    stats.record_received(A, 0, elapsed_s=0.5)
+    stats.record_received(A, 3, elapsed_s=0.25)
+    stats.record_failure(B)
+    assert stats.take_reports() == (
         PieceReport(A, (0, 3), PIECE + 1, 0.75, 0),
         PieceReport(B, (), 0, 0.0, 1),
     )
-    ledger.record_received(B, 1, elapsed_s=1.0)
-    assert ledger.take_reports() == (PieceReport(B, (1,), PIECE, 1.0, 0),)
-    assert ledger.take_reports() == ()
+    stats.record_received(B, 1, elapsed_s=1.0)
+    assert stats.take_reports() == (PieceReport(B, (1,), PIECE, 1.0, 0),)
+    assert stats.take_reports() == ()
 
 
 def test_resumed_and_copied_pieces_count_as_done_and_resumed() -> None:
-    ledger = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
-    assert ledger.progress() == DownloadProgress(0, 0, {})
-    ledger.record_resumed(PieceSet.empty(4).with_pieces([0, 3]))
-    ledger.record_copied(1)
-    ledger.record_received(A, 2, elapsed_s=0.5)
-    assert ledger.progress() == DownloadProgress(3 * PIECE + 1, 2 * PIECE + 1, {A: PIECE})
-    assert [report.parent for report in ledger.take_reports()] == [A]
+    stats = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
+    assert stats.progress() == DownloadProgress(0, 0, {})
+    stats.record_resumed(PieceSet.empty(4).with_pieces([0, 3]))
+    stats.record_copied(1)
+    stats.record_received(A, 2, elapsed_s=0.5)
+    assert stats.progress() == DownloadProgress(3 * PIECE + 1, 2 * PIECE + 1, {A: PIECE})
+    assert [report.parent for report in stats.take_reports()] == [A]

@@ -25,19 +25,19 @@ CONTENT = content_of(20 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
 
 
-class Bench:
+class ManagerHarness:
     """A child with a download manager, and a parent that sends one piece/s per connection."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         board = Switchboard(nursery)
         parent = SwarmNode(board, "p")
-        parent.shop.keep(CONTENT)
+        parent.harness.import_bytes(CONTENT)
         parent.serve(Wire(piece_s=1.0))
         self.child = SwarmNode(board, "c")
         self.parent_id = parent.node_id
         self.swarm = FakeSwarm(parent.node_id)
         self.sessions = 0
-        self.had: list[int] = []
+        self.announced_pieces: list[int] = []
         """The pieces announced to the schedulers when the most recent session started."""
         self.downloads = DownloadManager(self.child.downloader, self._session)
 
@@ -45,57 +45,59 @@ class Bench:
         self, signed: SignedManifest, have: Collection[int]
     ) -> AbstractAsyncContextManager[ParentSource]:
         self.sessions += 1
-        self.had = list(have)
+        self.announced_pieces = list(have)
         return self.swarm.session(signed, have)
 
 
-class Output:
+class Consumer:
     """A consumer of the download that records whether it saw the complete content."""
 
-    def __init__(self, bench: Bench) -> None:
+    def __init__(self, bench: ManagerHarness) -> None:
         self._bench = bench
-        self.is_whole = False
+        self.is_complete = False
 
     async def export(self) -> None:
         """Join the download and wait until it is durable."""
-        async with self._bench.downloads.join(SIGNED) as joined:
-            await joined.wait_durable()
-        self.is_whole = self._bench.child.shop.content() == CONTENT
+        async with self._bench.downloads.join(SIGNED) as handle:
+            await handle.wait_durable()
+        self.is_complete = self._bench.child.harness.content() == CONTENT
 
 
 @pytest.fixture
-async def bench(nursery: trio.Nursery) -> Bench:
-    bench = Bench(nursery)
+async def bench(nursery: trio.Nursery) -> ManagerHarness:
+    bench = ManagerHarness(nursery)
     await nursery.start(bench.downloads.run)
     return bench
 
 
-async def test_late_joiners_share_one_download(bench: Bench, autojump_clock: MockClock) -> None:
-    outputs = [Output(bench) for _ in range(3)]
+async def test_late_joiners_share_one_download(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    outputs = [Consumer(bench) for _ in range(3)]
     async with trio.open_nursery() as nursery:
         for output in outputs:
             nursery.start_soon(output.export)
             await trio.sleep(4.5)
-    assert all(output.is_whole for output in outputs)
+    assert all(output.is_complete for output in outputs)
     assert bench.sessions == 1
     assert bench.child.metrics.value("pieces_received") == 21
 
 
 async def test_download_continues_when_one_consumer_leaves(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    output = Output(bench)
+    output = Consumer(bench)
     async with trio.open_nursery() as nursery:
         with trio.move_on_after(3.5):
             async with bench.downloads.join(SIGNED):
                 nursery.start_soon(output.export)
                 await trio.sleep_forever()
-    assert output.is_whole
+    assert output.is_complete
     assert bench.sessions == 1
 
 
 async def test_download_stops_and_keeps_progress_when_last_consumer_leaves(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED):
         await trio.sleep(5.5)
@@ -107,48 +109,50 @@ async def test_download_stops_and_keeps_progress_when_last_consumer_leaves(
         "the store alone says what is there"
     )
     bench.swarm.assign(bench.parent_id)
-    output = Output(bench)
+    output = Consumer(bench)
     await output.export()
-    assert output.is_whole
+    assert output.is_complete
     assert bench.sessions == 2
-    assert bench.had == list(stored.have)
+    assert bench.announced_pieces == list(stored.have)
 
 
 async def test_join_during_shutdown_starts_new_download(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED):
         await trio.sleep(2.5)
     bench.swarm.assign(bench.parent_id)
-    output = Output(bench)
+    output = Consumer(bench)
     await output.export()
-    assert output.is_whole
+    assert output.is_complete
 
 
 async def test_wait_for_piece_returns_before_download_completes(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED) as joined:
-        await joined.wait_for_piece(3)
-        assert 3 in joined.have
-        assert not joined.have.complete
-        await joined.wait_for_piece(20)
-        outcome = await joined.wait_durable()
+    async with bench.downloads.join(SIGNED) as handle:
+        await handle.wait_for_piece(3)
+        assert 3 in handle.have
+        assert not handle.have.complete
+        await handle.wait_for_piece(20)
+        outcome = await handle.wait_durable()
     assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
 
 
-async def test_deletion_fails_all_consumers(bench: Bench, autojump_clock: MockClock) -> None:
+async def test_deletion_fails_all_consumers(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
     async with bench.downloads.join(SIGNED) as one, bench.downloads.join(SIGNED) as other:
         await trio.sleep(2.5)
         bench.swarm.delete()
-        for joined in (one, other):
+        for handle in (one, other):
             with pytest.raises(TaskNotFound):
-                await joined.wait_for_piece(20)
+                await handle.wait_for_piece(20)
     assert bench.child.metrics.value("download_sync_failures") == 0
 
 
 async def test_join_rejects_other_generation_during_download(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     later = manifest_for(CONTENT, generation=2)
     async with bench.downloads.join(SIGNED) as one:
@@ -161,7 +165,7 @@ async def test_join_rejects_other_generation_during_download(
 
 
 async def test_late_joiner_can_request_digest_check(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED) as one:
         await trio.sleep(2.5)
@@ -176,44 +180,44 @@ async def test_late_joiner_can_request_digest_check(
     assert stored.digest_checked
 
 
-class SlowSettling:
+class BlockedSync:
     """A patch that blocks the child's final sync until the test releases it."""
 
-    def __init__(self, bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.begun, self._go_on = trio.Event(), trio.Event()
+    def __init__(self, bench: ManagerHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.started, self._released = trio.Event(), trio.Event()
         workers = bench.child.downloader.env.workers
         run = workers.run
 
         async def slow(work: Callable[[], T]) -> T:
             if getattr(work, "__name__", "") == "_sync":
-                self.begun.set()
-                await self._go_on.wait()
+                self.started.set()
+                await self._released.wait()
             return await run(work)
 
         monkeypatch.setattr(workers, "run", slow)
 
-    def go_on(self) -> None:
-        self._go_on.set()
+    def release(self) -> None:
+        self._released.set()
 
 
 async def test_wait_written_returns_before_sync(
-    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settling, ended = SlowSettling(bench, monkeypatch), list[TaskId]()
+    blocked_sync, ended = BlockedSync(bench, monkeypatch), list[TaskId]()
     monkeypatch.setattr(bench.downloads, "_on_end", ended.append)
-    async with bench.downloads.join(SIGNED) as joined:
-        outcome = await joined.wait_written()
+    async with bench.downloads.join(SIGNED) as handle:
+        outcome = await handle.wait_written()
         assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
     found = bench.child.store.require(TASK)
     assert found.complete
     assert not found.settled
-    assert bench.child.shop.content() == CONTENT
+    assert bench.child.harness.content() == CONTENT
     assert bench.downloads.active_manifest(TASK) is None
     # A late joiner shares the same download and can wait for the sync.
     async with bench.downloads.join(SIGNED) as late:
         assert late.have.complete
         await late.wait_written()
-        settling.go_on()
+        blocked_sync.release()
         assert await late.wait_durable() == outcome
     assert bench.child.store.require(TASK).settled
     assert bench.sessions == 1
@@ -221,65 +225,65 @@ async def test_wait_written_returns_before_sync(
 
 
 async def test_digest_check_requested_during_sync_is_awaited(
-    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settling = SlowSettling(bench, monkeypatch)
-    async with bench.downloads.join(SIGNED) as joined:
-        await joined.wait_written()
+    blocked_sync = BlockedSync(bench, monkeypatch)
+    async with bench.downloads.join(SIGNED) as handle:
+        await handle.wait_written()
         async with bench.downloads.join(SIGNED, check_digest=True) as late:
-            settling.go_on()
+            blocked_sync.release()
             await late.wait_written()
             assert bench.child.store.require(TASK).digest_checked
 
 
 async def test_sync_completes_during_node_shutdown(
-    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settling = SlowSettling(bench, monkeypatch)
+    blocked_sync = BlockedSync(bench, monkeypatch)
     downloads = DownloadManager(bench.child.downloader, bench._session)
     async with trio.open_nursery() as node:
         await node.start(downloads.run)
-        async with downloads.join(SIGNED) as joined:
-            await joined.wait_written()
-        await settling.begun.wait()
+        async with downloads.join(SIGNED) as handle:
+            await handle.wait_written()
+        await blocked_sync.started.wait()
         node.cancel_scope.cancel()
-        settling.go_on()
+        blocked_sync.release()
     assert bench.child.store.require(TASK).settled
 
 
 async def test_failed_sync_raises_from_wait_durable(
-    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settling = SlowSettling(bench, monkeypatch)
-    async with bench.downloads.join(SIGNED) as joined:
-        await joined.wait_written()
-        disk = bench.child.shop.disk
+    blocked_sync = BlockedSync(bench, monkeypatch)
+    async with bench.downloads.join(SIGNED) as handle:
+        await handle.wait_written()
+        disk = bench.child.harness.disk
         assert isinstance(disk, SimDisk)
         disk.fail_next("sync")
-        settling.go_on()
+        blocked_sync.release()
         with pytest.raises(OSError):
-            await joined.wait_durable()
+            await handle.wait_durable()
     assert not bench.child.store.require(TASK).complete
     assert bench.child.metrics.value("download_sync_failures") == 1
 
 
 async def test_deletion_during_sync_is_not_undone(
-    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settling = SlowSettling(bench, monkeypatch)
-    async with bench.downloads.join(SIGNED) as joined:
-        await joined.wait_written()
+    blocked_sync = BlockedSync(bench, monkeypatch)
+    async with bench.downloads.join(SIGNED) as handle:
+        await handle.wait_written()
         bench.child.store.remove(TASK, "deleted")
-        settling.go_on()
+        blocked_sync.release()
         with pytest.raises(TaskNotFound):
-            await joined.wait_durable()
+            await handle.wait_durable()
     assert bench.child.store.find(TASK) is None
 
 
 async def test_join_after_deletion_during_fetch_starts_new_download(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    before, after = Output(bench), Output(bench)
+    before, after = Consumer(bench), Consumer(bench)
     async with trio.open_nursery() as nursery:
 
         async def disturbed() -> None:
@@ -292,19 +296,19 @@ async def test_join_after_deletion_during_fetch_starts_new_download(
         bench.child.store.remove(TASK, "deleted")
         with trio.fail_after(60):
             await after.export()
-    assert after.is_whole
+    assert after.is_complete
     assert bench.sessions == 2
 
 
 @pytest.mark.parametrize("loss", ["a deletion", "damage"])
 async def test_join_after_data_loss_during_sync_starts_new_download(
-    bench: Bench, loss: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    bench: ManagerHarness, loss: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settling, output = SlowSettling(bench, monkeypatch), Output(bench)
-    async with bench.downloads.join(SIGNED) as joined:
-        await joined.wait_written()
-    await settling.begun.wait()
-    store, disk = bench.child.store, bench.child.shop.disk
+    blocked_sync, output = BlockedSync(bench, monkeypatch), Consumer(bench)
+    async with bench.downloads.join(SIGNED) as handle:
+        await handle.wait_written()
+    await blocked_sync.started.wait()
+    store, disk = bench.child.store, bench.child.harness.disk
     if loss == "a deletion":
         store.remove(TASK, "deleted")
     else:
@@ -316,25 +320,25 @@ async def test_join_after_data_loss_during_sync_starts_new_download(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(output.export)
             await trio.sleep(1)
-            settling.go_on()
-    assert output.is_whole
+            blocked_sync.release()
+    assert output.is_complete
     assert bench.sessions == 2
 
 
 async def test_uncached_download_cancels_idle_download_and_blocks_next(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
         await trio.sleep(2.5)
 
-    late = Output(bench)
+    late = Consumer(bench)
 
     async def come_late() -> None:
         await trio.sleep(1.0)
         bench.swarm.assign(bench.parent_id)
         await late.export()
 
-    with closing(bench.child.shop.disk.open(PurePath("/output"), "create")) as file:
+    with closing(bench.child.harness.disk.open(PurePath("/output"), "create")) as file:
         file.truncate(len(CONTENT))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(come_late)
@@ -343,14 +347,14 @@ async def test_uncached_download_cancels_idle_download_and_blocks_next(
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert outcome.bytes_by_source == {bench.parent_id: len(CONTENT)}
-    assert late.is_whole
+    assert late.is_complete
 
 
 async def test_uncached_download_waits_for_download_with_consumers(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    output = Output(bench)
-    with closing(bench.child.shop.disk.open(PurePath("/output"), "create")) as file:
+    output = Consumer(bench)
+    with closing(bench.child.harness.disk.open(PurePath("/output"), "create")) as file:
         file.truncate(len(CONTENT))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(output.export)
@@ -359,11 +363,13 @@ async def test_uncached_download_waits_for_download_with_consumers(
             await bench.downloads.wait_for_conflicting(manifest_for(CONTENT, generation=2))
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
-    assert output.is_whole
+    assert output.is_complete
 
 
-async def test_prioritized_piece_arrives_early(bench: Bench, autojump_clock: MockClock) -> None:
-    output = Output(bench)
+async def test_prioritized_piece_arrives_early(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    output = Consumer(bench)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(output.export)
         await trio.sleep(2.5)
@@ -371,11 +377,11 @@ async def test_prioritized_piece_arrives_early(bench: Bench, autojump_clock: Moc
             reader.prioritize(range(20, 21))
             await reader.wait_for_piece(20)
             assert reader.have.count < 15
-    assert output.is_whole
+    assert output.is_complete
 
 
 async def test_download_lingers_after_last_reader_leaves(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=3.0):
         await trio.sleep(2.5)
@@ -394,7 +400,7 @@ async def test_download_lingers_after_last_reader_leaves(
 
 
 async def test_download_completes_within_linger_period(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=20.0):
         await trio.sleep(2.5)
@@ -403,16 +409,18 @@ async def test_download_completes_within_linger_period(
 
 
 async def test_pieces_of_superseded_content_are_not_announced(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    bench.child.shop.keep(content_of(5 * PIECE, seed=1))
+    bench.child.harness.import_bytes(content_of(5 * PIECE, seed=1))
     async with bench.downloads.join(manifest_for(CONTENT, generation=2)):
         await trio.sleep(1.0)
         assert bench.sessions == 1
-        assert bench.had == []
+        assert bench.announced_pieces == []
 
 
-async def test_deletion_cancels_lingering_download(bench: Bench, autojump_clock: MockClock) -> None:
+async def test_deletion_cancels_lingering_download(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
         await trio.sleep(2.5)
     assert bench.downloads.active_manifest(TASK) == SIGNED
@@ -426,7 +434,7 @@ async def test_deletion_cancels_lingering_download(bench: Bench, autojump_clock:
 
 
 async def test_new_generation_does_not_wait_for_lingering_download(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
         await trio.sleep(1.5)
@@ -435,7 +443,7 @@ async def test_new_generation_does_not_wait_for_lingering_download(
 
 
 async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
-    bench: Bench, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, fetch_all=False, linger_s=100.0) as reader:
         reader.prioritize(range(15, 18))
@@ -444,7 +452,7 @@ async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
         await trio.sleep(20)
         assert sorted(reader.have) == [5, 6]
         with trio.move_on_after(3.5):
-            await Output(bench).export()
+            await Consumer(bench).export()
         await trio.sleep(5)
         count = reader.have.count
         assert 2 < count < 15
@@ -454,7 +462,7 @@ async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
     stored = bench.child.store.find(TASK)
     assert stored is not None
     assert stored.have.count == count, "nothing comes after the last reader"
-    output = Output(bench)
+    output = Consumer(bench)
     await output.export()
-    assert output.is_whole
+    assert output.is_complete
     assert bench.sessions == 1

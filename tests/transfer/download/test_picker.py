@@ -12,7 +12,7 @@ from gossipcache.transfer.download.picker import PiecePicker
 A, B, C = (NodeId(bytes([byte]) * 16) for byte in b"abc")
 
 
-def picker_of(total: int) -> PiecePicker:
+def make_picker(total: int) -> PiecePicker:
     return PiecePicker(total, random.Random(1))
 
 
@@ -21,13 +21,13 @@ def bitmap(*pieces: int) -> int:
 
 
 def test_picker_is_sequential_for_complete_parent() -> None:
-    picker = picker_of(4)
+    picker = make_picker(4)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert [picker.pick(A) for _ in range(5)] == [0, 1, 2, 3, None]
 
 
 def test_picker_chooses_rarest_piece_first() -> None:
-    picker = picker_of(4)
+    picker = make_picker(4)
     picker.add_parent_pieces(A, bitmap(0, 1, 2))
     picker.add_parent_pieces(B, bitmap(0, 1))
     picker.add_parent_pieces(C, bitmap(0))
@@ -35,7 +35,7 @@ def test_picker_chooses_rarest_piece_first() -> None:
 
 
 def test_picker_breaks_ties_by_most_recent_announcement() -> None:
-    picker = picker_of(8)
+    picker = make_picker(8)
     picker.add_parent_pieces(A, bitmap(3, 6))
     picker.add_parent_pieces(B, bitmap(0, 6))
     picker.add_parent_pieces(A, bitmap(5))
@@ -55,7 +55,7 @@ def test_second_announcement_does_not_make_piece_recent() -> None:
 
 
 def test_removing_parent_clears_super_seeding_state() -> None:
-    picker = picker_of(4)
+    picker = make_picker(4)
     picker.mark_super_seeding(A)
     picker.remove_parent(A)
     picker.add_parent_pieces(A, bitmap(1))
@@ -64,7 +64,7 @@ def test_removing_parent_clears_super_seeding_state() -> None:
 
 
 def test_piece_missing_from_all_partial_parents_is_rarest() -> None:
-    picker = picker_of(8)
+    picker = make_picker(8)
     picker.add_parent_pieces(A, picker.all_pieces)
     picker.add_parent_pieces(B, bitmap(0, 1, 2, 3, 4, 5, 6))
     assert picker.pick(A) == 7
@@ -80,7 +80,7 @@ def test_choice_from_partial_parent_is_randomized() -> None:
 
 
 def test_removed_parent_does_not_affect_rarity() -> None:
-    picker = picker_of(2)
+    picker = make_picker(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     picker.add_parent_pieces(B, bitmap(0))
     picker.remove_parent(B)
@@ -90,7 +90,7 @@ def test_removed_parent_does_not_affect_rarity() -> None:
 
 
 def test_pieces_are_scarce_when_partial_parents_have_few_left() -> None:
-    picker = picker_of(8)
+    picker = make_picker(8)
     picker.add_parent_pieces(A, bitmap(0, 1, 2))
     assert not picker.is_scarce(A)
     picker.pick(A)
@@ -104,7 +104,7 @@ def test_pieces_are_scarce_when_partial_parents_have_few_left() -> None:
 
 
 def test_unrequested_piece_is_picked_before_in_flight_piece() -> None:
-    picker = picker_of(3)
+    picker = make_picker(3)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
     picker.release(0, is_in_flight=True)
@@ -114,7 +114,7 @@ def test_unrequested_piece_is_picked_before_in_flight_piece() -> None:
 
 
 def test_cross_zone_parent_serves_only_own_stripes_missing_from_zone() -> None:
-    picker = picker_of(18)
+    picker = make_picker(18)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b11))
     picker.add_parent_pieces(A, picker.all_pieces & ~1)
     picker.add_parent_pieces(B, bitmap(9))
@@ -123,7 +123,7 @@ def test_cross_zone_parent_serves_only_own_stripes_missing_from_zone() -> None:
 
 
 def test_cross_zone_super_seeder_serves_offered_piece_outside_stripe() -> None:
-    picker = picker_of(18)
+    picker = make_picker(18)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b1))
     picker.mark_super_seeding(A)
     picker.add_parent_pieces(A, bitmap(5))
@@ -132,7 +132,7 @@ def test_cross_zone_super_seeder_serves_offered_piece_outside_stripe() -> None:
 
 
 def test_have_update_is_sent_when_offers_are_nearly_exhausted() -> None:
-    picker = picker_of(18)
+    picker = make_picker(18)
     for parent in (A, B):
         picker.mark_super_seeding(parent)
     picker.add_parent_pieces(A, bitmap(0, 1, 2, 3))
@@ -147,7 +147,7 @@ def test_have_update_is_sent_when_offers_are_nearly_exhausted() -> None:
 
 
 def test_unassigned_parent_remains_cross_zone() -> None:
-    picker = picker_of(18)
+    picker = make_picker(18)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b1))
     picker.add_parent_pieces(A, bitmap(0, 1))
     picker.set_cross_zone_plan(NO_CROSS_ZONE_PLAN)
@@ -155,7 +155,7 @@ def test_unassigned_parent_remains_cross_zone() -> None:
 
 
 def test_released_piece_is_picked_again_unless_present() -> None:
-    picker = picker_of(2)
+    picker = make_picker(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
     picker.release(0)
@@ -168,7 +168,7 @@ def test_released_piece_is_picked_again_unless_present() -> None:
 
 
 def test_reclaimed_piece_is_not_picked_again() -> None:
-    picker = picker_of(2)
+    picker = make_picker(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
     picker.release(0)
@@ -177,7 +177,7 @@ def test_reclaimed_piece_is_not_picked_again() -> None:
 
 
 def test_can_serve_respects_bitmap_and_zone_stripes() -> None:
-    picker = picker_of(16)
+    picker = make_picker(16)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(B,), stripes=0b10))
     for parent in (A, B):
         picker.add_parent_pieces(parent, bitmap(1, 2, 9))
@@ -186,7 +186,7 @@ def test_can_serve_respects_bitmap_and_zone_stripes() -> None:
 
 
 def test_withdrawn_piece_is_picked_only_from_other_parents() -> None:
-    picker = picker_of(1)
+    picker = make_picker(1)
     picker.add_parent_pieces(A, picker.all_pieces)
     picker.add_parent_pieces(B, picker.all_pieces)
     picker.remove_parent_piece(A, 0)
@@ -221,7 +221,7 @@ def test_every_available_piece_is_picked_exactly_once(
 
 
 def test_priority_piece_crosses_zones_only_when_missing_from_zone() -> None:
-    picker = picker_of(16)
+    picker = make_picker(16)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b0001))
     picker.add_parent_pieces(A, picker.all_pieces)
     picker.add_parent_pieces(B, bitmap(2))

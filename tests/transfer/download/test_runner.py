@@ -38,7 +38,7 @@ from sim.storage.disk import SimDisk
 from tests.fakes.channels import Wire
 from tests.fakes.links import Switchboard
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
-from tests.transfer.samples import Shop
+from tests.transfer.samples import StoreHarness
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 CONTENT = content_of(20 * PIECE + 1)
@@ -55,17 +55,17 @@ def child(board: Switchboard) -> SwarmNode:
     return SwarmNode(board, "c")
 
 
-def holder(board: Switchboard, name: str, wire: Wire | None = None) -> SwarmNode:
+def make_holder(board: Switchboard, name: str, wire: Wire | None = None) -> SwarmNode:
     """Return a node that stores and serves the task."""
     node = SwarmNode(board, name)
-    node.shop.keep(CONTENT)
+    node.harness.import_bytes(CONTENT)
     node.serve(wire or Wire(piece_s=0.1))
     return node
 
 
-def is_whole(node: SwarmNode) -> bool:
+def is_complete(node: SwarmNode) -> bool:
     stored = node.store.find(TASK)
-    return stored is not None and stored.complete and node.shop.content() == CONTENT
+    return stored is not None and stored.complete and node.harness.content() == CONTENT
 
 
 async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
@@ -86,10 +86,10 @@ async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
 async def test_download_uses_and_reports_all_parents(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parents = [holder(board, name) for name in "ab"]
+    parents = [make_holder(board, name) for name in "ab"]
     swarm = FakeSwarm(*(parent.node_id for parent in parents))
     outcome = await child.downloader.download(SIGNED, swarm)
-    assert is_whole(child)
+    assert is_complete(child)
     assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
     assert set(outcome.bytes_by_source) == {parent.node_id for parent in parents}
     assert sorted(swarm.reported) == list(range(21))
@@ -102,19 +102,21 @@ async def test_download_uses_and_reports_all_parents(
 async def test_each_parent_receives_have_updates(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parents = [holder(board, name).node_id for name in "ab"]
+    parents = [make_holder(board, name).node_id for name in "ab"]
     await child.downloader.download(SIGNED, FakeSwarm(*parents))
     for near, _ in board.channels:
-        news = [decode_have(one, 21) for one in near.sent if isinstance(one, Have)]
-        assert news
-        assert sum(news).bit_count() == sum(map(int.bit_count, news)), "each piece is told once"
+        updates = [decode_have(one, 21) for one in near.sent if isinstance(one, Have)]
+        assert updates
+        assert sum(updates).bit_count() == sum(map(int.bit_count, updates)), (
+            "each piece is told once"
+        )
     assert {near.peer.node_id for near, _ in board.channels} == set(parents)
 
 
 async def test_new_pieces_are_reported_to_schedulers_during_download(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    swarm = FakeSwarm(holder(board, "a", Wire(piece_s=1.0)).node_id)
+    swarm = FakeSwarm(make_holder(board, "a", Wire(piece_s=1.0)).node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm)
         await trio.sleep(5.5)
@@ -126,19 +128,19 @@ async def test_rate_limit_change_applies_to_running_download(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.downloader.limits.update(LimitsChange(download_rate=1))
-    swarm = FakeSwarm(holder(board, "a").node_id)
+    swarm = FakeSwarm(make_holder(board, "a").node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm)
         await trio.sleep(5.0)
         child.downloader.limits.update(LimitsChange(download_rate=0))
         await trio.sleep(5.0)
-        assert is_whole(child)
+        assert is_complete(child)
 
 
 async def test_progress_is_monotonic(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = holder(board, "a")
+    parent = make_holder(board, "a")
     progress: list[DownloadProgress] = []
     await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), PieceDemand(progress.append))
     assert [step.done_bytes for step in progress] == sorted(step.done_bytes for step in progress)
@@ -148,10 +150,10 @@ async def test_progress_is_monotonic(
 async def test_stalled_download_reports_cause_in_progress(
     child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    async def judge(*_facts: object) -> StallVerdict:
+    async def diagnose(*_facts: object) -> StallVerdict:
         return StallVerdict("the only holder, which is off", error=None)
 
-    child.downloader.diagnose_stall = judge
+    child.downloader.diagnose_stall = diagnose
     progress: list[DownloadProgress] = []
     with trio.move_on_after(30.0):
         await child.downloader.download(SIGNED, FakeSwarm(), PieceDemand(progress.append))
@@ -161,7 +163,7 @@ async def test_stalled_download_reports_cause_in_progress(
 async def test_progress_during_stall_diagnosis_cancels_timeout(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    async def judge(
+    async def diagnose(
         _signed: object, _faults: object, _waited_s: float, is_over: bool
     ) -> StallVerdict:
         if is_over:
@@ -171,11 +173,11 @@ async def test_progress_during_stall_diagnosis_cancels_timeout(
             "the only holder, which is off", NodeUnreachable("") if is_over else None
         )
 
-    parent, swarm = holder(board, "a", Wire(piece_s=1.0)), FakeSwarm()
-    child.downloader.diagnose_stall = judge
+    parent, swarm = make_holder(board, "a", Wire(piece_s=1.0)), FakeSwarm()
+    child.downloader.diagnose_stall = diagnose
     progress: list[DownloadProgress] = []
     await child.downloader.download(SIGNED, swarm, PieceDemand(progress.append))
-    assert is_whole(child)
+    assert is_complete(child)
     waits = [step.waits_for for step in progress if not step.done_bytes]
     assert waits[-1] == "the only holder, which is off"
     assert {step.waits_for for step in progress if step.done_bytes} == {""}
@@ -184,10 +186,10 @@ async def test_progress_during_stall_diagnosis_cancels_timeout(
 async def test_piece_both_fetched_and_copied_is_counted_once(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
-    parent, wishes = holder(board, "a", Wire(piece_s=1.0)), PieceDemand()
-    wishes.update(1 << 3, fetch_all=True)
-    outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), wishes)
+    child.harness.import_bytes(CONTENT[: 20 * PIECE], tag="old")
+    parent, demand = make_holder(board, "a", Wire(piece_s=1.0)), PieceDemand()
+    demand.update(1 << 3, fetch_all=True)
+    outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), demand)
     assert child.metrics.value("pieces_received") == 1
     assert (outcome.resumed_bytes, sum(outcome.bytes_by_source.values())) == (20 * PIECE, 1)
 
@@ -195,31 +197,31 @@ async def test_piece_both_fetched_and_copied_is_counted_once(
 async def test_local_copying_is_deferred_until_fetch_all(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
-    swarm, wishes = FakeSwarm(holder(board, "a").node_id), PieceDemand()
-    wishes.update(1 << 3, fetch_all=False)
+    child.harness.import_bytes(CONTENT[: 20 * PIECE], tag="old")
+    swarm, demand = FakeSwarm(make_holder(board, "a").node_id), PieceDemand()
+    demand.update(1 << 3, fetch_all=False)
     progress: list[DownloadProgress] = []
-    wishes.on_progress = progress.append
+    demand.on_progress = progress.append
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, swarm, wishes)
+        nursery.start_soon(child.downloader.download, SIGNED, swarm, demand)
         await trio.sleep(5)
         assert child.downloader.live_pieces.get_bitmap(TASK) == 1 << 3
-        wishes.update(0, fetch_all=True)
-    assert is_whole(child)
+        demand.update(0, fetch_all=True)
+    assert is_complete(child)
     assert (progress[-1].resumed_bytes, progress[-1].done_bytes) == (19 * PIECE, len(CONTENT))
 
 
 async def test_new_generation_is_fetched_while_old_one_is_stored(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    child.shop.keep(content_of(5 * PIECE, seed=1))
+    child.harness.import_bytes(content_of(5 * PIECE, seed=1))
     parent = SwarmNode(board, "a")
-    parent.shop.keep(CONTENT, generation=2)
+    parent.harness.import_bytes(CONTENT, generation=2)
     parent.serve()
     signed = parent.store.require(TASK).signed
     with trio.fail_after(10):
         await child.downloader.download(signed, FakeSwarm(parent.node_id))
-    assert is_whole(child)
+    assert is_complete(child)
 
 
 async def test_empty_task_completes_without_parents(
@@ -235,13 +237,13 @@ async def test_empty_task_completes_without_parents(
 async def test_corrupt_pieces_are_refetched_from_honest_parent(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    liar = holder(board, "a", Wire(tamper=lambda piece: bytes(len(piece))))
-    honest = holder(board, "b", Wire(piece_s=0.5))
-    swarm = FakeSwarm(liar.node_id, honest.node_id)
+    malicious = make_holder(board, "a", Wire(tamper=lambda piece: bytes(len(piece))))
+    honest = make_holder(board, "b", Wire(piece_s=0.5))
+    swarm = FakeSwarm(malicious.node_id, honest.node_id)
     outcome = await child.downloader.download(SIGNED, swarm)
-    assert is_whole(child)
+    assert is_complete(child)
     assert set(outcome.bytes_by_source) == {honest.node_id}
-    assert [parent for parent, _ in swarm.failures] == [liar.node_id]
+    assert [parent for parent, _ in swarm.failures] == [malicious.node_id]
     assert child.metrics.value("pieces_rejected") >= 1
 
 
@@ -255,15 +257,15 @@ async def test_forged_digest_page_is_detected(
         await channel.send(DigestPageResponse(level=0, index=0, data=bytes(21 * 32)))
         await trio.sleep_forever()
 
-    liar, honest = SwarmNode(board, "a"), holder(board, "b")
-    liar.links.register_channel_handler(lie)
-    swarm = FakeSwarm(liar.node_id)
+    malicious, honest = SwarmNode(board, "a"), make_holder(board, "b")
+    malicious.links.register_channel_handler(lie)
+    swarm = FakeSwarm(malicious.node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm)
         await trio.sleep(40)
-        assert board.dialled == [liar.node_id]
-        swarm.assign(liar.node_id, honest.node_id)
-    assert is_whole(child)
+        assert board.dialled == [malicious.node_id]
+        swarm.assign(malicious.node_id, honest.node_id)
+    assert is_complete(child)
 
 
 async def test_parent_without_task_is_reported_but_busy_parent_is_not(
@@ -276,9 +278,9 @@ async def test_parent_without_task_is_reported_but_busy_parent_is_not(
     without, busy = SwarmNode(board, "a"), SwarmNode(board, "b")
     without.serve()
     busy.links.register_channel_handler(refuse)
-    swarm = FakeSwarm(without.node_id, busy.node_id, holder(board, "d").node_id)
+    swarm = FakeSwarm(without.node_id, busy.node_id, make_holder(board, "d").node_id)
     await child.downloader.download(SIGNED, swarm)
-    assert is_whole(child)
+    assert is_complete(child)
     assert set(swarm.failures) == {(without.node_id, "refused to serve the task (not_found)")}
 
 
@@ -286,10 +288,10 @@ async def test_download_completes_when_parent_allows_only_one_channel(
     board: Switchboard, child: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(server, "MAX_CHANNELS", 1)
-    parent = holder(board, "a")
+    parent = make_holder(board, "a")
     with trio.fail_after(3):
         await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
-    assert is_whole(child)
+    assert is_complete(child)
     assert len(board.dialled) == 2, "the refused one is not dialled again"
 
 
@@ -309,10 +311,10 @@ async def test_refused_requests_release_their_buffers(
 
     taken: list[weakref.ref[Memory]] = []
     child.downloader.buffers = Counted()
-    liar = SwarmNode(board, "a")
-    liar.links.register_channel_handler(partial(refuse_pieces, complete=True))
+    malicious = SwarmNode(board, "a")
+    malicious.links.register_channel_handler(partial(refuse_pieces, complete=True))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(liar.node_id))
+        nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(malicious.node_id))
         await trio.sleep(5)
         assert len(taken) >= 21
         assert {memory() for memory in taken} == {None}
@@ -340,7 +342,7 @@ async def test_parent_without_pieces_is_not_reported_as_failed(
 async def test_download_fails_over_when_parent_dies(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    first, second = holder(board, "a"), holder(board, "b")
+    first, second = make_holder(board, "a"), make_holder(board, "b")
     swarm = FakeSwarm(first.node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm)
@@ -348,7 +350,7 @@ async def test_download_fails_over_when_parent_dies(
         board.refuse(first.node_id)
         await trio.sleep(20)
         swarm.assign(second.node_id)
-    assert is_whole(child)
+    assert is_complete(child)
     assert child.metrics.value("pieces_received") == 21
     assert swarm.failures[0] == (first.node_id, "connection lost")
     failed = {report.parent for report in swarm.reports if report.failures}
@@ -362,7 +364,7 @@ async def test_download_uses_buffer_budget_freed_by_other_download(
         sent = [message for near, _ in board.channels for message in near.sent]
         return sum(isinstance(message, PieceRequest) for message in sent)
 
-    parent = holder(board, "a", Wire(piece_s=10.0))
+    parent = make_holder(board, "a", Wire(piece_s=10.0))
     swarm = FakeSwarm(parent.node_id)
     buffers = child.downloader.buffers = PieceBufferPool(limit_bytes=2 * PIECE)
     async with trio.open_nursery() as nursery:
@@ -382,7 +384,7 @@ async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
     content = content_of(4 * PIECE)
     first, second = SwarmNode(board, "a"), SwarmNode(board, "b")
     for node in (first, second):
-        node.shop.keep(content)
+        node.harness.import_bytes(content)
         node.serve(Wire(piece_s=0.1))
     swarm = FakeSwarm(first.node_id)
     child.downloader.buffers = PieceBufferPool(limit_bytes=4 * PIECE)
@@ -393,21 +395,21 @@ async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
         board.refuse(first.node_id)
         await trio.sleep(1)
         swarm.assign(second.node_id)
-    assert child.shop.content() == content
+    assert child.harness.content() == content
 
 
 async def test_stalled_parent_requests_are_cancelled_and_reassigned(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     wire = Wire(piece_s=0.1)
-    first, second = holder(board, "a", wire), holder(board, "b")
+    first, second = make_holder(board, "a", wire), make_holder(board, "b")
     swarm = FakeSwarm(first.node_id, second.node_id)
     with trio.fail_after(25):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(child.downloader.download, SIGNED, swarm)
             await trio.sleep(0.35)
             wire.frozen = True
-    assert is_whole(child)
+    assert is_complete(child)
     sent = [message for near, _ in board.channels for message in near.sent]
     assert any(isinstance(message, PieceCancel) for message in sent), "they are not sent twice"
 
@@ -415,14 +417,14 @@ async def test_stalled_parent_requests_are_cancelled_and_reassigned(
 async def test_interrupted_download_resumes(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = holder(board, "a")
+    parent = make_holder(board, "a")
     with trio.move_on_after(0.75):
         await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
     got = child.metrics.value("pieces_received")
     assert 0 < got < 21
-    assert isinstance(child.shop.disk, SimDisk)
-    child.shop.reopen()
-    child.downloader.store = child.shop.store
+    assert isinstance(child.harness.disk, SimDisk)
+    child.harness.reopen()
+    child.downloader.store = child.harness.store
     outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
     assert outcome.resumed_bytes == got * PIECE
     assert child.metrics.value("pieces_received") == 21
@@ -434,11 +436,11 @@ async def test_directory_download_fetches_only_listing_and_changed_files(
     old = {name: content_of(10 * PIECE, seed) for seed, name in enumerate("abc")}
     parent = SwarmNode(board, "a")
     parent.serve(Wire(piece_s=0.1))
-    child.shop.keep_folder("old", old)
-    signed = parent.shop.keep_folder("new", old | {"b": content_of(PIECE)})
+    child.harness.import_directory("old", old)
+    signed = parent.harness.import_directory("new", old | {"b": content_of(PIECE)})
     with trio.fail_after(60):
         outcome = await child.downloader.download(signed, FakeSwarm(parent.node_id))
-    assert child.shop.content(signed.task_id) == parent.shop.content(signed.task_id)
+    assert child.harness.content(signed.task_id) == parent.harness.content(signed.task_id)
     assert child.metrics.value("pieces_received") == 3, "the listing, and `b` with its neighbours"
     fetched = sum(outcome.bytes_by_source.values())
     assert outcome.resumed_bytes + fetched == signed.manifest.size
@@ -447,7 +449,7 @@ async def test_directory_download_fetches_only_listing_and_changed_files(
 async def test_running_download_checkpoints_progress(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", Wire(piece_s=1.0))
     child.downloader.config = dataclasses.replace(
         child.downloader.config, checkpoint_interval_s=1.0
     )
@@ -463,22 +465,22 @@ async def test_running_download_checkpoints_progress(
 async def test_child_serves_pieces_before_they_are_durable(
     board: Switchboard, autojump_clock: MockClock
 ) -> None:
-    parent = holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", Wire(piece_s=1.0))
     first, second = SwarmNode(board, "b"), SwarmNode(board, "c")
     first.serve()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.downloader.download, SIGNED, FakeSwarm(parent.node_id))
         await trio.sleep(0.5)
         outcome = await second.downloader.download(SIGNED, FakeSwarm(first.node_id))
-    assert is_whole(first)
-    assert is_whole(second)
+    assert is_complete(first)
+    assert is_complete(second)
     assert set(outcome.bytes_by_source) == {first.node_id}
 
 
 async def test_download_fails_when_scheduler_reports_deletion(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", Wire(piece_s=1.0))
     swarm = FakeSwarm(parent.node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call_after, 3.5, swarm.delete)
@@ -490,7 +492,7 @@ async def test_download_times_out_when_no_parent_sends(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     frozen = Wire(piece_s=0.1)
-    parent = holder(board, "a", frozen)
+    parent = make_holder(board, "a", frozen)
     frozen.frozen = True
     with pytest.raises(NodeUnreachable, match="no node is sending"), trio.fail_after(60):
         await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
@@ -499,7 +501,7 @@ async def test_download_times_out_when_no_parent_sends(
 async def test_download_fails_when_task_is_removed_from_store(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", Wire(piece_s=1.0))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call_after, 3.5, lambda: child.store.remove(TASK, "deleted"))
         with pytest.raises(TaskNotFound):
@@ -519,7 +521,7 @@ async def test_sha256_cid_is_verified_end_to_end(
     signed = manifest_for(CONTENT, cid=digest, digest=digest)
     parent = SwarmNode(board, "a")
     parent.store.begin(signed, tree_of(CONTENT))
-    parent.shop.download(CONTENT, signed, list(range(21)))
+    parent.harness.download(CONTENT, signed, list(range(21)))
     parent.serve()
     swarm = FakeSwarm(parent.node_id)
     if honest:
@@ -538,7 +540,7 @@ async def test_digest_is_verified_when_check_digest_is_set(
     signed = manifest_for(CONTENT, digest=f"blake3:{bytes(32).hex()}")
     parent = SwarmNode(board, "a")
     parent.store.begin(signed, tree_of(CONTENT))
-    parent.shop.download(CONTENT, signed, list(range(21)))
+    parent.harness.download(CONTENT, signed, list(range(21)))
     parent.serve()
     with pytest.raises(IntegrityError):
         await child.downloader.download(
@@ -554,15 +556,17 @@ async def test_uncached_download_stores_and_announces_nothing(
     signed = manifest_for(CONTENT, cid=digest, digest=digest)
     parent = SwarmNode(board, "a")
     parent.store.begin(signed, tree_of(CONTENT))
-    parent.shop.download(CONTENT, signed, list(range(21)))
+    parent.harness.download(CONTENT, signed, list(range(21)))
     parent.serve()
     swarm, offered = FakeSwarm(parent.node_id), set[int | None]()
-    arrivals = child.downloader.live_pieces
-    with closing(child.shop.disk.open(PurePath("/output"), "create")) as file:
+    live_pieces = child.downloader.live_pieces
+    with closing(child.harness.disk.open(PurePath("/output"), "create")) as file:
         file.truncate(len(CONTENT))
         if honest:
-            wishes = PieceDemand(lambda _progress: offered.add(arrivals.get_bitmap(signed.task_id)))
-            outcome = await child.downloader.download(signed, swarm, wishes, into=file)
+            demand = PieceDemand(
+                lambda _progress: offered.add(live_pieces.get_bitmap(signed.task_id))
+            )
+            outcome = await child.downloader.download(signed, swarm, demand, into=file)
             assert offered == {None}
             assert file.read_at(0, len(CONTENT)) == CONTENT
             assert not outcome.is_cached
@@ -581,16 +585,16 @@ def test_hasher_accepts_pieces_in_any_order(order: list[int], present: set[int],
     content = content_of(7 * PIECE + 5)
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
     manifest = manifest_for(content, digest=digest).manifest
-    shop = Shop(SimDisk(), PurePath("/home"))
-    path = shop.write_source("data", content)
+    harness = StoreHarness(SimDisk(), PurePath("/home"))
+    path = harness.write_source("data", content)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(writer, "_REORDER_BUFFER_BYTES", kept * PIECE)
-        whole = OutOfOrderHasher(manifest, shop.disk.open(path, "read"))
-    whole.add_existing(sorted(present))
+        hasher = OutOfOrderHasher(manifest, harness.disk.open(path, "read"))
+    hasher.add_existing(sorted(present))
     for index in order:
         if index not in present:
-            whole.feed(index, memoryview(content)[index * PIECE : (index + 1) * PIECE])
-    whole.verify()
+            hasher.feed(index, memoryview(content)[index * PIECE : (index + 1) * PIECE])
+    hasher.verify()
 
 
 def test_buffers_are_shared_between_downloads() -> None:
@@ -610,7 +614,7 @@ async def test_all_children_complete_from_slow_parent_with_one_slot(
     board: Switchboard, autojump_clock: MockClock
 ) -> None:
     parent, content = SwarmNode(board, "p"), content_of(3 * PIECE)
-    parent.shop.keep(content)
+    parent.harness.import_bytes(content)
     parent.serve(Wire(piece_s=12.0))
     parent.limits.update(LimitsChange(max_uploads=1))
     children, signed = [SwarmNode(board, name) for name in "abcdef"], manifest_for(content)
@@ -618,7 +622,7 @@ async def test_all_children_complete_from_slow_parent_with_one_slot(
         for child in children:
             swarm = FakeSwarm(parent.node_id)
             downloads.start_soon(child.downloader.download, signed, swarm)
-    assert all(child.shop.content() == content for child in children)
+    assert all(child.harness.content() == content for child in children)
     assert [child.metrics.value("parents_dropped") for child in children] == [0] * 6
     assert len(board.dialled) == 6, "nobody had to come back"
     assert trio.current_time() < 1.02 * 6 * 3 * 12.0

@@ -30,12 +30,12 @@ from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk
 from tests.fakes.env import InlineWorkers
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
-from tests.transfer.samples import Shop
+from tests.transfer.samples import StoreHarness
 
 PARENT = NodeId(b"p" * 32)
 
 
-class Writer(PieceWriter):
+class RecordingWriter(PieceWriter):
     """A writer that records pieces instead of storing them."""
 
     def __init__(
@@ -54,7 +54,7 @@ class Writer(PieceWriter):
         return self._write(index)
 
 
-def add(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
+def enqueue_piece(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
     check = CheckPiece(PARENT, index, request_id=index, elapsed_s=0.0)
     writer.enqueue(check, memoryview(b"%04d rest" % index), 4, is_priority=is_awaited)
 
@@ -64,36 +64,36 @@ def add(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
 async def test_each_piece_is_verified_exactly_once(
     workers: Callable[[], WorkerPool], at_once: int
 ) -> None:
-    count, told = 60, dict[int, bool]()
-    all_told = trio.Event()
+    count, results = 60, dict[int, bool]()
+    all_done = trio.Event()
 
     def done(checked: PieceCheckResult) -> None:
-        assert checked.check.index not in told
-        told[checked.check.index] = checked.valid
-        if len(told) == count:
-            all_told.set()
+        assert checked.check.index not in results
+        results[checked.check.index] = checked.valid
+        if len(results) == count:
+            all_done.set()
 
-    writer = Writer(workers(), done, lambda index: index % 7 != 0)
+    writer = RecordingWriter(workers(), done, lambda index: index % 7 != 0)
     async with trio.open_nursery() as nursery:
         for _ in range(WRITER_THREADS):
             nursery.start_soon(writer.run)
         for first in range(0, count, at_once):
             for index in range(first, first + at_once):
-                add(writer, index)
+                enqueue_piece(writer, index)
             if first % 3:
                 await trio.testing.wait_all_tasks_blocked()
             else:
                 await trio.lowlevel.checkpoint()
-        await all_told.wait()
+        await all_done.wait()
         nursery.cancel_scope.cancel()
-    assert told == {index: index % 7 != 0 for index in range(count)}
+    assert results == {index: index % 7 != 0 for index in range(count)}
     assert sorted(writer.written) == [(index, b"%04d" % index) for index in range(count)]
 
 
 async def test_priority_piece_is_written_first() -> None:
-    writer = Writer(InlineWorkers(), lambda _checked: None)
+    writer = RecordingWriter(InlineWorkers(), lambda _checked: None)
     for index in range(4):
-        add(writer, index, is_awaited=index == 2)
+        enqueue_piece(writer, index, is_awaited=index == 2)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -102,29 +102,31 @@ async def test_priority_piece_is_written_first() -> None:
 
 
 async def test_cancellation_finishes_current_piece_and_drops_cleared_queue() -> None:
-    begun, may_end, told = trio.Event(), threading.Event(), list[int]()
+    begun, may_end, results = trio.Event(), threading.Event(), list[int]()
     token = trio.lowlevel.current_trio_token()
 
     def write(_index: int) -> bool:
         token.run_sync_soon(begun.set)
         return may_end.wait(60)
 
-    writer = Writer(ThreadWorkerPool(), lambda checked: told.append(checked.check.index), write)
+    writer = RecordingWriter(
+        ThreadWorkerPool(), lambda checked: results.append(checked.check.index), write
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run)
-        add(writer, 0)
-        add(writer, 1)
+        enqueue_piece(writer, 0)
+        enqueue_piece(writer, 1)
         await begun.wait()
         writer.clear_queue()
         nursery.cancel_scope.cancel()
         may_end.set()
-    assert told == [0]
+    assert results == [0]
     assert [index for index, _ in writer.written] == [0]
 
 
 async def test_write_error_stops_only_its_own_worker() -> None:
-    failed, told = trio.Event(), list[int]()
-    all_told = trio.Event()
+    failed, results = trio.Event(), list[int]()
+    all_done = trio.Event()
 
     def write(index: int) -> bool:
         if index == 1:
@@ -132,11 +134,11 @@ async def test_write_error_stops_only_its_own_worker() -> None:
         return True
 
     def done(checked: PieceCheckResult) -> None:
-        told.append(checked.check.index)
-        if len(told) == 3:
-            all_told.set()
+        results.append(checked.check.index)
+        if len(results) == 3:
+            all_done.set()
 
-    writer = Writer(ThreadWorkerPool(), done, write)
+    writer = RecordingWriter(ThreadWorkerPool(), done, write)
 
     async def run() -> None:
         try:
@@ -148,22 +150,22 @@ async def test_write_error_stops_only_its_own_worker() -> None:
         for _ in range(2):
             nursery.start_soon(run)
         for index in range(4):
-            add(writer, index)
+            enqueue_piece(writer, index)
         await failed.wait()
-        await all_told.wait()
+        await all_done.wait()
         nursery.cancel_scope.cancel()
-    assert sorted(told) == [0, 2, 3]
+    assert sorted(results) == [0, 2, 3]
 
 
 CONTENT = content_of(4 * PIECE + 1)
 
 
-async def stored(
-    shop: Shop, *, pieces: int = 5, generation: int = 1, check_digest: bool = False
+async def write_pieces(
+    harness: StoreHarness, *, pieces: int = 5, generation: int = 1, check_digest: bool = False
 ) -> PieceWriter:
     """Return a writer that has written the first `pieces` pieces of `CONTENT` to the store."""
     signed = manifest_for(CONTENT, generation=generation)
-    writer = PieceWriter(InlineWorkers(), shop.store, signed, None, lambda _checked: None)
+    writer = PieceWriter(InlineWorkers(), harness.store, signed, None, lambda _checked: None)
     present = await writer.open(tree_of(CONTENT), check_digest=check_digest)
     for index in range(present.count, pieces):
         assert writer.verify_and_write(
@@ -178,29 +180,29 @@ async def test_failed_checkpoint_discards_pieces_even_if_next_sync_succeeds(
 ) -> None:
     """The last piece can arrive during the failing sync, so the task may still be finalized."""
     disk = SimDisk()
-    shop = Shop(disk, PurePath("/home"))
+    harness = StoreHarness(disk, PurePath("/home"))
     open_before = disk.open_files
-    writer = await stored(shop)
+    writer = await write_pieces(harness)
     disk.fail_next("sync")
     with pytest.raises(OSError, match="error"):
         await writer.checkpoint()
     if is_accepted:
         await writer.finalize()
     await writer.close(failed=True)
-    assert shop.store.require(TASK).have.count == 0
+    assert harness.store.require(TASK).have.count == 0
     assert disk.open_files == open_before
 
 
 async def test_failed_final_sync_discards_pieces_even_if_next_sync_succeeds() -> None:
     disk = SimDisk()
-    shop = Shop(disk, PurePath("/home"))
-    writer = await stored(shop)
+    harness = StoreHarness(disk, PurePath("/home"))
+    writer = await write_pieces(harness)
     await writer.finalize()
     disk.fail_next("sync")
     with pytest.raises(OSError, match="error"):
         await writer.sync()
     await writer.close(failed=False)
-    assert shop.store.require(TASK).have.count == 0
+    assert harness.store.require(TASK).have.count == 0
 
 
 @pytest.mark.parametrize("failed", [False, True])
@@ -208,20 +210,20 @@ async def test_finalized_task_is_reset_when_sync_on_close_fails(
     failed: bool,
 ) -> None:
     disk = SimDisk()
-    shop = Shop(disk, PurePath("/home"))
-    writer = await stored(shop)
+    harness = StoreHarness(disk, PurePath("/home"))
+    writer = await write_pieces(harness)
     await writer.finalize()
     disk.fail_next("sync")
     await writer.close(failed=failed)
-    assert shop.store.require(TASK).have.count == 0
+    assert harness.store.require(TASK).have.count == 0
 
 
 async def test_failure_after_last_piece_keeps_pieces() -> None:
-    shop = Shop(SimDisk(), PurePath("/home"))
-    writer = await stored(shop)
+    harness = StoreHarness(SimDisk(), PurePath("/home"))
+    writer = await write_pieces(harness)
     await writer.finalize()
     await writer.close(failed=True)
-    task = shop.store.require(TASK)
+    task = harness.store.require(TASK)
     assert (task.complete, task.durable.count) == (False, 5)
 
 
@@ -233,70 +235,73 @@ async def test_piece_written_during_checkpoint_is_covered_by_next_one(
         mark(*args, **options)
         assert writer.verify_and_write(4, memoryview(CONTENT)[4 * PIECE :])
 
-    shop = Shop(SimDisk(), PurePath("/home"))
-    writer = await stored(shop, pieces=4)
-    mark = shop.store.mark
-    monkeypatch.setattr(shop.store, "mark", slow)
+    harness = StoreHarness(SimDisk(), PurePath("/home"))
+    writer = await write_pieces(harness, pieces=4)
+    mark = harness.store.mark
+    monkeypatch.setattr(harness.store, "mark", slow)
     for count in (4, 5):
         await writer.checkpoint()
-        assert shop.store.require(TASK).have.count == count
+        assert harness.store.require(TASK).have.count == count
     await writer.close(failed=False)
 
 
 async def test_open_raises_not_found_when_task_is_deleted_concurrently(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    shop = Shop(SimDisk(), PurePath("/home"))
-    begin = shop.store.begin
+    harness = StoreHarness(SimDisk(), PurePath("/home"))
+    begin = harness.store.begin
 
     def deleted(signed: SignedManifest, tree: DigestTree) -> None:
         begin(signed, tree)
-        shop.store.remove(TASK, "deleted")
+        harness.store.remove(TASK, "deleted")
 
-    monkeypatch.setattr(shop.store, "begin", deleted)
+    monkeypatch.setattr(harness.store, "begin", deleted)
     with pytest.raises(TaskNotFound):
-        await stored(shop)
+        await write_pieces(harness)
 
 
 async def test_zero_pieces_are_recorded_as_present() -> None:
-    shop, content = Shop(SimDisk(), PurePath("/home")), CONTENT[:PIECE] + bytes(2 * PIECE)
+    harness, content = (
+        StoreHarness(SimDisk(), PurePath("/home")),
+        CONTENT[:PIECE] + bytes(2 * PIECE),
+    )
     signed = manifest_for(content)
-    writer = PieceWriter(InlineWorkers(), shop.store, signed, None, lambda _checked: None)
+    writer = PieceWriter(InlineWorkers(), harness.store, signed, None, lambda _checked: None)
     assert list(await writer.open(tree_of(content), check_digest=False)) == [1, 2]
     await writer.close(failed=False)
-    assert list(shop.store.require(TASK).have) == [1, 2]
+    assert list(harness.store.require(TASK).have) == [1, 2]
 
 
 async def test_resumed_pieces_are_hashed_before_finalize() -> None:
     """Otherwise the user would have to wait for all of them to be hashed at the end."""
     disk = SimDisk()
-    shop = Shop(disk, PurePath("/home"))
-    await (await stored(shop, pieces=4)).close(failed=False)
-    writer = await stored(shop, pieces=5, check_digest=True)
+    harness = StoreHarness(disk, PurePath("/home"))
+    await (await write_pieces(harness, pieces=4)).close(failed=False)
+    writer = await write_pieces(harness, pieces=5, check_digest=True)
     disk.fail_next("read")
     await writer.finalize()
-    assert shop.store.require(TASK).digest_checked
+    assert harness.store.require(TASK).digest_checked
     await writer.close(failed=False)
 
 
 async def test_closing_failed_writer_does_not_affect_newer_generation() -> None:
-    shop = Shop(SimDisk(), PurePath("/home"))
-    failed = await stored(shop)
-    shop.store.remove(TASK, "deleted")
-    later = await stored(shop, generation=2)
+    harness = StoreHarness(SimDisk(), PurePath("/home"))
+    failed = await write_pieces(harness)
+    harness.store.remove(TASK, "deleted")
+    later = await write_pieces(harness, generation=2)
     await later.finalize()
     await failed.close(failed=True)
-    assert shop.store.require(TASK).complete
+    assert harness.store.require(TASK).complete
     await later.close(failed=False)
 
 
 async def test_close_syncs_finalized_task() -> None:
-    shop = Shop(SimDisk(), PurePath("/home"))
-    writer = await stored(shop)
+    harness = StoreHarness(SimDisk(), PurePath("/home"))
+    writer = await write_pieces(harness)
     await writer.finalize()
     await writer.close(failed=False)
-    assert shop.store.require(TASK).complete
-    assert shop.store.require(TASK).settled
+    assert harness.store.require(TASK).complete
+    assert harness.store.require(TASK).settled
 
 
 @pytest.mark.parametrize(("order", "read_back"), [((1, 0, 3, 2, 4), []), ((1, 0, 4, 3, 2), [3])])
@@ -312,8 +317,8 @@ def test_hasher_rereads_pieces_that_overflow_reorder_buffer(
             buffer[:] = CONTENT[offset : offset + len(buffer)]
             return len(buffer)
 
-    whole = OutOfOrderHasher(manifest_for(CONTENT).manifest, cast(DiskFile, File()))
+    hasher = OutOfOrderHasher(manifest_for(CONTENT).manifest, cast(DiskFile, File()))
     for index in order:
-        whole.feed(index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE])
-    whole.verify()
+        hasher.feed(index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE])
+    hasher.verify()
     assert read == read_back

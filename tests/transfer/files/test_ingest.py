@@ -18,20 +18,20 @@ from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, MIN_THREADED_BY
 from gossipcache.transfer.files.ingest import StreamIngester
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, TASK, content_of, tree_of
-from tests.transfer.samples import Shop, ingest
+from tests.transfer.samples import StoreHarness, ingest
 
 
 @pytest.mark.parametrize("size", [0, 1, PIECE, 2 * PIECE + 1, 3 * 2**20 + 5])
 @pytest.mark.parametrize("want_sha256", [False, True])
-def test_ingest_copies_and_hashes_file(shop: Shop, size: int, want_sha256: bool) -> None:
+def test_ingest_copies_and_hashes_file(harness: StoreHarness, size: int, want_sha256: bool) -> None:
     content = content_of(size)
-    path = shop.write_source("a file", content)
-    staging = shop.store.stage()
+    path = harness.write_source("a file", content)
+    staging = harness.store.stage()
     done: list[int] = []
     ingested = ingest(
-        shop.disk, staging, path, piece_size=PIECE, want_sha256=want_sha256, progress=done.append
+        harness.disk, staging, path, piece_size=PIECE, want_sha256=want_sha256, progress=done.append
     )
-    assert shop.read(staging.data) == content
+    assert harness.read(staging.data) == content
     assert ingested.size == size
     assert ingested.tree.digests == tree_of(content).digests
     if want_sha256:
@@ -39,55 +39,59 @@ def test_ingest_copies_and_hashes_file(shop: Shop, size: int, want_sha256: bool)
     else:
         assert ingested.digest == f"blake3:{blake3(content).hexdigest()}"
     assert done[-1:] == ([size] if size else [])
-    assert shop.read(path) == content
+    assert harness.read(path) == content
 
 
 @pytest.mark.parametrize("want_sha256", [False, True])
-def test_threaded_ingest_copies_and_hashes_large_file(os_shop: Shop, want_sha256: bool) -> None:
+def test_threaded_ingest_copies_and_hashes_large_file(
+    os_harness: StoreHarness, want_sha256: bool
+) -> None:
     content = content_of(MIN_THREADED_BYTES + 12_345)
-    path = os_shop.write_source("large", content)
-    staging = os_shop.store.stage()
+    path = os_harness.write_source("large", content)
+    staging = os_harness.store.stage()
     ingested = ingest(
-        os_shop.disk,
+        os_harness.disk,
         staging,
         path,
         piece_size=PIECE,
         want_sha256=want_sha256,
         new_worker=ThreadWorkerPool().serial_worker,
     )
-    assert os_shop.read(staging.data) == content
+    assert os_harness.read(staging.data) == content
     assert ingested.tree.digests == tree_of(content).digests
     whole = hashlib.sha256(content) if want_sha256 else blake3(content)
     assert ingested.digest.partition(":")[2] == whole.hexdigest()
 
 
-def test_stream_and_file_ingest_produce_same_digests(shop: Shop) -> None:
+def test_stream_and_file_ingest_produce_same_digests(harness: StoreHarness) -> None:
     content = content_of(5 * PIECE + 3)
-    stream = StreamIngester(shop.disk, shop.store.stage(), want_sha256=True, piece_size=PIECE)
+    stream = StreamIngester(harness.disk, harness.store.stage(), want_sha256=True, piece_size=PIECE)
     with closing(stream):
         for at in range(0, len(content), 777):
             stream.feed(content[at : at + 777])
         streamed = stream.finish()
-    path = shop.write_source("file", content)
-    read = ingest(shop.disk, shop.store.stage(), path, piece_size=PIECE, want_sha256=True)
+    path = harness.write_source("file", content)
+    read = ingest(harness.disk, harness.store.stage(), path, piece_size=PIECE, want_sha256=True)
     assert (streamed.size, streamed.digest) == (read.size, read.digest)
     assert streamed.tree.root == read.tree.root
 
 
-def test_stream_keeps_trailing_zeros(shop: Shop) -> None:
+def test_stream_keeps_trailing_zeros(harness: StoreHarness) -> None:
     """Zeros are skipped when writing, so the file must be extended to its full size."""
-    staging = shop.store.stage()
-    with closing(StreamIngester(shop.disk, staging, want_sha256=True, piece_size=PIECE)) as stream:
+    staging = harness.store.stage()
+    with closing(
+        StreamIngester(harness.disk, staging, want_sha256=True, piece_size=PIECE)
+    ) as stream:
         for part in (b"x", bytes(5)):
             stream.feed(part)
         assert stream.finish().size == 6
-    assert shop.read(staging.data) == b"x" + bytes(5)
+    assert harness.read(staging.data) == b"x" + bytes(5)
 
 
 def test_threaded_ingest_fails_when_disk_fills_on_last_write(
-    os_shop: Shop, monkeypatch: pytest.MonkeyPatch
+    os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, write_at = os_shop.write_source("l", b"x" * (MIN_THREADED_BYTES + 1)), OsFile.write_at
+    path, write_at = os_harness.write_source("l", b"x" * (MIN_THREADED_BYTES + 1)), OsFile.write_at
 
     def write(file: OsFile, offset: int, data: bytes) -> None:
         if offset == MIN_THREADED_BYTES:
@@ -98,25 +102,27 @@ def test_threaded_ingest_fails_when_disk_fills_on_last_write(
     monkeypatch.setattr(OsDisk, "clone", lambda *_: False)  # XFS and Btrfs would clone the file.
     with pytest.raises(NoSpace):
         ingest(
-            os_shop.disk,
-            os_shop.store.stage(),
+            os_harness.disk,
+            os_harness.store.stage(),
             path,
             piece_size=PIECE,
             new_worker=ThreadWorkerPool().serial_worker,
         )
 
 
-def test_stream_over_quota_is_rejected(shop: Shop) -> None:
-    shop.config = StoreConfig(quota_bytes=2500)
-    shop.reopen()
-    stream = StreamIngester(shop.disk, shop.store.stage(), want_sha256=False, piece_size=PIECE)
+def test_stream_over_quota_is_rejected(harness: StoreHarness) -> None:
+    harness.config = StoreConfig(quota_bytes=2500)
+    harness.reopen()
+    stream = StreamIngester(
+        harness.disk, harness.store.stage(), want_sha256=False, piece_size=PIECE
+    )
     with closing(stream):
         stream.feed(bytes(2000))
         with pytest.raises(NoSpace):
             stream.feed(bytes(2000))
 
 
-def write_more(path: PurePath) -> None:
+def append(path: PurePath) -> None:
     with Path(path).open("ab") as file:
         file.write(b"more")
 
@@ -126,49 +132,54 @@ def rewrite(path: PurePath) -> None:
         file.write(b"other")
 
 
-def cut(path: PurePath) -> None:
+def truncate(path: PurePath) -> None:
     os.truncate(path, 5)
 
 
 @pytest.mark.parametrize("link", [False, True])
-@pytest.mark.parametrize("change", [write_more, rewrite, cut])
+@pytest.mark.parametrize("change", [append, rewrite, truncate])
 def test_ingest_fails_when_source_changes(
-    os_shop: Shop, change: Callable[[PurePath], None], link: bool
+    os_harness: StoreHarness, change: Callable[[PurePath], None], link: bool
 ) -> None:
-    path = os_shop.write_source("file", content_of(LARGE_CHUNK_BYTES + 1))
+    path = os_harness.write_source("file", content_of(LARGE_CHUNK_BYTES + 1))
     pending = [change]
 
-    def meddle(_done: int) -> None:
+    def modify_source(_done: int) -> None:
         while pending:
             pending.pop()(path)
 
     with pytest.raises(SourceChanged, match="file changed"):
         ingest(
-            os_shop.disk, os_shop.store.stage(), path, piece_size=PIECE, link=link, progress=meddle
+            os_harness.disk,
+            os_harness.store.stage(),
+            path,
+            piece_size=PIECE,
+            link=link,
+            progress=modify_source,
         )
 
 
-def test_sparse_10_gib_file_stays_sparse(os_shop: Shop) -> None:
-    path = Path(os_shop.root) / "sparse"
+def test_sparse_10_gib_file_stays_sparse(os_harness: StoreHarness) -> None:
+    path = Path(os_harness.root) / "sparse"
     with path.open("wb") as file:
         file.truncate(10 * 2**30)
         file.seek(5 * 2**20)
         file.write(b"x")
-    os_shop.config = StoreConfig(quota_bytes=2**20)
-    os_shop.reopen()
-    staging = os_shop.store.stage()
-    reading = Reading(limit=16 * 2**20)
-    with pytest.raises(Reading.Enough):
-        ingest(os_shop.disk, staging, path, piece_size=4 * 2**20, progress=reading)
+    os_harness.config = StoreConfig(quota_bytes=2**20)
+    os_harness.reopen()
+    staging = os_harness.store.stage()
+    reading = AbortAfter(limit=16 * 2**20)
+    with pytest.raises(AbortAfter.LimitReached):
+        ingest(os_harness.disk, staging, path, piece_size=4 * 2**20, progress=reading)
     copy = os.stat(staging.data)
     assert copy.st_size == 10 * 2**30
     assert copy.st_blocks * 512 <= 2 * 2**20
 
 
-class Reading:
+class AbortAfter:
     """A progress callback that aborts the ingest after `limit` bytes."""
 
-    class Enough(Exception):
+    class LimitReached(Exception):
         pass
 
     def __init__(self, limit: int) -> None:
@@ -176,85 +187,87 @@ class Reading:
 
     def __call__(self, done: int) -> None:
         if done >= self._limit:
-            raise self.Enough
+            raise self.LimitReached
 
 
-def test_unmodified_linked_file_is_served(shop: Shop) -> None:
+def test_unmodified_linked_file_is_served(harness: StoreHarness) -> None:
     content = content_of(2 * PIECE)
-    path = shop.write_source("file", content)
-    shop.keep_linked(path)
-    shop.reopen()
-    assert shop.store.require(TASK).complete
-    assert shop.content() == content
-    assert shop.store.used_bytes == 0
+    path = harness.write_source("file", content)
+    harness.import_linked(path)
+    harness.reopen()
+    assert harness.store.require(TASK).complete
+    assert harness.content() == content
+    assert harness.store.used_bytes == 0
 
 
-def test_modified_linked_file_is_not_served(shop: Shop) -> None:
+def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
     content = content_of(2 * PIECE)
-    path = shop.write_source("file", content)
-    shop.keep_linked(path)
-    with closing(shop.disk.open(path, "write")) as file:
+    path = harness.write_source("file", content)
+    harness.import_linked(path)
+    with closing(harness.disk.open(path, "write")) as file:
         file.write_at(0, b"edited")
     with pytest.raises(IntegrityError, match="modified by another program"):
-        shop.store.open_data(shop.manifest())
-    assert not shop.store.require(TASK).complete
-    assert shop.store.require(TASK).have.count == 0
+        harness.store.open_data(harness.manifest())
+    assert not harness.store.require(TASK).complete
+    assert harness.store.require(TASK).have.count == 0
 
     # Intact pieces are recovered, and the rest are repaired without touching the user's file.
-    assert shop.store.verify(TASK) == (0,)
-    signed = shop.store.require(TASK).signed
-    shop.store.begin(signed, tree_of(content))
-    shop.download(content, signed, [0])
-    shop.store.finish(TASK)
-    assert shop.content() == content
-    assert shop.read(path)[:6] == b"edited"
-    assert shop.store.require(TASK).linked is None
+    assert harness.store.verify(TASK) == (0,)
+    signed = harness.store.require(TASK).signed
+    harness.store.begin(signed, tree_of(content))
+    harness.download(content, signed, [0])
+    harness.store.finish(TASK)
+    assert harness.content() == content
+    assert harness.read(path)[:6] == b"edited"
+    assert harness.store.require(TASK).linked is None
 
 
-def test_touched_linked_file_is_served_again_after_verify(os_shop: Shop) -> None:
-    path = os_shop.write_source("file", content_of(2 * PIECE))
-    os_shop.keep_linked(path)
+def test_touched_linked_file_is_served_again_after_verify(os_harness: StoreHarness) -> None:
+    path = os_harness.write_source("file", content_of(2 * PIECE))
+    os_harness.import_linked(path)
     os.utime(path)
     with pytest.raises(IntegrityError):
-        os_shop.store.open_data(os_shop.manifest())
-    assert os_shop.store.verify(TASK) == ()
-    assert os_shop.store.require(TASK).complete
-    os_shop.store.open_data(os_shop.manifest()).close()
+        os_harness.store.open_data(os_harness.manifest())
+    assert os_harness.store.verify(TASK) == ()
+    assert os_harness.store.require(TASK).complete
+    os_harness.store.open_data(os_harness.manifest()).close()
 
 
-def test_linked_task_survives_removal_of_source(shop: Shop) -> None:
+def test_linked_task_survives_removal_of_source(harness: StoreHarness) -> None:
     content = content_of(PIECE)
-    path = shop.write_source("file", content)
-    shop.keep_linked(path)
-    shop.disk.remove(path)
-    assert shop.content() == content
+    path = harness.write_source("file", content)
+    harness.import_linked(path)
+    harness.disk.remove(path)
+    assert harness.content() == content
 
 
 def test_ingest_falls_back_to_copy_when_link_fails() -> None:
     disk = SimDisk()
-    shop = Shop(disk, PurePath("/home"))
-    path = shop.write_source("file", b"x")
+    harness = StoreHarness(disk, PurePath("/home"))
+    path = harness.write_source("file", b"x")
     disk.fail_next("link", errno.EXDEV)
-    ingested = ingest(shop.disk, shop.store.stage(), path, piece_size=PIECE, link=True)
+    ingested = ingest(harness.disk, harness.store.stage(), path, piece_size=PIECE, link=True)
     assert ingested.method != "link"
     assert ingested.linked is None
 
 
-def test_new_hard_link_to_source_does_not_fail_ingest(os_shop: Shop) -> None:
-    path = Path(os_shop.write_source("file", content_of(3 * 2**20)))
+def test_new_hard_link_to_source_does_not_fail_ingest(os_harness: StoreHarness) -> None:
+    path = Path(os_harness.write_source("file", content_of(3 * 2**20)))
     names = iter(range(10))
 
     def link(_done: int) -> None:
         path.with_name(f"name {next(names)}").hardlink_to(path)
 
-    assert ingest(os_shop.disk, os_shop.store.stage(), path, piece_size=PIECE, progress=link).size
+    assert ingest(
+        os_harness.disk, os_harness.store.stage(), path, piece_size=PIECE, progress=link
+    ).size
 
 
-def test_stored_copy_is_independent_of_source(shop: Shop) -> None:
-    path = shop.write_source("file", b"content")
-    staging = shop.store.stage()
-    ingested = ingest(shop.disk, staging, path, piece_size=PIECE)
-    with closing(shop.disk.open(path, "write")) as file:
+def test_stored_copy_is_independent_of_source(harness: StoreHarness) -> None:
+    path = harness.write_source("file", b"content")
+    staging = harness.store.stage()
+    ingested = ingest(harness.disk, staging, path, piece_size=PIECE)
+    with closing(harness.disk.open(path, "write")) as file:
         file.write_at(0, b"edited!")
-    assert shop.read(staging.data) == b"content"
+    assert harness.read(staging.data) == b"content"
     assert ingested.linked is None

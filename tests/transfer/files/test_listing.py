@@ -24,13 +24,13 @@ from gossipcache.transfer.files.listing import (
 ZERO = bytes(32)
 
 
-def a_file(path: bytes, size: int = 1) -> FileEntry:
+def file_entry(path: bytes, size: int = 1) -> FileEntry:
     return FileEntry(path, size, False, ZERO)
 
 
 def test_listing_round_trip() -> None:
     entries: list[TreeEntry] = [
-        a_file(b"b/\xff not unicode"),
+        file_entry(b"b/\xff not unicode"),
         FileEntry(b"a", 0, True, ZERO),
         DirectoryEntry(b"b/empty"),
         SymlinkEntry(b"b/link", b"../a"),
@@ -56,7 +56,7 @@ def test_paths_form_valid_listing_unless_they_conflict(chosen: set[bytes]) -> No
     clashing = any(
         other.startswith(path + b"/") for path in chosen for other in chosen if other != path
     )
-    entries = [a_file(path) for path in chosen]
+    entries = [file_entry(path) for path in chosen]
     if clashing:
         with pytest.raises(ProtocolError):
             build_listing(entries)
@@ -70,7 +70,9 @@ def test_paths_form_valid_listing_unless_they_conflict(chosen: set[bytes]) -> No
     "path",
     [b"..", b"../x", b"a/../b", b"/etc/passwd", b"a//b", b"a/", b".", b"./a", b"a\0b", b"x" * 256],
 )
-@pytest.mark.parametrize("kind", [a_file, DirectoryEntry, lambda path: SymlinkEntry(path, b"x")])
+@pytest.mark.parametrize(
+    "kind", [file_entry, DirectoryEntry, lambda path: SymlinkEntry(path, b"x")]
+)
 def test_non_normalized_path_is_rejected(path: bytes, kind: type[DirectoryEntry]) -> None:
     with pytest.raises(ProtocolError):
         decode_listing(encode_unchecked(Listing(1, (kind(path),))))
@@ -101,12 +103,12 @@ def test_internal_symlink_is_accepted(target: bytes) -> None:
 @pytest.mark.parametrize(
     "entries",
     [
-        (a_file(b"b"), a_file(b"a")),
-        (a_file(b"a"), a_file(b"a")),
-        (a_file(b"a"), DirectoryEntry(b"a")),
-        (SymlinkEntry(b"a", b"."), a_file(b"a/b")),
-        (DirectoryEntry(b"a"), a_file(b"a/b")),
-        (a_file(b"a"), a_file(b"a/b/c")),
+        (file_entry(b"b"), file_entry(b"a")),
+        (file_entry(b"a"), file_entry(b"a")),
+        (file_entry(b"a"), DirectoryEntry(b"a")),
+        (SymlinkEntry(b"a", b"."), file_entry(b"a/b")),
+        (DirectoryEntry(b"a"), file_entry(b"a/b")),
+        (file_entry(b"a"), file_entry(b"a/b/c")),
     ],
 )
 def test_conflicting_or_unsorted_entries_are_rejected(
@@ -124,7 +126,7 @@ def test_malformed_listing_is_rejected() -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 23, 24, 255, 256, 1000, 1001, 2500])
 def test_listing_round_trip_for_any_entry_count(count: int) -> None:
-    listing = build_listing(a_file(b"%05d" % number, number) for number in range(count))
+    listing = build_listing(file_entry(b"%05d" % number, number) for number in range(count))
     encoded = encode_listing(listing)
     assert decode_listing(encoded) == listing == decode(encoded, Listing, len(encoded))
     for wrong in (encoded[:-1], encoded + b"\0"):
@@ -134,7 +136,7 @@ def test_listing_round_trip_for_any_entry_count(count: int) -> None:
 
 @pytest.mark.parametrize("size", range(49))
 def test_truncated_listing_is_rejected(size: int) -> None:
-    encoded = encode_listing(build_listing([a_file(b"a"), SymlinkEntry(b"b", b"a")]))
+    encoded = encode_listing(build_listing([file_entry(b"a"), SymlinkEntry(b"b", b"a")]))
     with pytest.raises(ProtocolError):
         decode_listing(encoded[:size])
 
@@ -158,7 +160,7 @@ def test_malicious_listing_cannot_amplify_memory_use() -> None:
 @pytest.mark.parametrize("limit", [3, 4])
 def test_implied_directory_count_is_limited(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree, "MAX_DIRECTORIES", limit)
-    files = [a_file(path) for path in (b"a/b/1", b"a/b/2", b"a/c/1", b"a/c/d/3", b"e")]
+    files = [file_entry(path) for path in (b"a/b/1", b"a/b/2", b"a/c/1", b"a/c/d/3", b"e")]
     if limit == 4:
         build_listing(files)
         return

@@ -30,7 +30,7 @@ from gossipcache.transfer.files.materialize import ContentFile, place
 from gossipcache.transfer.files.tar import ContentRange, VirtualTar
 from gossipcache.transfer.store.scrub import check_whole
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_of, tree_of
-from tests.transfer.samples import Shop, ingest_tree, put_out
+from tests.transfer.samples import StoreHarness, export_task, ingest_tree
 
 
 def make_tree(root: Path) -> None:
@@ -46,7 +46,7 @@ def make_tree(root: Path) -> None:
     Path(os.fsdecode(os.fsencode(root) + b"/\xff\xfe")).write_bytes(b"bytes")
 
 
-def seen(root: Path) -> dict[str, tuple[str, bytes | str, bool]]:
+def snapshot_tree(root: Path) -> dict[str, tuple[str, bytes | str, bool]]:
     found: dict[str, tuple[str, bytes | str, bool]] = {}
     for path in sorted(root.rglob("*")):
         name = str(path.relative_to(root))
@@ -59,142 +59,148 @@ def seen(root: Path) -> dict[str, tuple[str, bytes | str, bool]]:
     return found
 
 
-def keep_tree(shop: Shop, path: PurePath) -> tuple[TaskId, IngestResult]:
-    staging = shop.store.stage()
-    ingested, _ = ingest_tree(shop.disk, staging, path, piece_size=PIECE)
-    shop.store.adopt(staging, manifest_of(ingested), ingested.tree, published=True)
+def import_tree(harness: StoreHarness, path: PurePath) -> tuple[TaskId, IngestResult]:
+    staging = harness.store.stage()
+    ingested, _ = ingest_tree(harness.disk, staging, path, piece_size=PIECE)
+    harness.store.adopt(staging, manifest_of(ingested), ingested.tree, published=True)
     return TASK, ingested
 
 
 @pytest.fixture
-def tree_path(os_shop: Shop) -> Path:
-    path = Path(os_shop.root) / "a tree"
+def tree_path(os_harness: StoreHarness) -> Path:
+    path = Path(os_harness.root) / "a tree"
     path.mkdir()
     make_tree(path)
     return path
 
 
 def test_directory_round_trip_preserves_content_modes_and_symlinks(
-    os_shop: Shop, tree_path: Path
+    os_harness: StoreHarness, tree_path: Path
 ) -> None:
-    task_id, ingested = keep_tree(os_shop, tree_path)
-    content = os_shop.content(task_id)
+    task_id, ingested = import_tree(os_harness, tree_path)
+    content = os_harness.content(task_id)
     assert ingested.tree.digests == tree_of(content).digests
     assert len(content) == ingested.size
-    target, done = Path(os_shop.root) / "out", list[int]()
-    put_out(os_shop, target, umask=0o020, progress=done.append)
-    assert seen(target) == seen(tree_path)
+    target, done = Path(os_harness.root) / "out", list[int]()
+    export_task(os_harness, target, umask=0o020, progress=done.append)
+    assert snapshot_tree(target) == snapshot_tree(tree_path)
     assert done == sorted(done)
     assert done[-1] == ingested.size
     assert (target / "sub").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "run.sh").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "nothing").stat().st_mode & 0o777 == 0o646
-    with closing(os_shop.store.open_data(os_shop.manifest(task_id))) as file:
-        check_whole(file, os_shop.store.require(task_id).signed.manifest)
+    with closing(os_harness.store.open_data(os_harness.manifest(task_id))) as file:
+        check_whole(file, os_harness.store.require(task_id).signed.manifest)
 
 
 def test_export_frees_temporary_content_as_it_copies(
-    os_shop: Shop, monkeypatch: pytest.MonkeyPatch
+    os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When the store is full, the content is downloaded to a temporary file next to the output."""
     monkeypatch.setattr(materialize, "COPY_STEP_BYTES", 2**16)
-    path = Path(os_shop.root) / "folder"
+    path = Path(os_harness.root) / "folder"
     path.mkdir()
     (path / "file").write_bytes(b"x" * 2**20)
-    task_id, ingested = keep_tree(os_shop, path)
-    data, target = os_shop.store.data_path(task_id), Path(os_shop.root) / "out"
-    with closing(os_shop.disk.open(data, "write")) as room:
+    task_id, ingested = import_tree(os_harness, path)
+    data, target = os_harness.store.data_path(task_id), Path(os_harness.root) / "out"
+    with closing(os_harness.disk.open(data, "write")) as temporary:
         content = ContentFile(
-            room, ingested.size, ingested.listing_size, is_tree=True, is_temporary=True
+            temporary, ingested.size, ingested.listing_size, is_tree=True, is_temporary=True
         )
-        place(os_shop.disk, content, target, OutputOptions(), token="t")
-    assert seen(target) == seen(path)
+        place(os_harness.disk, content, target, OutputOptions(), token="t")
+    assert snapshot_tree(target) == snapshot_tree(path)
     assert os.stat(data).st_blocks * 512 < 2**18
 
 
-def test_listing_with_wrong_file_digest_is_detected(os_shop: Shop, tree_path: Path) -> None:
-    task_id, ingested = keep_tree(os_shop, tree_path)
-    content = bytearray(os_shop.content(task_id))
+def test_listing_with_wrong_file_digest_is_detected(
+    os_harness: StoreHarness, tree_path: Path
+) -> None:
+    task_id, ingested = import_tree(os_harness, tree_path)
+    content = bytearray(os_harness.content(task_id))
     content[-1] ^= 1
     tree = tree_of(bytes(content))
     lie = manifest_of(dataclasses.replace(ingested, tree=tree), cid="a lie")
-    os_shop.store.begin(lie, tree)
-    os_shop.download(bytes(content), lie, list(range(lie.manifest.piece_count)))
+    os_harness.store.begin(lie, tree)
+    os_harness.download(bytes(content), lie, list(range(lie.manifest.piece_count)))
     with pytest.raises(IntegrityError, match="does not match the directory listing"):
-        os_shop.store.finish(lie.task_id, check_digest=True)
+        os_harness.store.finish(lie.task_id, check_digest=True)
 
 
-def test_tree_digest_ignores_mtimes_location_and_piece_size(os_shop: Shop, tree_path: Path) -> None:
-    first, _ = ingest_tree(os_shop.disk, os_shop.store.stage(), tree_path, piece_size=PIECE)
+def test_tree_digest_ignores_mtimes_location_and_piece_size(
+    os_harness: StoreHarness, tree_path: Path
+) -> None:
+    first, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), tree_path, piece_size=PIECE)
     os.utime(tree_path / "sub" / "nothing", (1, 1))
     moved = tree_path.rename(tree_path.with_name("elsewhere"))
-    again, _ = ingest_tree(os_shop.disk, os_shop.store.stage(), moved, piece_size=7)
+    again, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), moved, piece_size=7)
     assert first.digest == again.digest
     assert first.digest.startswith("tree:")
     (moved / "empty").rmdir()
-    changed, _ = ingest_tree(os_shop.disk, os_shop.store.stage(), moved, piece_size=PIECE)
+    changed, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), moved, piece_size=PIECE)
     assert changed.digest != first.digest
 
 
 @pytest.mark.parametrize("piece_size", [1, 10, 1000, 10**6])
 def test_piece_digests_are_correct_for_any_listing_alignment(
-    os_shop: Shop, tree_path: Path, piece_size: int
+    os_harness: StoreHarness, tree_path: Path, piece_size: int
 ) -> None:
-    staging = os_shop.store.stage()
-    ingested, _ = ingest_tree(os_shop.disk, staging, tree_path, piece_size=piece_size)
-    content = os_shop.read(staging.data)
+    staging = os_harness.store.stage()
+    ingested, _ = ingest_tree(os_harness.disk, staging, tree_path, piece_size=piece_size)
+    content = os_harness.read(staging.data)
     assert ingested.tree.digests == tree_of(content, piece_size).digests
 
 
-def test_empty_directory_round_trip(os_shop: Shop) -> None:
-    path = Path(os_shop.root) / "empty"
+def test_empty_directory_round_trip(os_harness: StoreHarness) -> None:
+    path = Path(os_harness.root) / "empty"
     path.mkdir()
-    keep_tree(os_shop, path)
-    target = Path(os_shop.root) / "out"
-    put_out(os_shop, target)
+    import_tree(os_harness, path)
+    target = Path(os_harness.root) / "out"
+    export_task(os_harness, target)
     assert list(target.iterdir()) == []
 
 
-def test_export_merges_into_existing_directory(os_shop: Shop, tree_path: Path) -> None:
-    keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
+def test_export_merges_into_existing_directory(os_harness: StoreHarness, tree_path: Path) -> None:
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
     (target / "sub" / "own").mkdir(parents=True)
     (target / "sub" / "own" / "thesis").write_bytes(b"years")
     (target / "sub").chmod(0o711)
-    put_out(os_shop, target)
+    export_task(os_harness, target)
     assert (target / "sub").stat().st_mode & 0o777 == 0o711
-    found = seen(target)
+    found = snapshot_tree(target)
     assert found.pop("sub/own/thesis")[1] == b"years"
     del found["sub/own"]
-    assert found == seen(tree_path)
-    assert sorted(os.listdir(os_shop.root)) == ["a tree", "out", "store"]
+    assert found == snapshot_tree(tree_path)
+    assert sorted(os.listdir(os_harness.root)) == ["a tree", "out", "store"]
 
 
 def test_conflicting_files_are_listed_and_replaced_only_with_overwrite(
-    os_shop: Shop, tree_path: Path
+    os_harness: StoreHarness, tree_path: Path
 ) -> None:
-    keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
     (target / "sub").mkdir(parents=True)
     for name in ("a file with spaces", "sub/run.sh", "sub/link", "sub/mine"):
         (target / name).write_bytes(b"mine")
-    before = seen(target)
+    before = snapshot_tree(target)
     with pytest.raises(
         Conflict, match=r"3 files already exist in .*: a file .*, sub/link, sub/run\.sh"
     ):
-        put_out(os_shop, target)
-    assert seen(target) == before
-    put_out(os_shop, target, overwrite=True)
-    assert seen(target) == seen(tree_path) | {"sub/mine": ("file", b"mine", False)}
+        export_task(os_harness, target)
+    assert snapshot_tree(target) == before
+    export_task(os_harness, target, overwrite=True)
+    assert snapshot_tree(target) == snapshot_tree(tree_path) | {
+        "sub/mine": ("file", b"mine", False)
+    }
 
 
 @pytest.mark.parametrize("in_the_way", ["file", "folder", "link to a folder", "pipe"])
 def test_overwrite_rejects_file_type_mismatch(
-    os_shop: Shop, tree_path: Path, in_the_way: str
+    os_harness: StoreHarness, tree_path: Path, in_the_way: str
 ) -> None:
-    keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
-    other = Path(os_shop.root) / "other"
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
+    other = Path(os_harness.root) / "other"
     for folder in (target, other):
         folder.mkdir()
     if in_the_way == "file":
@@ -209,59 +215,61 @@ def test_overwrite_rejects_file_type_mismatch(
     with pytest.raises(
         Conflict, match=r" is (a directory|a symlink|not a directory|not a regular file)\nhint"
     ):
-        put_out(os_shop, target, overwrite=True)
+        export_task(os_harness, target, overwrite=True)
     assert os.listdir(target) == before
     assert os.listdir(other) == []
 
 
-def test_export_follows_symlink_given_as_target(os_shop: Shop, tree_path: Path) -> None:
-    keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
+def test_export_follows_symlink_given_as_target(os_harness: StoreHarness, tree_path: Path) -> None:
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
     target.mkdir()
-    (Path(os_shop.root) / "link").symlink_to("out")
-    put_out(os_shop, Path(os_shop.root) / "link")
-    assert seen(target) == seen(tree_path)
+    (Path(os_harness.root) / "link").symlink_to("out")
+    export_task(os_harness, Path(os_harness.root) / "link")
+    assert snapshot_tree(target) == snapshot_tree(tree_path)
 
 
-def test_concurrent_conflict_rolls_back_export(os_shop: Shop, tree_path: Path) -> None:
-    keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
+def test_concurrent_conflict_rolls_back_export(os_harness: StoreHarness, tree_path: Path) -> None:
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
     (target / "sub").mkdir(parents=True)
     (target / "a file with spaces").write_bytes(b"mine")
 
-    def meddle(_done: int) -> None:
+    def interfere(_done: int) -> None:
         (target / "sub" / "ünï").mkdir(exist_ok=True)
 
-    before = seen(target)
+    before = snapshot_tree(target)
     with pytest.raises(Conflict, match="exists"):
-        put_out(os_shop, target, overwrite=True, progress=meddle)
-    assert seen(target) == before | {"sub/ünï": ("folder", "", False)}
+        export_task(os_harness, target, overwrite=True, progress=interfere)
+    assert snapshot_tree(target) == before | {"sub/ünï": ("folder", "", False)}
     assert sorted(os.listdir(target)) == ["a file with spaces", "sub"]
 
 
-def test_rollback_restores_replaced_files(os_shop: Shop, tree_path: Path) -> None:
-    keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
+def test_rollback_restores_replaced_files(os_harness: StoreHarness, tree_path: Path) -> None:
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
     (target / "sub").mkdir(parents=True)
     first, second = target / "a file with spaces", target / "sub" / "run.sh"
     first.write_bytes(b"mine")
     second.write_bytes(b"mine too")
 
-    def meddle(_done: int) -> None:
+    def interfere(_done: int) -> None:
         if second.is_file():
             second.unlink()
             second.mkdir()
 
     with pytest.raises(Conflict, match="exists"):
-        put_out(os_shop, target, overwrite=True, progress=meddle)
+        export_task(os_harness, target, overwrite=True, progress=interfere)
     left = {"sub": ("folder", "", False), "sub/run.sh": ("folder", "", False)}
-    assert seen(target) == left | {first.name: ("file", b"mine", False)}
+    assert snapshot_tree(target) == left | {first.name: ("file", b"mine", False)}
 
 
-def test_symlink_swapped_for_directory_is_not_followed(os_shop: Shop, tree_path: Path) -> None:
+def test_symlink_swapped_for_directory_is_not_followed(
+    os_harness: StoreHarness, tree_path: Path
+) -> None:
     """Any user with write access to the target directory can do this."""
-    keep_tree(os_shop, tree_path)
-    target, private = Path(os_shop.root) / "out", Path(os_shop.root) / "private"
+    import_tree(os_harness, tree_path)
+    target, private = Path(os_harness.root) / "out", Path(os_harness.root) / "private"
     (target / "sub").mkdir(parents=True)
     private.mkdir()
 
@@ -272,41 +280,47 @@ def test_symlink_swapped_for_directory_is_not_followed(os_shop: Shop, tree_path:
                 folder.symlink_to("../private")
 
     with suppress(OSError, GossipcacheError):
-        put_out(os_shop, target, progress=swap)
+        export_task(os_harness, target, progress=swap)
     assert os.listdir(private) == []
 
 
-def test_concurrent_exports_can_create_same_directory(os_shop: Shop, tree_path: Path) -> None:
-    keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
+def test_concurrent_exports_can_create_same_directory(
+    os_harness: StoreHarness, tree_path: Path
+) -> None:
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
     target.mkdir()
 
     def other_export(_done: int) -> None:
         (target / "sub").mkdir(exist_ok=True)
         (target / "sub" / "theirs").write_bytes(b"theirs")
 
-    put_out(os_shop, target, progress=other_export)
-    assert seen(target) == seen(tree_path) | {"sub/theirs": ("file", b"theirs", False)}
+    export_task(os_harness, target, progress=other_export)
+    assert snapshot_tree(target) == snapshot_tree(tree_path) | {
+        "sub/theirs": ("file", b"theirs", False)
+    }
 
 
-def test_corrupt_directory_is_not_exported(os_shop: Shop, tree_path: Path) -> None:
-    task_id, ingested = keep_tree(os_shop, tree_path)
-    target = Path(os_shop.root) / "out"
+def test_corrupt_directory_is_not_exported(os_harness: StoreHarness, tree_path: Path) -> None:
+    task_id, ingested = import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
     for offset in (ingested.size - 1, 3):
-        with closing(os_shop.disk.open(os_shop.store.data_path(task_id), "write")) as file:
+        with closing(os_harness.disk.open(os_harness.store.data_path(task_id), "write")) as file:
             file.write_at(offset, b"\x7f")
         with pytest.raises(IntegrityError):
-            put_out(os_shop, target)
-    assert sorted(os.listdir(os_shop.root)) == ["a tree", "store"]
+            export_task(os_harness, target)
+    assert sorted(os.listdir(os_harness.root)) == ["a tree", "store"]
 
 
-def test_tar_is_reproducible_and_extracts_to_same_tree(os_shop: Shop, tree_path: Path) -> None:
+def test_tar_is_reproducible_and_extracts_to_same_tree(
+    os_harness: StoreHarness, tree_path: Path
+) -> None:
     deep = tree_path / ("long name " * 12) / ("longer name " * 12)
     deep.mkdir(parents=True)
     (deep / "file").write_bytes(b"deep")
-    task_id, ingested = keep_tree(os_shop, tree_path)
-    with closing(os_shop.store.open_data(os_shop.manifest(task_id))) as file:
-        listing = read_listing(file, os_shop.store.require(task_id).signed.manifest)
+    task_id, ingested = import_tree(os_harness, tree_path)
+    with closing(os_harness.store.open_data(os_harness.manifest(task_id))) as file:
+        listing = read_listing(file, os_harness.store.require(task_id).signed.manifest)
         tar_of = VirtualTar(listing, ingested.listing_size)
 
         def read(start: int, stop: int) -> bytes:
@@ -320,13 +334,13 @@ def test_tar_is_reproducible_and_extracts_to_same_tree(os_shop: Shop, tree_path:
         edges = (0, 1, 511, 512, 513, 1024, 1537, tar_of.size - 1025, tar_of.size - 1, tar_of.size)
         for start, stop in combinations(edges, 2):
             assert read(start, stop) == archive[start:stop]
-    target = Path(os_shop.root) / "unpacked"
+    target = Path(os_harness.root) / "unpacked"
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         assert all(member.mtime == 0 and member.uid == 0 for member in tar)
         # Extraction filters were added in Python 3.11.4.
         safe: Any = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
         tar.extractall(target, **safe)
-    assert seen(target) == seen(tree_path)
+    assert snapshot_tree(target) == snapshot_tree(tree_path)
 
 
 @pytest.mark.parametrize(("file_bytes", "tar_bytes"), [(8704, 10240), (8705, 20480)])

@@ -12,7 +12,7 @@ from gossipcache.errors import IntegrityError
 from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.store import scrub
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
-from tests.transfer.samples import Shop
+from tests.transfer.samples import StoreHarness
 
 
 @pytest.fixture(autouse=True)
@@ -20,27 +20,29 @@ def in_two_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scrub, "MIN_THREADED_BYTES", 0)
 
 
-def check(shop: Shop, told: list[int]) -> None:
-    manifest, lanes = shop.store.require(TASK).signed.manifest, ThreadWorkerPool().serial_worker
-    with closing(shop.store.open_data(shop.manifest())) as file:
-        scrub.check_pieces(file, manifest, shop.store.tree(shop.manifest()), lanes, told.append)
+def check(harness: StoreHarness, told: list[int]) -> None:
+    manifest, lanes = harness.store.require(TASK).signed.manifest, ThreadWorkerPool().serial_worker
+    with closing(harness.store.open_data(harness.manifest())) as file:
+        scrub.check_pieces(
+            file, manifest, harness.store.tree(harness.manifest()), lanes, told.append
+        )
 
 
-def test_two_lanes_look_at_every_piece_once(os_shop: Shop) -> None:
-    os_shop.keep(content_of(100 * PIECE + 1))
+def test_two_lanes_look_at_every_piece_once(os_harness: StoreHarness) -> None:
+    os_harness.import_bytes(content_of(100 * PIECE + 1))
     told: list[int] = []
-    check(os_shop, told)
+    check(os_harness, told)
     assert len(told) == 101
     assert max(told) == 100 * PIECE + 1
 
 
 @pytest.mark.parametrize("bad", [0, 1, 99])
-def test_a_rotten_piece_ends_both_lanes(os_shop: Shop, bad: int) -> None:
-    os_shop.keep(content_of(100 * PIECE))
-    with closing(os_shop.disk.open(os_shop.store.data_path(TASK), "write")) as file:
+def test_a_rotten_piece_ends_both_lanes(os_harness: StoreHarness, bad: int) -> None:
+    os_harness.import_bytes(content_of(100 * PIECE))
+    with closing(os_harness.disk.open(os_harness.store.data_path(TASK), "write")) as file:
         file.write_at(bad * PIECE, b"rot")
     with pytest.raises(IntegrityError, match=f"piece {bad} "):
-        check(os_shop, [])
+        check(os_harness, [])
 
 
 @pytest.mark.parametrize("size", [0, 1, PIECE, PIECE + 1, 3 * PIECE])

@@ -67,7 +67,7 @@ def parent(nursery: trio.Nursery) -> SwarmNode:
 
 
 @asynccontextmanager
-async def serving(
+async def open_channel(
     parent: SwarmNode, wire: Wire | None = None, *, child: NodeId = CHILD
 ) -> AsyncIterator[FakeChannel]:
     """Open a channel to `parent` and yield the child's end."""
@@ -86,21 +86,21 @@ def request(request_id: int, index: int) -> PieceRequest:
     return PieceRequest(request_id=request_id, index=index)
 
 
-async def opened(channel: FakeChannel, *, follow: bool = False) -> Any:
+async def send_open_task(channel: FakeChannel, *, follow: bool = False) -> Any:
     await channel.send(open_task(follow=follow))
     return await channel.receive()
 
 
-async def piece_from(channel: FakeChannel) -> list[PieceQueued]:
+async def receive_piece(channel: FakeChannel) -> list[PieceQueued]:
     """Wait for a piece and return the queue notices that preceded it."""
-    said: list[PieceQueued] = []
+    notices: list[PieceQueued] = []
     while isinstance(message := await channel.receive(), PieceQueued):
-        said.append(message)
+        notices.append(message)
     assert isinstance(message, PieceArrived)
-    return said
+    return notices
 
 
-async def is_cut_off(channel: FakeChannel) -> bool:
+async def is_closed_by_parent(channel: FakeChannel) -> bool:
     """Drain the channel and return True once the parent has closed it."""
     with trio.fail_after(1000):
         try:
@@ -111,9 +111,9 @@ async def is_cut_off(channel: FakeChannel) -> bool:
 
 
 async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        assert await opened(channel) == OpenTaskResponse(complete=True)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        assert await send_open_task(channel) == OpenTaskResponse(complete=True)
         buffers = [bytearray(1), bytearray(PIECE)]
         channel.expect_piece(1, memoryview(buffers[0]))
         channel.expect_piece(2, memoryview(buffers[1]))
@@ -126,9 +126,9 @@ async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
 
 
 async def test_server_sends_digest_pages(parent: SwarmNode) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         await channel.send(DigestPageRequest(level=0, first=0, count=1))
         page = tree_of(CONTENT).page(0, 0)
         assert await channel.receive() == DigestPageResponse(level=0, index=0, data=page)
@@ -142,8 +142,8 @@ async def test_server_allows_sixteen_outstanding_digest_pages(
     signed = manifest_of(ingested)
     parent.store.begin(signed, tree)
     request = DigestPageRequest(level=0, first=0, count=MAX_PAGES_PER_REQUEST)
-    async with serving(parent) as channel:
-        await opened_as(channel, signed)
+    async with open_channel(parent) as channel:
+        await send_open_manifest(channel, signed)
         await channel.send(request)
         for index in range(MAX_PAGES_PER_REQUEST):
             assert await channel.receive() == DigestPageResponse(
@@ -151,18 +151,18 @@ async def test_server_allows_sixteen_outstanding_digest_pages(
             )
         await channel.send(request)
         await channel.send(request)
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
 async def test_server_refuses_unknown_task_or_manifest(
     parent: SwarmNode,
 ) -> None:
-    async with serving(parent) as channel:
-        assert await opened(channel) == TaskRefused(code="not_found")
-        assert await is_cut_off(channel)
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
+    async with open_channel(parent) as channel:
+        assert await send_open_task(channel) == TaskRefused(code="not_found")
+        assert await is_closed_by_parent(channel)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
         await channel.send(open_task(manifest_for(CONTENT, generation=2)))
         assert await channel.receive() == TaskRefused(code="not_found")
     assert parent.metrics.value("piece_tasks_refused") == 2
@@ -172,12 +172,12 @@ async def test_partial_holder_announces_and_serves_new_pieces_immediately(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    parent.shop.download(CONTENT, SIGNED, [0, 9])
+    parent.harness.download(CONTENT, SIGNED, [0, 9])
     stored = parent.store.find(TASK)
     assert stored is not None
     parent.downloader.live_pieces.register(TASK, stored.have)
-    async with serving(parent) as channel:
-        assert await opened(channel, follow=True) == OpenTaskResponse(complete=False)
+    async with open_channel(parent) as channel:
+        assert await send_open_task(channel, follow=True) == OpenTaskResponse(complete=False)
         have = await channel.receive()
         assert have == Have(first=0, bits=b"\x80\x40")
         parent.downloader.live_pieces.add(TASK, 4)
@@ -196,15 +196,15 @@ async def test_idle_child_is_notified_of_each_piece_immediately(
     parent.store.begin(SIGNED, tree_of(CONTENT))
     stored = parent.store.find(TASK)
     assert stored is not None
-    arrivals = parent.downloader.live_pieces
-    arrivals.register(TASK, stored.have)
-    async with serving(parent) as channel:
-        assert await opened(channel, follow=True) == OpenTaskResponse(complete=False)
+    live_pieces = parent.downloader.live_pieces
+    live_pieces.register(TASK, stored.have)
+    async with open_channel(parent) as channel:
+        assert await send_open_task(channel, follow=True) == OpenTaskResponse(complete=False)
         started = trio.current_time()
-        parent.shop.download(CONTENT, SIGNED, [3, 4, 5])
+        parent.harness.download(CONTENT, SIGNED, [3, 4, 5])
         for index in (3, 4, 5):
-            arrivals.add(TASK, index)
-            assert _pieces(await channel.receive()) == 1 << index
+            live_pieces.add(TASK, index)
+            assert _decode_have(await channel.receive()) == 1 << index
         assert trio.current_time() == started
 
 
@@ -212,50 +212,50 @@ async def test_have_messages_are_batched_while_request_is_pending(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    arrivals = parent.downloader.live_pieces
-    arrivals.register(TASK, parent.store.require(TASK).have)
+    live_pieces = parent.downloader.live_pieces
+    live_pieces.register(TASK, parent.store.require(TASK).have)
     parent.limits.slots.capacity = 0  # Keeps the request pending.
-    async with serving(parent) as channel:
-        await opened(channel, follow=True)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel, follow=True)
         await channel.send(request(1, 0))
         await wait_all_tasks_blocked()
-        heard: list[int] = []
+        received: list[int] = []
         for _ in range(2):
             for index in (3, 4, 5):
-                arrivals.add(TASK, index + len(heard))
+                live_pieces.add(TASK, index + len(received))
                 await wait_all_tasks_blocked()
-            heard.append(_pieces(await channel.receive()))
-        assert heard == [1 << 3, 0b1110000]
+            received.append(_decode_have(await channel.receive()))
+        assert received == [1 << 3, 0b1110000]
 
 
 async def test_have_messages_are_flushed_after_last_response(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    arrivals = parent.downloader.live_pieces
-    arrivals.register(TASK, parent.store.require(TASK).have)
+    live_pieces = parent.downloader.live_pieces
+    live_pieces.register(TASK, parent.store.require(TASK).have)
     parent.limits.update(LimitsChange(max_uploads=0))
-    async with serving(parent) as channel:
-        await opened(channel, follow=True)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel, follow=True)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 3))
         await wait_all_tasks_blocked()
-        arrivals.add(TASK, 3)
-        assert _pieces(await channel.receive()) == 1 << 3
-        arrivals.add(TASK, 4)
+        live_pieces.add(TASK, 3)
+        assert _decode_have(await channel.receive()) == 1 << 3
+        live_pieces.add(TASK, 4)
         began_at = trio.current_time()
         parent.limits.update(LimitsChange(max_uploads=1))
         assert await channel.receive() == PieceArrived(1, PIECE)
-        assert _pieces(await channel.receive()) == 1 << 4
+        assert _decode_have(await channel.receive()) == 1 << 4
         assert trio.current_time() == began_at
 
 
 async def test_server_refuses_missing_piece(parent: SwarmNode) -> None:
     """A channel opened without `follow` receives no `Have` messages."""
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    parent.shop.download(CONTENT, SIGNED, [0])
-    async with serving(parent) as channel:
-        await opened(channel)
+    parent.harness.download(CONTENT, SIGNED, [0])
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         await channel.send(request(7, 4))
         assert await channel.receive() == PieceRefused(request_id=7)
 
@@ -264,17 +264,17 @@ async def test_queued_request_is_served_after_parent_download_stops(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    arrivals = parent.downloader.live_pieces
-    arrivals.register(TASK, parent.store.require(TASK).have)
-    arrivals.add(TASK, 4)
+    live_pieces = parent.downloader.live_pieces
+    live_pieces.register(TASK, parent.store.require(TASK).have)
+    live_pieces.add(TASK, 4)
     parent.limits.update(LimitsChange(max_uploads=0))
-    async with serving(parent) as channel:
-        await opened(channel)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
-        parent.shop.download(CONTENT, SIGNED, [4])
-        arrivals.unregister(TASK)
+        parent.harness.download(CONTENT, SIGNED, [4])
+        live_pieces.unregister(TASK)
         parent.limits.update(LimitsChange(max_uploads=1))
         assert await channel.receive() == PieceArrived(1, PIECE)
 
@@ -282,10 +282,10 @@ async def test_queued_request_is_served_after_parent_download_stops(
 async def test_queued_request_is_refused_when_task_is_deleted(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=0))
-    async with serving(parent) as channel:
-        await opened(channel)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         parent.store.remove(TASK, "deleted")
@@ -298,7 +298,7 @@ async def test_queued_request_is_refused_when_task_is_deleted(
 async def test_task_replaced_during_open_is_refused(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, moment: str, is_kept: bool
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     name = "tree" if moment == "before its tree is read" else "open_data"
     method = getattr(parent.store, name)
 
@@ -307,29 +307,29 @@ async def test_task_replaced_during_open_is_refused(
         if is_kept:
             earlier = manifest_for(CONTENT, cid="earlier:a")
             parent.store.set_aside(parent.store.require(TASK), earlier)
-        parent.shop.keep(content_of(11 * PIECE, seed=1), generation=2)
+        parent.harness.import_bytes(content_of(11 * PIECE, seed=1), generation=2)
         return method(signed)
 
     monkeypatch.setattr(parent.store, name, replaced)
-    async with serving(parent) as channel:
-        assert await opened(channel) == TaskRefused(code="not_found")
+    async with open_channel(parent) as channel:
+        assert await send_open_task(channel) == TaskRefused(code="not_found")
 
 
 async def test_deletion_sends_refusal_and_closes_channel(parent: SwarmNode) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         parent.store.remove(TASK, "deleted")
         await channel.send(request(1, 4))
         assert await channel.receive() == TaskRefused(code="not_found")
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
 
 
 async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel)
-        parent.shop.keep(content_of(5 * PIECE, seed=1), generation=2)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
+        parent.harness.import_bytes(content_of(5 * PIECE, seed=1), generation=2)
         parent.downloader.live_pieces.register(
             TASK, PieceSet.empty(5)
         )  # An even newer version is being downloaded.
@@ -342,10 +342,10 @@ async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) 
 
 async def test_superseded_linked_file_is_not_served(parent: SwarmNode) -> None:
     """The store no longer checks whether the user has modified the file."""
-    parent.shop.keep_linked(parent.shop.write_source("mine", CONTENT))
-    async with serving(parent) as channel:
-        await opened_as(channel, parent.store.require(TASK).signed)
-        parent.shop.keep(content_of(5 * PIECE, seed=1), generation=2)
+    parent.harness.import_linked(parent.harness.write_source("mine", CONTENT))
+    async with open_channel(parent) as channel:
+        await send_open_manifest(channel, parent.store.require(TASK).signed)
+        parent.harness.import_bytes(content_of(5 * PIECE, seed=1), generation=2)
         await channel.send(request(1, 4))
         assert await channel.receive() == TaskRefused(code="not_found")
 
@@ -353,20 +353,20 @@ async def test_superseded_linked_file_is_not_served(parent: SwarmNode) -> None:
 async def test_task_is_refused_during_cooldown_after_read_error(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel)
-        cast(SimDisk, parent.shop.disk).fail_next("read")
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
+        cast(SimDisk, parent.harness.disk).fail_next("read")
         await channel.send(request(1, 4))
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
     assert parent.metrics.value("piece_read_errors") == 1
     for pause_s, answer in (
         (DISK_ERROR_COOLDOWN_S - 1, TaskRefused(code="unreadable")),
         (1, OpenTaskResponse(complete=True)),
     ):
         await trio.sleep(pause_s)
-        async with serving(parent) as channel:
-            assert await opened(channel) == answer
+        async with open_channel(parent) as channel:
+            assert await send_open_task(channel) == answer
 
 
 async def test_task_is_refused_without_cooldown_when_open_fails(
@@ -375,36 +375,36 @@ async def test_task_is_refused_without_cooldown_when_open_fails(
     def fail(_signed: SignedManifest) -> DiskFile:
         raise OSError(errno.EMFILE, "too many open files")
 
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     with monkeypatch.context() as patch:
         patch.setattr(parent.store, "open_data", fail)
-        async with serving(parent) as channel:
-            assert await opened(channel) == TaskRefused(code="unreadable")
+        async with open_channel(parent) as channel:
+            assert await send_open_task(channel) == TaskRefused(code="unreadable")
     assert parent.metrics.value("piece_read_errors") == 1
-    async with serving(parent) as channel:
-        assert await opened(channel) == OpenTaskResponse(complete=True)
+    async with open_channel(parent) as channel:
+        assert await send_open_task(channel) == OpenTaskResponse(complete=True)
 
 
 @pytest.mark.parametrize("cause", ["damaged", "unreadable"])
 async def test_refusal_reports_why_task_cannot_be_opened(
     parent: SwarmNode, cause: TaskRefusalCode
 ) -> None:
-    parent.shop.keep(CONTENT)
-    disk, path = cast(SimDisk, parent.shop.disk), parent.store.data_path(TASK)
+    parent.harness.import_bytes(CONTENT)
+    disk, path = cast(SimDisk, parent.harness.disk), parent.store.data_path(TASK)
     if cause == "damaged":
         disk.remove(path.with_name(f"{path.name}.manifests"))
     else:
         disk.fail_next("read")
-    async with serving(parent) as channel:
-        assert await opened(channel) == TaskRefused(code=cause)
+    async with open_channel(parent) as channel:
+        assert await send_open_task(channel) == TaskRefused(code=cause)
 
 
 async def test_cancelled_request_is_not_served(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent, Wire(piece_s=1.0)) as channel:
-        await opened(channel)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent, Wire(piece_s=1.0)) as channel:
+        await send_open_task(channel)
         buffers = {request_id: bytearray(PIECE) for request_id in (1, 2, 3)}
         for request_id, buffer in buffers.items():
             channel.expect_piece(request_id, memoryview(buffer))
@@ -415,20 +415,20 @@ async def test_cancelled_request_is_not_served(
 
 
 async def test_modified_linked_file_is_not_served(parent: SwarmNode) -> None:
-    path = parent.shop.write_source("mine", CONTENT)
-    parent.shop.keep_linked(path)
+    path = parent.harness.write_source("mine", CONTENT)
+    parent.harness.import_linked(path)
     stored = parent.store.find(TASK)
     assert stored is not None
-    async with serving(parent) as channel:
-        assert await opened_as(channel, stored.signed) == OpenTaskResponse(complete=True)
-        file = parent.shop.disk.open(path, "write")
+    async with open_channel(parent) as channel:
+        assert await send_open_manifest(channel, stored.signed) == OpenTaskResponse(complete=True)
+        file = parent.harness.disk.open(path, "write")
         file.write_at(0, b"changed")
         file.close()
         await channel.send(request(1, 0))
         assert await channel.receive() == PieceRefused(request_id=1)
 
 
-async def opened_as(channel: FakeChannel, signed: SignedManifest) -> Any:
+async def send_open_manifest(channel: FakeChannel, signed: SignedManifest) -> Any:
     await channel.send(open_task(signed))
     return await channel.receive()
 
@@ -446,27 +446,27 @@ async def opened_as(channel: FakeChannel, signed: SignedManifest) -> Any:
     ids=lambda message: type(message).__name__,
 )
 async def test_protocol_violation_closes_channel(parent: SwarmNode, message: Message) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         await channel.send(message)
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
 async def test_first_message_must_be_open_task(parent: SwarmNode) -> None:
-    async with serving(parent) as channel:
+    async with open_channel(parent) as channel:
         await channel.send(request(1, 0))
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
 async def test_too_many_outstanding_requests_is_protocol_error(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent, Wire(piece_s=1.0)) as channel:
-        await opened(channel)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent, Wire(piece_s=1.0)) as channel:
+        await send_open_task(channel)
         await channel.send(request(1, 0))
         await wait_all_tasks_blocked()
         for request_id in range(2, MAX_OUTSTANDING_REQUESTS + 3):
@@ -481,36 +481,36 @@ async def test_too_many_outstanding_requests_is_protocol_error(
 async def test_idle_channel_is_closed(
     parent: SwarmNode, autojump_clock: MockClock, opens: bool, limit_s: float
 ) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
         if opens:
-            await opened(channel)
+            await send_open_task(channel)
         before = trio.current_time()
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
         assert trio.current_time() - before == pytest.approx(limit_s)
 
 
 async def test_request_resets_idle_timeout(parent: SwarmNode, autojump_clock: MockClock) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         for request_id in (1, 2, 3):
             await trio.sleep(0.9 * CHANNEL_IDLE_TIMEOUT_S)
             channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
             assert await channel.receive() == PieceArrived(request_id, PIECE)
         before = trio.current_time()
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
         assert trio.current_time() - before == pytest.approx(CHANNEL_IDLE_TIMEOUT_S)
 
 
 async def test_channel_is_not_idle_while_child_uses_another(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as idle, serving(parent, WIRE) as busy:
-        await opened(idle)
-        await opened(busy)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as idle, open_channel(parent, WIRE) as busy:
+        await send_open_task(idle)
+        await send_open_task(busy)
         began = trio.current_time()
         for request_id in range(1, 20):
             busy.expect_piece(request_id, memoryview(bytearray(PIECE)))
@@ -526,25 +526,25 @@ async def test_channel_is_not_idle_while_child_uses_another(
 async def test_channel_is_not_idle_while_request_is_queued(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=0))
-    async with serving(parent) as channel:
-        await opened(channel)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S + 10):
-            await piece_from(channel)
+            await receive_piece(channel)
         parent.limits.update(LimitsChange(max_uploads=1))
-        await piece_from(channel)
+        await receive_piece(channel)
 
 
 async def test_channel_is_not_idle_during_slow_upload(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     count = 20
-    async with serving(parent, Wire(piece_s=CHANNEL_IDLE_TIMEOUT_S / (count - 1))) as channel:
-        await opened(channel)
+    async with open_channel(parent, Wire(piece_s=CHANNEL_IDLE_TIMEOUT_S / (count - 1))) as channel:
+        await send_open_task(channel)
         for request_id in range(1, count + 1):
             channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
@@ -555,14 +555,14 @@ async def test_channel_is_not_idle_during_slow_upload(
 async def test_channel_is_closed_when_child_stops_reading(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     wire = Wire()
-    async with serving(parent, wire) as channel:
-        await opened(channel)
+    async with open_channel(parent, wire) as channel:
+        await send_open_task(channel)
         wire.frozen = True
         await channel.send(request(1, 0))
         await trio.sleep(PIECE_TIMEOUT_S + 10)
-        assert await is_cut_off(channel)
+        assert await is_closed_by_parent(channel)
 
 
 @pytest.mark.parametrize("question", [DigestPageRequest(level=0, first=0, count=1), request(1, 4)])
@@ -571,24 +571,24 @@ async def test_unread_response_releases_slot_and_channel(
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
     wire = Wire()
-    async with serving(parent, wire) as channel:
-        await opened(channel)
+    async with open_channel(parent, wire) as channel:
+        await send_open_task(channel)
         wire.frozen = True
         await channel.send(question)
         await trio.sleep(PIECE_TIMEOUT_S + 10)
         assert not parent.limits.slots.has_uploads_for(CHILD)
         with trio.fail_after(1):
-            assert await is_cut_off(channel)
+            assert await is_closed_by_parent(channel)
 
 
 async def test_upload_rate_limit_does_not_trigger_piece_timeout(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     takes_s = 3 * PIECE_TIMEOUT_S
     parent.limits.update(LimitsChange(upload_rate=int(PIECE / takes_s)))
-    async with serving(parent) as channel:
-        await opened(channel)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         before = trio.current_time()
         await channel.send(request(1, 0))
@@ -599,10 +599,10 @@ async def test_upload_rate_limit_does_not_trigger_piece_timeout(
 async def test_raising_rate_limit_applies_to_upload_in_progress(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(upload_rate=1))
-    async with serving(parent) as channel:
-        await opened(channel)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         await trio.sleep(5.0)
@@ -616,16 +616,16 @@ async def test_uploads_queue_beyond_limit_or_target_concurrency(
     nursery: trio.Nursery, autojump_clock: MockClock, limit: int, at_once: int
 ) -> None:
     parent = SwarmNode(Switchboard(nursery), "p")
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     wire = Wire(piece_s=1.0)
     parent.limits.update(LimitsChange(max_uploads=limit))
     done = []
 
     async def fetch(channel: FakeChannel) -> None:
-        await opened(channel)
+        await send_open_task(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
-        assert await piece_from(channel) == [], "only a long wait is spoken of"
+        assert await receive_piece(channel) == [], "only a long wait is spoken of"
         done.append(trio.current_time())
         await channel.aclose()
 
@@ -641,15 +641,15 @@ async def test_uploads_queue_beyond_limit_or_target_concurrency(
 async def test_small_responses_do_not_skew_slow_upload_threshold(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     wire, done = Wire(piece_s=1.0), list[float]()
 
     async def fetch() -> None:
-        async with serving(parent, wire) as channel:
-            await opened(channel)
+        async with open_channel(parent, wire) as channel:
+            await send_open_task(channel)
             channel.expect_piece(1, memoryview(bytearray(PIECE)))
             await channel.send(request(1, 0))
-            await piece_from(channel)
+            await receive_piece(channel)
             done.append(round(trio.current_time() - before, 1))
 
     before = trio.current_time()
@@ -668,17 +668,17 @@ async def test_upload_slots_are_fair_per_child_not_per_channel(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent = SwarmNode(Switchboard(nursery), "p")
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=1))
     done: list[NodeId] = []
 
     async def fetch(child: NodeId) -> None:
         child_end, parent_end = channel_pair(child, parent.node_id, Wire(piece_s=1.0))
         nursery.start_soon(parent.server.serve, parent_end)
-        await opened(child_end)
+        await send_open_task(child_end)
         child_end.expect_piece(1, memoryview(bytearray(PIECE)))
         await child_end.send(request(1, 0))
-        await piece_from(child_end)
+        await receive_piece(child_end)
         done.append(child)
         await child_end.aclose()
 
@@ -694,7 +694,7 @@ async def test_upload_slots_are_fair_per_child_not_per_channel(
 async def test_queue_notice_is_sent_every_two_seconds(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=1))
     told_after: dict[str, list[tuple[float, bool]]] = {}
     wire = Wire(piece_s=4.5)
@@ -702,14 +702,14 @@ async def test_queue_notice_is_sent_every_two_seconds(
     async def fetch(name: str) -> None:
         child_end, parent_end = channel_pair(NodeId(name.encode() * 16), parent.node_id, wire)
         nursery.start_soon(parent.server.serve, parent_end)
-        await opened(child_end)
+        await send_open_task(child_end)
         child_end.expect_piece(1, memoryview(bytearray(PIECE)))
         await child_end.send(request(1, 0))
         began = trio.current_time()
-        told = told_after[name] = []
+        announced = told_after[name] = []
         while isinstance(message := await child_end.receive(), PieceQueued):
             assert message.request_id == 1
-            told.append((round(trio.current_time() - began, 1), message.is_over))
+            announced.append((round(trio.current_time() - began, 1), message.is_over))
         assert message == PieceArrived(1, PIECE)
         await child_end.aclose()
 
@@ -727,21 +727,21 @@ async def test_queue_notice_is_sent_every_two_seconds(
 async def test_replacing_cancelled_request_keeps_queue_position(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=1))
     arrived: list[str] = []
 
     async def fetch(name: str, *, changes: bool) -> None:
         child_end, parent_end = channel_pair(NodeId(name.encode() * 16), parent.node_id, WIRE)
         nursery.start_soon(parent.server.serve, parent_end)
-        await opened(child_end)
+        await send_open_task(child_end)
         await child_end.send(request(1, 0))
         if changes:
             await trio.sleep(5.0)
             await child_end.send(PieceCancel(request_id=1))
             await child_end.send(request(2, 7))
         child_end.expect_piece(2 if changes else 1, memoryview(bytearray(PIECE)))
-        await piece_from(child_end)
+        await receive_piece(child_end)
         arrived.append(name)
         await child_end.aclose()
 
@@ -756,37 +756,37 @@ async def test_server_reports_busy_at_channel_limit(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(server, "MAX_CHANNELS", 1)
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as first:
-        await opened(first)
-        async with serving(parent) as second:
-            refused = await opened(second)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as first:
+        await send_open_task(first)
+        async with open_channel(parent) as second:
+            refused = await send_open_task(second)
             assert refused == TaskRefused(code="busy")
-            assert await is_cut_off(second)
+            assert await is_closed_by_parent(second)
         await first.send(request(1, 0))
         first.expect_piece(1, memoryview(bytearray(PIECE)))
         assert await first.receive() == PieceArrived(1, PIECE)
-    async with serving(parent) as third:
-        assert await opened(third) == OpenTaskResponse(complete=True)
+    async with open_channel(parent) as third:
+        assert await send_open_task(third) == OpenTaskResponse(complete=True)
 
 
 async def test_new_child_evicts_channel_of_child_with_many(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(server, "MAX_CHANNELS", 4)
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     async with AsyncExitStack() as stack:
         greedy = []
         for _ in range(4):
-            greedy.append(await stack.enter_async_context(serving(parent)))
-            await opened(greedy[-1])
+            greedy.append(await stack.enter_async_context(open_channel(parent)))
+            await send_open_task(greedy[-1])
         for number in range(2):
-            other = serving(parent, child=NodeId(bytes([number]) * 16))
+            other = open_channel(parent, child=NodeId(bytes([number]) * 16))
             channel = await stack.enter_async_context(other)
-            assert await opened(channel) == OpenTaskResponse(complete=True)
-            assert await is_cut_off(greedy[number])
-        third = await stack.enter_async_context(serving(parent, child=NodeId(b"3" * 16)))
-        assert isinstance(await opened(third), TaskRefused), "nobody has many any more"
+            assert await send_open_task(channel) == OpenTaskResponse(complete=True)
+            assert await is_closed_by_parent(greedy[number])
+        third = await stack.enter_async_context(open_channel(parent, child=NodeId(b"3" * 16)))
+        assert isinstance(await send_open_task(third), TaskRefused), "nobody has many any more"
         greedy[3].expect_piece(1, memoryview(bytearray(PIECE)))
         await greedy[3].send(request(1, 0))
         assert await greedy[3].receive() == PieceArrived(1, PIECE)
@@ -797,13 +797,13 @@ async def test_no_channel_is_evicted_when_counts_are_nearly_equal(
 ) -> None:
     """Otherwise two children would keep evicting each other."""
     monkeypatch.setattr(server, "MAX_CHANNELS", 7)
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     other = NodeId(b"d" * 16)
     async with AsyncExitStack() as stack:
         for child in (CHILD,) * 4 + (other,) * 3:
-            await opened(await stack.enter_async_context(serving(parent, child=child)))
-        refused = await stack.enter_async_context(serving(parent, child=other))
-        assert await opened(refused) == TaskRefused(code="busy")
+            await send_open_task(await stack.enter_async_context(open_channel(parent, child=child)))
+        refused = await stack.enter_async_context(open_channel(parent, child=other))
+        assert await send_open_task(refused) == TaskRefused(code="busy")
 
 
 def test_have_messages_omit_empty_bitmap_ranges() -> None:
@@ -811,32 +811,32 @@ def test_have_messages_omit_empty_bitmap_ranges() -> None:
     pieces = 1 << 9 | 1 << (total - 1)
     messages = list(make_have_messages(pieces, total))
     assert [(message.first, len(message.bits)) for message in messages] == [(8, 1), (total - 8, 1)]
-    told = 0
+    announced = 0
     for message in messages:
-        told |= decode_bitfield(message.bits) << message.first
-    assert told == pieces
+        announced |= decode_bitfield(message.bits) << message.first
+    assert announced == pieces
     assert list(make_have_messages(0, total)) == []
 
 
 async def test_super_seeding_offers_disjoint_pieces_to_children(parent: SwarmNode) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     other = NodeId(b"d" * 16)
-    async with serving(parent) as first, serving(parent, child=other) as second:
+    async with open_channel(parent) as first, open_channel(parent, child=other) as second:
         await first.send(open_task(follow=True))
         assert await first.receive() == OpenTaskResponse(complete=True, super_seeding=True)
-        told = _pieces(await first.receive())
+        announced = _decode_have(await first.receive())
         await second.send(open_task(follow=True))
         assert await second.receive() == OpenTaskResponse(complete=True, super_seeding=True)
-        heard = _pieces(await second.receive())
-        assert heard.bit_count() == told.bit_count() == OFFER_BATCH_PIECES
-        assert not heard & told
-        asked = [index for index in range(11) if heard >> index & 1]
+        received = _decode_have(await second.receive())
+        assert received.bit_count() == announced.bit_count() == OFFER_BATCH_PIECES
+        assert not received & announced
+        asked = [index for index in range(11) if received >> index & 1]
         for request_id, index in enumerate(asked, start=1):
             await second.send(request(request_id, index))
             second.expect_piece(request_id, memoryview(bytearray(PIECE)))
         messages = [await second.receive() for _ in range(OFFER_BATCH_PIECES + 1)]
-        (news,) = [message for message in messages if isinstance(message, Have)]
-        assert not _pieces(news) & heard
+        (update,) = [message for message in messages if isinstance(message, Have)]
+        assert not _decode_have(update) & received
 
 
 @pytest.mark.parametrize("is_on_its_way", [False, True])
@@ -844,39 +844,39 @@ async def test_piece_lost_with_channel_is_offered_to_other_child(
     nursery: trio.Nursery, is_on_its_way: bool, autojump_clock: MockClock
 ) -> None:
     publisher = SwarmNode(Switchboard(nursery), "p", identity=PUBLISHER)
-    publisher.shop.keep(CONTENT)
+    publisher.harness.import_bytes(CONTENT)
     publisher.limits.update(LimitsChange(max_uploads=int(is_on_its_way)))
-    async with serving(publisher) as first, serving(publisher, WIRE) as broken:
-        await opened(first, follow=True)
-        assert _pieces(await first.receive()) == 0b1111
-        await opened(broken)
+    async with open_channel(publisher) as first, open_channel(publisher, WIRE) as broken:
+        await send_open_task(first, follow=True)
+        assert _decode_have(await first.receive()) == 0b1111
+        await send_open_task(broken)
         await broken.send(request(1, 4))
         await wait_all_tasks_blocked()
         await broken.aclose()
         await wait_all_tasks_blocked()
-        async with serving(publisher, child=NodeId(b"d" * 16)) as second:
-            await opened(second, follow=True)
-            assert _pieces(await second.receive()) == 0b11110000
+        async with open_channel(publisher, child=NodeId(b"d" * 16)) as second:
+            await send_open_task(second, follow=True)
+            assert _decode_have(await second.receive()) == 0b11110000
 
 
 async def test_offers_of_departed_child_go_to_next_child(
     nursery: trio.Nursery,
 ) -> None:
     publisher = SwarmNode(Switchboard(nursery), "p", identity=PUBLISHER)
-    publisher.shop.keep(CONTENT)
-    async with serving(publisher) as first:
-        await opened(first, follow=True)
-        assert _pieces(await first.receive()) == 0b1111
+    publisher.harness.import_bytes(CONTENT)
+    async with open_channel(publisher) as first:
+        await send_open_task(first, follow=True)
+        assert _decode_have(await first.receive()) == 0b1111
         for name in (b"d", b"e"):
-            async with serving(publisher, child=NodeId(name * 16)) as other:
-                await opened(other, follow=True)
-                assert _pieces(await other.receive()) == 0b11110000
+            async with open_channel(publisher, child=NodeId(name * 16)) as other:
+                await send_open_task(other, follow=True)
+                assert _decode_have(await other.receive()) == 0b11110000
 
 
 @pytest.mark.parametrize("pieces", [OFFER_BATCH_PIECES, OFFER_BATCH_PIECES + 1])
 async def test_small_task_is_not_super_seeded(parent: SwarmNode, pieces: int) -> None:
-    parent.shop.keep(content_of(pieces * PIECE))
-    async with serving(parent) as channel:
+    parent.harness.import_bytes(content_of(pieces * PIECE))
+    async with open_channel(parent) as channel:
         await channel.send(open_task(manifest_for(content_of(pieces * PIECE)), follow=True))
         is_small = pieces == OFFER_BATCH_PIECES
         assert await channel.receive() == OpenTaskResponse(
@@ -887,44 +887,44 @@ async def test_small_task_is_not_super_seeded(parent: SwarmNode, pieces: int) ->
 async def test_offers_exclude_pieces_child_already_has(
     parent: SwarmNode,
 ) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel, follow=True)
-        told = _pieces(await channel.receive())
-        given = told | 1 << next(index for index in range(11) if not told >> index & 1)
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel, follow=True)
+        announced = _decode_have(await channel.receive())
+        given = announced | 1 << next(index for index in range(11) if not announced >> index & 1)
         for message in make_have_messages(given, 11):
             await channel.send(message)
-        news = _pieces(await channel.receive())
-        assert news
-        assert not news & given
+        update = _decode_have(await channel.receive())
+        assert update
+        assert not update & given
 
 
 async def test_child_gets_new_offer_immediately_after_exhausting_previous(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.slots.capacity = 0
-    async with serving(parent) as channel:
-        await opened(channel, follow=True)
-        told = _pieces(await channel.receive())
+    async with open_channel(parent) as channel:
+        await send_open_task(channel, follow=True)
+        announced = _decode_have(await channel.receive())
         before = trio.current_time()
         for index in range(11):
-            if told >> index & 1:
+            if announced >> index & 1:
                 await channel.send(request(index + 1, index))
-        told |= _pieces(await channel.receive())
-        for message in make_have_messages(told, 11):
+        announced |= _decode_have(await channel.receive())
+        for message in make_have_messages(announced, 11):
             await channel.send(message)
-        assert not _pieces(await channel.receive()) & told
+        assert not _decode_have(await channel.receive()) & announced
         assert trio.current_time() == before
 
 
 async def test_offers_stop_when_task_is_deleted(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.shop.keep(CONTENT)
-    async with serving(parent) as channel:
-        await opened(channel, follow=True)
-        assert _pieces(await channel.receive())
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel, follow=True)
+        assert _decode_have(await channel.receive())
         parent.store.remove(TASK, "deleted")
         with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S / 2):
             raise AssertionError(await channel.receive())
@@ -934,11 +934,11 @@ async def test_offers_stop_when_task_is_deleted(
 async def test_request_is_counted_as_finished_on_every_outcome(
     parent: SwarmNode, ending: str
 ) -> None:
-    parent.shop.keep(CONTENT)
+    parent.harness.import_bytes(CONTENT)
     parent.limits.slots.capacity = 1 if ending == "is answered" else 0
-    async with serving(parent) as following, serving(parent) as channel:
-        await opened(following, follow=True)
-        await opened(channel)
+    async with open_channel(parent) as following, open_channel(parent) as channel:
+        await send_open_task(following, follow=True)
+        await send_open_task(channel)
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         if ending == "is taken back":
@@ -954,12 +954,12 @@ async def test_request_is_counted_as_finished_on_every_outcome(
 
 
 async def test_broken_channel_releases_all_resources(parent: SwarmNode) -> None:
-    parent.shop.keep(CONTENT)
-    disk = cast(SimDisk, parent.shop.disk)
+    parent.harness.import_bytes(CONTENT)
+    disk = cast(SimDisk, parent.harness.disk)
     open_before = disk.open_files
     for _ in range(2):
-        async with serving(parent) as channel:
-            await opened(channel, follow=True)
+        async with open_channel(parent) as channel:
+            await send_open_task(channel, follow=True)
             await channel.send(request(1, 4))  # Close without waiting for the response.
             assert disk.open_files > open_before
             assert TASK in parent.store.files.in_use(), "it must not be evicted now"
@@ -975,14 +975,14 @@ async def test_only_publisher_starts_offers_at_first_piece(
     nursery: trio.Nursery, identity: Identity | None
 ) -> None:
     node = SwarmNode(Switchboard(nursery), "p", identity=identity)
-    node.shop.keep(CONTENT)
-    async with serving(node) as channel:
-        await opened(channel, follow=True)
-        is_first = _pieces(await channel.receive()) == (1 << OFFER_BATCH_PIECES) - 1
+    node.harness.import_bytes(CONTENT)
+    async with open_channel(node) as channel:
+        await send_open_task(channel, follow=True)
+        is_first = _decode_have(await channel.receive()) == (1 << OFFER_BATCH_PIECES) - 1
         assert is_first == (identity is PUBLISHER)
 
 
-def _pieces(message: Message | PieceArrived) -> int:
+def _decode_have(message: Message | PieceArrived) -> int:
     assert isinstance(message, Have)
     return decode_bitfield(message.bits) << message.first
 
@@ -991,11 +991,11 @@ async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
     parent: SwarmNode,
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    async with serving(parent) as channel:
-        await opened(channel)
+    async with open_channel(parent) as channel:
+        await send_open_task(channel)
         await wait_all_tasks_blocked()
         parent.store.remove(TASK, "deleted")
-        parent.shop.keep(CONTENT)
+        parent.harness.import_bytes(CONTENT)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
         assert await channel.receive() == TaskRefused(code="not_found")

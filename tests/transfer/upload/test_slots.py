@@ -125,7 +125,7 @@ moves = st.lists(
 )
 
 
-class Hall:
+class FairnessModel:
     """A model of the upload queue that checks fairness toward children with no upload yet."""
 
     def __init__(self, total: int) -> None:
@@ -136,14 +136,14 @@ class Hall:
         """Slots granted to other children while each first upload has been waiting."""
         self._now = 0.0
 
-    def ask(self, name: str) -> None:
+    def request(self, name: str) -> None:
         upload = f"{name}{len(self.waiting) + len(self.running)}@{self._now}"
         if name not in self._names(self.waiting + self.running):
             self._passed[upload] = Counter()
         self.waiting.append(upload)
         self.slots.request(child_of(upload), upload)
 
-    def end(self, uploads: list[str], number: int) -> None:
+    def release(self, uploads: list[str], number: int) -> None:
         if uploads:
             upload = uploads.pop(number % len(uploads))
             self._passed.pop(upload, None)
@@ -171,17 +171,17 @@ def child_of(upload: str) -> NodeId:
 def test_first_request_is_overtaken_at_most_once_per_child(
     total: int, moves: list[tuple[str, int]]
 ) -> None:
-    hall = Hall(total)
+    model = FairnessModel(total)
     for move, number in moves:
         if move == "ask":
-            hall.ask("abcdefghij"[number])
+            model.request("abcdefghij"[number])
         else:
-            hall.end(hall.running if move == "end" else hall.waiting, number)
-        hall.grant()
-    while hall.running:
-        hall.end(hall.running, 0)
-        hall.grant()
-    assert (hall.waiting, hall.slots.waiting) == ([], 0), "nobody starves"
+            model.release(model.running if move == "end" else model.waiting, number)
+        model.grant()
+    while model.running:
+        model.release(model.running, 0)
+        model.grant()
+    assert (model.waiting, model.slots.waiting) == ([], 0), "nobody starves"
 
 
 def test_slow_threshold_is_multiple_of_typical_duration() -> None:
