@@ -13,7 +13,7 @@ import pytest
 
 from gossipcache.cli.app import main
 from gossipcache.home.directory import Home
-from tests.fakes.served import Served, served
+from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 
 @dataclass(frozen=True)
@@ -57,8 +57,8 @@ def run(home: Home, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.Monke
 
 
 @pytest.fixture
-def daemon(home: Home) -> Iterator[Served]:
-    with served(home) as running:
+def daemon(home: Home) -> Iterator[FakeDaemon]:
+    with run_fake_daemon(home) as running:
         yield running
 
 

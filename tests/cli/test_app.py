@@ -14,7 +14,7 @@ from gossipcache import __version__
 from gossipcache.cli.reference import render_reference
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
 @pytest.mark.parametrize("command", ["pin x", "gc", "verify", "limits", "members", "ring"])
@@ -43,7 +43,7 @@ def test_version_and_help_commands_match_flags(run: RunCli) -> None:
     assert run("help", "node", "run").out == run("node", "run", "-h").out
 
 
-def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: Served) -> None:
+def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: FakeDaemon) -> None:
     assert run("ls").out.startswith("NAME  TAG")
     for asked in (("--json", "ls"), ("ls", "--json"), ("ls", "--format", "json")):
         assert run(*asked).json == {"tasks": []}
@@ -67,7 +67,7 @@ def test_misspelled_command_or_option_gets_suggestion(
     assert result.err.endswith(f"hint: did you mean {suggestion!r}?\n")
 
 
-def test_stat_does_not_import_slow_modules(daemon: Served) -> None:
+def test_stat_does_not_import_slow_modules(daemon: FakeDaemon) -> None:
     code = (
         "import sys; from gossipcache.cli.app import main;"
         f"code = main(['--home', {str(daemon.home.path)!r}, '--format', 'json', 'stat', 'x']);"
@@ -114,7 +114,7 @@ def test_reference_is_up_to_date() -> None:
     ],
 )
 def test_usage_error_prints_error_and_hint_and_exits_2(
-    run: RunCli, daemon: Served, arguments: list[str]
+    run: RunCli, daemon: FakeDaemon, arguments: list[str]
 ) -> None:
     result = run(*arguments)
     assert (result.code, result.out) == (2, "")
@@ -124,7 +124,7 @@ def test_usage_error_prints_error_and_hint_and_exits_2(
 
 @pytest.mark.parametrize("at", [0, 3])
 def test_json_error_is_last_line_regardless_of_flag_position(
-    run: RunCli, daemon: Served, at: int
+    run: RunCli, daemon: FakeDaemon, at: int
 ) -> None:
     arguments = ["stat", "-i", "x"]
     arguments[at:at] = ["--format", "json"]

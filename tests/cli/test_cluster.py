@@ -13,17 +13,17 @@ from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
 from tests.cli.conftest import FakeTerminal, RunCli
 from tests.fakes.node import NODE_ID
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
-def test_members_lists_nodes_and_times_out_on_unmet_expect(run: RunCli, daemon: Served) -> None:
+def test_members_lists_nodes_and_times_out_on_unmet_expect(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("--format", "json", "members", "--expect", "1", "--timeout", "10s")
     (member,) = result.json["members"]
     assert {"id", "name", "address", "state", "roles", "incarnation", "zone"} <= set(member)
     assert run("members", "--expect", "3", "--timeout", "1s").code == 5
 
 
-def test_members_table_omits_incarnation(run: RunCli, daemon: Served) -> None:
+def test_members_table_omits_incarnation(run: RunCli, daemon: FakeDaemon) -> None:
     header = run("members").out.splitlines()[0]
     assert header.split() == ["NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "ID"]
 
@@ -33,7 +33,7 @@ def test_members_exits_4_when_node_never_starts(run: RunCli) -> None:
     assert run("members").code == 4
 
 
-def test_ring_shows_record_owner(run: RunCli, daemon: Served) -> None:
+def test_ring_shows_record_owner(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("--format", "json", "ring")
     assert set(result.json) == {"epoch", "schedulers", "owner", "replicas"}
     assert run("--format", "json", "ring", "-i", "x", "-t", "t").json["owner"] == NODE_ID
@@ -55,7 +55,7 @@ def test_join_exits_4_when_scheduler_is_unreachable(run: RunCli, home: Home) -> 
     assert home.read_credentials() is None
 
 
-def test_invite_output_is_accepted_by_join(run: RunCli, daemon: Served, tmp_path: Path) -> None:
+def test_invite_output_is_accepted_by_join(run: RunCli, daemon: FakeDaemon, tmp_path: Path) -> None:
     result = run("cluster", "invite")
     assert result.out == "gossipcache join gc1-code\n"
     assert "cluster revoke" in result.err
@@ -66,7 +66,7 @@ def test_invite_output_is_accepted_by_join(run: RunCli, daemon: Served, tmp_path
 
 
 def test_invite_warns_when_cluster_has_few_schedulers(
-    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (item,) = daemon.node.members()
     scheduler = replace(item, roles=("peer", "scheduler"))
@@ -76,29 +76,29 @@ def test_invite_warns_when_cluster_has_few_schedulers(
         assert ("only 1 live scheduler" in result.err) == is_warned
 
 
-def test_revoke_prints_revoked_name(run: RunCli, daemon: Served) -> None:
+def test_revoke_prints_revoked_name(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("cluster", "revoke", "build-7")
-    assert (result.code, daemon.node.decided) == (0, [("build-7", False)])
+    assert (result.code, daemon.node.admin_calls) == (0, [("build-7", False)])
     assert result.out == "revoked build-7\n"
 
 
 def test_revoke_prompts_when_node_has_sole_copies(
-    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon.node.tasks = {("model", "v1"): b"data", ("model", "v2"): b"data"}
     for name, answer, option, code in (
         ("build-7", "", "", 0), ("fake", "n", "", 130), ("fake", "y", "", 0), ("fake", "", "-y", 0)
     ):  # fmt: skip
-        daemon.node.decided.clear()
+        daemon.node.admin_calls.clear()
         monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\n"))
         result = run("cluster", "revoke", name, *option.split())
-        assert (result.code, bool(daemon.node.decided)) == (code, code == 0)
+        assert (result.code, bool(daemon.node.admin_calls)) == (code, code == 0)
         assert ("model (tag v1), model (tag v2) will" in result.err) == (name == "fake")
         assert ("Revoke fake anyway?" in result.err) == bool(answer)
 
 
 def test_revoke_with_nodes_warns_about_sole_copies(
-    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon.node.tasks = {("model", "v1"): b"data"}
     invited = [replace(member, invite="0123456789") for member in daemon.node.members()]
@@ -109,7 +109,7 @@ def test_revoke_with_nodes_warns_about_sole_copies(
 
 
 def test_recover_lists_offline_members(
-    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     online = daemon.node.members()
     offline = [replace(online[0], id=name, name=name, state="dead") for name in ("a", "b")]

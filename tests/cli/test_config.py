@@ -13,7 +13,7 @@ from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
 from gossipcache.requests import LimitsChange
 from tests.cli.conftest import RunCli
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 COMMENTED_CONFIG = """\
 # Managed by hand.
@@ -119,7 +119,7 @@ def test_set_warns_when_environment_overrides(run: RunCli, monkeypatch: pytest.M
     assert run("config", "get", "zone").out == "cellar\n"
 
 
-def test_limit_applies_to_running_node(run: RunCli, daemon: Served) -> None:
+def test_limit_applies_to_running_node(run: RunCli, daemon: FakeDaemon) -> None:
     changed = run("--json", "config", "set", "transfer.upload_rate", "1MiB/s")
     assert not changed.json["restart_needed"]
     assert daemon.node.requests[-1] == LimitsChange(upload_rate=2**20)

@@ -11,7 +11,7 @@ from gossipcache.cli.doctor import DoctorFinding, format_report
 from gossipcache.home.directory import Home
 from gossipcache.model.results import JoinFailure
 from tests.cli.conftest import RunCli
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
 def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home) -> None:
@@ -23,7 +23,7 @@ def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home
     assert "node start" in checks["node"]["hint"]
 
 
-def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: Served) -> None:
+def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("--format", "json", "doctor")
     assert [check["check"] for check in result.json["checks"] if not check["ok"]] == []
     assert not daemon.node.tasks, "the test file was not deleted"
@@ -38,7 +38,7 @@ def test_report_summarizes_passes_when_cluster_is_large() -> None:
     ]
 
 
-def test_doctor_checks_holders_and_last_export_of_task(run: RunCli, daemon: Served) -> None:
+def test_doctor_checks_holders_and_last_export_of_task(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", "v1"] = b"data"
     result = run("--json", "doctor", "-i", "x", "-t", "v1")
     assert result.code == 1
@@ -50,7 +50,7 @@ def test_doctor_checks_holders_and_last_export_of_task(run: RunCli, daemon: Serv
     assert checks["last export"]["detail"].endswith("gone has the only copy")
 
 
-def test_doctor_detects_clock_skew(run: RunCli, daemon: Served) -> None:
+def test_doctor_detects_clock_skew(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.skews_s = (0.5, -90.0)
     result = run("--format", "json", "doctor")
     assert result.code == 1
@@ -60,7 +60,7 @@ def test_doctor_detects_clock_skew(run: RunCli, daemon: Served) -> None:
     assert "NTP" in far["hint"]
 
 
-def test_doctor_continues_after_failed_request(run: RunCli, daemon: Served) -> None:
+def test_doctor_continues_after_failed_request(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.skews_s = None
     result = run("doctor")
     assert result.code == 1
@@ -68,7 +68,7 @@ def test_doctor_continues_after_failed_request(run: RunCli, daemon: Served) -> N
     assert "ok   round trip" in result.out
 
 
-def test_members_and_doctor_report_join_failures(run: RunCli, daemon: Served) -> None:
+def test_members_and_doctor_report_join_failures(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.known_problems = (
         JoinFailure("key_in_use", "two nodes have one key", "remove one"),
     )
@@ -80,7 +80,7 @@ def test_members_and_doctor_report_join_failures(run: RunCli, daemon: Served) ->
 
 
 def test_doctor_reports_member_state_without_claiming_udp_works(
-    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (own,) = daemon.node.members()
     other = replace(own, id="cd" * 16, name="other")

@@ -10,10 +10,10 @@ from gossipcache.requests import (
     TaskQuery,
 )
 from tests.cli.conftest import RunCli
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
-def test_limits_shows_and_changes_rates(run: RunCli, daemon: Served) -> None:
+def test_limits_shows_and_changes_rates(run: RunCli, daemon: FakeDaemon) -> None:
     lines = run("--format", "human", "limits").out.splitlines()
     assert lines[0] == "upload:       10.0 MiB/s (per file: unlimited)"
     assert lines[2] == "upload slots: 2 of 64 in use, 1 queued"
@@ -33,5 +33,5 @@ def test_limits_shows_and_changes_rates(run: RunCli, daemon: Served) -> None:
     ["--upload-rate fast", "--upload-rate 1B/s", "--reset", "-i x --max-uploads 3",
      "-i x --reset --upload-rate none"],
 )  # fmt: skip
-def test_limits_rejects_invalid_flags(run: RunCli, daemon: Served, flags: str) -> None:
+def test_limits_rejects_invalid_flags(run: RunCli, daemon: FakeDaemon, flags: str) -> None:
     assert run("limits", *flags.split()).code == 2

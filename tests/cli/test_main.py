@@ -16,10 +16,10 @@ import pytest
 from gossipcache import __main__ as entry_point
 from gossipcache.errors import NoSpace, NotPermitted, UsageError, from_os_error
 from tests.cli.conftest import RunCli
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
-def run_shell(daemon: Served, line: str) -> subprocess.CompletedProcess[str]:
+def run_shell(daemon: FakeDaemon, line: str) -> subprocess.CompletedProcess[str]:
     """Run `line` in bash, replacing `GC` with a command that uses the fake node."""
     command = f"{shlex.quote(sys.executable)} -P -m gossipcache --home {daemon.home.path}"
     return subprocess.run(
@@ -30,21 +30,21 @@ def run_shell(daemon: Served, line: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-", ">&- 2>&- <&-"])
-def test_closed_stdio_does_not_change_exit_code(daemon: Served, closed: str) -> None:
+def test_closed_stdio_does_not_change_exit_code(daemon: FakeDaemon, closed: str) -> None:
     daemon.node.tasks["x", ""] = b"data"
     found = run_shell(daemon, f"GC stat x {closed}")
     assert (found.returncode, "error" in found.stderr) == (0, False)
     assert run_shell(daemon, f"GC stat y {closed}").returncode == 3
 
 
-def test_import_fails_when_stdin_is_closed(daemon: Served) -> None:
+def test_import_fails_when_stdin_is_closed(daemon: FakeDaemon) -> None:
     result = run_shell(daemon, "GC import -i x - <&-")
     assert result.returncode == UsageError.exit_code
     assert "cannot read stdin" in result.stderr
     assert daemon.node.tasks == {}
 
 
-def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: Served) -> None:
+def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"data"
     full = run_shell(daemon, "GC stat x > /dev/full")
     assert full.returncode == NoSpace.exit_code
@@ -53,7 +53,7 @@ def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: Served) -> None:
     assert run_shell(daemon, "GC stat y 2> /dev/full").returncode == 3
 
 
-def test_broken_pipe_exits_silently(daemon: Served) -> None:
+def test_broken_pipe_exits_silently(daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = bytes(1_000_000)
     left = run_shell(daemon, "GC export x - | head -c 1 > /dev/null")
     assert (left.returncode, left.stderr) == (1, "")
@@ -61,7 +61,7 @@ def test_broken_pipe_exits_silently(daemon: Served) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_export_removes_partial_output_when_terminated(
-    daemon: Served, tmp_path: Path, number: signal.Signals
+    daemon: FakeDaemon, tmp_path: Path, number: signal.Signals
 ) -> None:
     daemon.node.tasks["x", ""] = bytes(1_000_000)
     daemon.node.hang = True
@@ -76,7 +76,7 @@ def test_export_removes_partial_output_when_terminated(
     assert [path.name for path in tmp_path.iterdir()] == ["home"]
 
 
-def test_invalid_unicode_is_usage_error(run: RunCli, daemon: Served, tmp_path: Path) -> None:
+def test_invalid_unicode_is_usage_error(run: RunCli, daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for arguments in (
         ["stat", "\udcff"],
@@ -120,7 +120,7 @@ def test_os_error_maps_to_error_class() -> None:
 
 @pytest.mark.parametrize("command", [("import", "-i", "x"), ("send", "--listen", "127.0.0.1:0")])
 def test_command_refuses_stdin_when_positioned_at_end(
-    daemon: Served, tmp_path: Path, command: tuple[str, ...]
+    daemon: FakeDaemon, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
     with (tmp_path / "checkpoint").open("w+b", buffering=0) as file:
         file.write(b"weights")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
 from tests.fakes.node import NODE_ID
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
 def test_status_exits_4_when_node_is_stopped(run: RunCli, home: Home) -> None:
@@ -17,13 +17,13 @@ def test_status_exits_4_when_node_is_stopped(run: RunCli, home: Home) -> None:
     assert result.error["code"] == "unreachable"
 
 
-def test_status_reports_node_id(run: RunCli, daemon: Served) -> None:
+def test_status_reports_node_id(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("--format", "json", "node", "status")
     assert (result.code, result.json["id"]) == (0, NODE_ID)
 
 
 def test_status_shows_quota_usage_and_free_space(
-    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status = replace(daemon.node.status(), store_bytes=2**30, quota_bytes=4 * 2**30)
     monkeypatch.setattr(daemon.node, "status", lambda: status)
@@ -35,21 +35,21 @@ def test_status_shows_quota_usage_and_free_space(
     assert run("--json", "node", "status").json["disk_free_bytes"] > 0
 
 
-def test_stop_is_idempotent(run: RunCli, daemon: Served) -> None:
+def test_stop_is_idempotent(run: RunCli, daemon: FakeDaemon) -> None:
     assert run("--format", "json", "node", "stop").json == {"stopped": True, "only_here": []}
     assert daemon.stopped.is_set()
     assert run("--format", "json", "node", "stop").json == {"stopped": False, "only_here": []}
 
 
-def test_restart_is_refused_when_node_runs_in_foreground(run: RunCli, daemon: Served) -> None:
+def test_restart_is_refused_when_node_runs_in_foreground(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("node", "restart")
     assert result.code == 1
     assert "in the foreground" in result.err
     assert not daemon.stopped.is_set()
 
 
-def test_stop_warns_about_sole_copies(run: RunCli, daemon: Served) -> None:
-    daemon.node.sole = [f"task-{number}" for number in range(22)]
+def test_stop_warns_about_sole_copies(run: RunCli, daemon: FakeDaemon) -> None:
+    daemon.node.unreplicated_cids = [f"task-{number}" for number in range(22)]
     daemon.node.tasks["new", ""] = b"data"
     result = run("--format", "json", "node", "stop")
     assert len(result.json["only_here"]) == 22
@@ -62,12 +62,12 @@ def test_stop_warns_about_sole_copies(run: RunCli, daemon: Served) -> None:
     assert timeout_warning.endswith(" 1 file")
 
 
-def test_drain_stops_node_only_after_copying_all_files(run: RunCli, daemon: Served) -> None:
-    daemon.node.sole = ["x"]
+def test_drain_stops_node_only_after_copying_all_files(run: RunCli, daemon: FakeDaemon) -> None:
+    daemon.node.unreplicated_cids = ["x"]
     result = run("node", "drain")
     assert (result.code, daemon.stopped.is_set()) == (9, False)
     assert result.err.startswith("error: other nodes cannot take 'x'")
-    daemon.node.sole = []
+    daemon.node.unreplicated_cids = []
     result = run("--format", "human", "node", "drain")
     assert result.out == "drained and stopped: copied 1 of 0 files (2.0 KiB)\n"
     assert daemon.stopped.is_set()

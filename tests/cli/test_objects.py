@@ -24,7 +24,7 @@ from gossipcache.requests import (
 from gossipcache.transfer.files.mtimes import pack_mtimes
 from tests.cli.conftest import FakeTerminal, RunCli
 from tests.fakes.node import NODE_ID
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
 @contextmanager
@@ -69,7 +69,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("spelling", [["-I"], ["--input"], []])
 def test_import_accepts_path_as_flag_or_argument(
-    run: RunCli, daemon: Served, file: Path, spelling: list[str]
+    run: RunCli, daemon: FakeDaemon, file: Path, spelling: list[str]
 ) -> None:
     result = run(
         "--format", "json", "import", "-i", "testid", "-t", "testtag", *spelling, str(file)
@@ -79,7 +79,7 @@ def test_import_accepts_path_as_flag_or_argument(
     assert daemon.node.tasks == {("testid", "testtag"): b"content"}
 
 
-def test_import_prints_export_command(run: RunCli, daemon: Served, file: Path) -> None:
+def test_import_prints_export_command(run: RunCli, daemon: FakeDaemon, file: Path) -> None:
     cid = f"sha256:{hashlib.sha256(b'content').hexdigest()}"
     output = run("import", str(file)).out
     assert output.endswith(f": gossipcache export -i {cid} -O 'name with spaces'\n")
@@ -92,7 +92,7 @@ def test_import_prints_export_command(run: RunCli, daemon: Served, file: Path) -
     assert output.endswith(": gossipcache export -i opened\n")
 
 
-def test_import_summary_omits_internals(run: RunCli, daemon: Served, file: Path) -> None:
+def test_import_summary_omits_internals(run: RunCli, daemon: FakeDaemon, file: Path) -> None:
     first, second = [run("import", "-i", "x", str(file)).out for _ in range(2)]
     assert first.startswith("imported x: 7 B in ")
     assert second.startswith("x is already cached: 7 B\n")
@@ -107,7 +107,7 @@ def test_import_rejects_missing_file_before_starting_node(run: RunCli, home: Hom
 
 
 def test_import_forwards_all_options(
-    run: RunCli, daemon: Served, file: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(file.parent)
     file.chmod(0o755)
@@ -124,7 +124,7 @@ def test_import_forwards_all_options(
     ]  # fmt: skip
 
 
-def test_import_names_stdin_by_digest(run: RunCli, daemon: Served) -> None:
+def test_import_names_stdin_by_digest(run: RunCli, daemon: FakeDaemon) -> None:
     with pipe_to_stdin(b"piped"):
         result = run("--format", "json", "import", "-")
     cid = f"sha256:{hashlib.sha256(b'piped').hexdigest()}"
@@ -134,7 +134,7 @@ def test_import_names_stdin_by_digest(run: RunCli, daemon: Served) -> None:
 
 @pytest.mark.parametrize("can_splice", [True, False])
 def test_import_reads_large_pipe_with_and_without_splice(
-    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch, can_splice: bool
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, can_splice: bool
 ) -> None:
     def refuse(*_args: object) -> int:
         raise OSError(errno.EINVAL, "not on this kernel")
@@ -147,7 +147,7 @@ def test_import_reads_large_pipe_with_and_without_splice(
     assert daemon.node.tasks["x", ""] == data
 
 
-def test_import_reads_file_redirected_to_stdin(run: RunCli, daemon: Served, file: Path) -> None:
+def test_import_reads_file_redirected_to_stdin(run: RunCli, daemon: FakeDaemon, file: Path) -> None:
     saved = os.dup(0)
     with file.open("rb") as opened:
         os.dup2(opened.fileno(), 0)
@@ -159,7 +159,7 @@ def test_import_reads_file_redirected_to_stdin(run: RunCli, daemon: Served, file
     assert daemon.node.tasks["x", ""] == b"content"
 
 
-def test_import_creates_one_task_per_path(run: RunCli, daemon: Served, files: Path) -> None:
+def test_import_creates_one_task_per_path(run: RunCli, daemon: FakeDaemon, files: Path) -> None:
     result = run("--format", "json", "import", "-t", "v1", "a", "b", "large")
     assert (result.code, result.err) == (0, "")
     lines = [json.loads(line) for line in result.out.splitlines()]
@@ -173,7 +173,7 @@ def test_import_creates_one_task_per_path(run: RunCli, daemon: Served, files: Pa
     ]
 
 
-def test_import_continues_after_failed_path(run: RunCli, daemon: Served, files: Path) -> None:
+def test_import_continues_after_failed_path(run: RunCli, daemon: FakeDaemon, files: Path) -> None:
     result = run("--format", "json", "import", "a", "missing", "b")
     assert result.code == 7
     assert [json.loads(line)["path"] for line in result.out.splitlines()] == ["a", "b"]
@@ -182,7 +182,7 @@ def test_import_continues_after_failed_path(run: RunCli, daemon: Served, files: 
     assert result.error["message"].startswith("1 of 3 ")
 
 
-def test_import_exits_with_common_code_when_all_paths_fail(run: RunCli, daemon: Served) -> None:
+def test_import_exits_with_common_code_when_all_paths_fail(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("import", "missing", "gone", "lost")
     assert (result.code, result.out, result.err.count("error: ")) == (2, "", 4)
 
@@ -196,7 +196,7 @@ def test_import_exits_with_common_code_when_all_paths_fail(run: RunCli, daemon: 
     ],
 )
 def test_import_rejects_multiple_paths_with_name_or_stdin(
-    run: RunCli, daemon: Served, files: Path, arguments: list[str], hint: str
+    run: RunCli, daemon: FakeDaemon, files: Path, arguments: list[str], hint: str
 ) -> None:
     result = run("import", *arguments)
     assert (result.code, result.out) == (2, "")
@@ -205,7 +205,7 @@ def test_import_rejects_multiple_paths_with_name_or_stdin(
 
 
 def test_import_conflicts_when_name_has_different_content(
-    run: RunCli, daemon: Served, file: Path
+    run: RunCli, daemon: FakeDaemon, file: Path
 ) -> None:
     daemon.node.tasks["x", ""] = b"other"
     result = run("--format", "json", "import", "-i", "x", str(file))
@@ -215,7 +215,9 @@ def test_import_conflicts_when_name_has_different_content(
 
 
 @pytest.mark.parametrize("spelling", [["-i"], ["--cid"], []])
-def test_stat_json_has_documented_keys(run: RunCli, daemon: Served, spelling: list[str]) -> None:
+def test_stat_json_has_documented_keys(
+    run: RunCli, daemon: FakeDaemon, spelling: list[str]
+) -> None:
     daemon.node.tasks["ünï", "t"] = b"12345"
     result = run("--format", "json", "stat", *spelling, "ünï", "-t", "t")
     assert result.code == 0
@@ -229,32 +231,32 @@ def test_stat_json_has_documented_keys(run: RunCli, daemon: Served, spelling: li
     assert result.err == "warning: only one holder\n"
 
 
-def test_stat_text_lists_copies_but_not_schedulers(run: RunCli, daemon: Served) -> None:
+def test_stat_text_lists_copies_but_not_schedulers(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"12345"
     labels = [line.partition(":")[0] for line in run("stat", "x").out.splitlines()]
     assert labels == ["name", "size", "digest", "publisher", "copy"]
 
 
-def test_stat_marks_unreachable_holder(run: RunCli, daemon: Served) -> None:
+def test_stat_marks_unreachable_holder(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"12345"
-    daemon.node.holder_answers = False
+    daemon.node.is_holder_responsive = False
     result = run("--format", "human", "stat", "x")
     assert result.out.splitlines()[-1].endswith(" fake (127.0.0.1:1), complete, unreachable")
 
 
-def test_stat_exits_3_when_name_is_unknown(run: RunCli, daemon: Served) -> None:
+def test_stat_exits_3_when_name_is_unknown(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("stat", "-i", "testid")
     assert (result.code, result.out) == (3, "")
     assert re.fullmatch(r"error: .*testid.*\nhint: .+\n", result.err)
 
 
-def test_stat_forwards_all_options(run: RunCli, daemon: Served) -> None:
+def test_stat_forwards_all_options(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b""
     run("stat", "x", "-l", "--digest", "blake3:00", "--publisher", "ab", "--timeout", "3s")
     assert daemon.node.requests == [(TaskQuery("x", "", "blake3:00", "ab"), True, 3.0)]
 
 
-def test_export_accepts_flags_or_arguments(run: RunCli, daemon: Served, tmp_path: Path) -> None:
+def test_export_accepts_flags_or_arguments(run: RunCli, daemon: FakeDaemon, tmp_path: Path) -> None:
     daemon.node.tasks["x", ""] = b"data"
     assert run("export", "-i", "x", "-O", str(tmp_path / "one")).code == 0
     assert run("export", "x", str(tmp_path / "two")).code == 0
@@ -265,7 +267,7 @@ def test_export_accepts_flags_or_arguments(run: RunCli, daemon: Served, tmp_path
 
 
 def test_export_forwards_options_and_umask(
-    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon.node.tasks["x", ""] = b"data"
     monkeypatch.chdir(tmp_path)
@@ -283,7 +285,9 @@ def test_export_forwards_options_and_umask(
     ]
 
 
-def test_export_does_not_overwrite_by_default(run: RunCli, daemon: Served, tmp_path: Path) -> None:
+def test_export_does_not_overwrite_by_default(
+    run: RunCli, daemon: FakeDaemon, tmp_path: Path
+) -> None:
     daemon.node.tasks["x", ""] = b"data"
     (tmp_path / "out").write_bytes(b"mine")
     assert run("export", "-i", "x", "-O", str(tmp_path / "out")).code == 8
@@ -300,7 +304,7 @@ def test_export_does_not_overwrite_by_default(run: RunCli, daemon: Served, tmp_p
     ],
 )
 def test_export_defaults_to_last_component_of_name(
-    run: RunCli, daemon: Served, files: Path, name: str, target: list[str], expected: str
+    run: RunCli, daemon: FakeDaemon, files: Path, name: str, target: list[str], expected: str
 ) -> None:
     daemon.node.tasks[name, ""] = b"data"
     (files / "out").mkdir()
@@ -311,7 +315,7 @@ def test_export_defaults_to_last_component_of_name(
 @pytest.mark.parametrize("target", [[], ["./"]])
 @pytest.mark.parametrize("name", ["models/", "models/.", "models/..", ".."])
 def test_export_rejects_name_without_valid_last_component(
-    run: RunCli, daemon: Served, files: Path, name: str, target: list[str]
+    run: RunCli, daemon: FakeDaemon, files: Path, name: str, target: list[str]
 ) -> None:
     daemon.node.tasks[name, ""] = b"data"
     assert run("--json", "export", name, *target).error["code"] == "usage"
@@ -319,7 +323,7 @@ def test_export_rejects_name_without_valid_last_component(
 
 @pytest.mark.parametrize("target", [[], ["./"]])
 def test_export_to_default_name_requires_overwrite_when_file_exists(
-    run: RunCli, daemon: Served, files: Path, target: list[str]
+    run: RunCli, daemon: FakeDaemon, files: Path, target: list[str]
 ) -> None:
     daemon.node.tasks["models/a", ""] = b"data"
     assert run("export", "models/a", *target).code == 8
@@ -329,7 +333,7 @@ def test_export_to_default_name_requires_overwrite_when_file_exists(
 
 
 def test_paths_resolve_symlinks_before_dot_dot(
-    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "v1" / "data").mkdir(parents=True)
     (tmp_path / "present").symlink_to("v1/data")
@@ -344,7 +348,7 @@ def test_paths_resolve_symlinks_before_dot_dot(
     assert (tmp_path / "-").read_bytes() == b"content"
 
 
-def test_export_to_stdout_prints_json_summary_on_stderr(run: RunCli, daemon: Served) -> None:
+def test_export_to_stdout_prints_json_summary_on_stderr(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"0123456789" * 500
     result = run("--format", "json", "export", "-i", "x", "-O", "-")
     assert result.out == "0123456789" * 500
@@ -352,14 +356,14 @@ def test_export_to_stdout_prints_json_summary_on_stderr(run: RunCli, daemon: Ser
     assert (summary["path"], summary["size"]) == ("-", 5000)
 
 
-def test_export_treats_dev_stdout_as_stdout(run: RunCli, daemon: Served) -> None:
+def test_export_treats_dev_stdout_as_stdout(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"0123456789"
     for path in ("/dev/stdout", "/dev/fd/1"):
         result = run("export", "x", path, "--overwrite")
         assert (result.code, result.out, result.err) == (0, "0123456789", "")
 
 
-def test_export_to_stdout_exits_6_when_piece_is_corrupt(run: RunCli, daemon: Served) -> None:
+def test_export_to_stdout_exits_6_when_piece_is_corrupt(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"0" * 5000
     daemon.node.fail_after = 2000
     result = run("export", "-i", "x", "-O", "-")
@@ -367,7 +371,7 @@ def test_export_to_stdout_exits_6_when_piece_is_corrupt(run: RunCli, daemon: Ser
 
 
 def test_export_cancels_download_and_exits_130_when_interrupted(
-    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def press_ctrl_c(_bar: object, _event: object) -> None:
         raise KeyboardInterrupt
@@ -381,7 +385,7 @@ def test_export_cancels_download_and_exits_130_when_interrupted(
     daemon.wait_for(daemon.node.cancelled)
 
 
-def test_delete_forwards_local_and_force(run: RunCli, daemon: Served) -> None:
+def test_delete_forwards_local_and_force(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", "t"] = b"data"
     result = run("--format", "json", "delete", "-i", "x", "-t", "t", "--local", "--force")
     assert (result.code, result.json["pending"]) == (0, [])
@@ -390,7 +394,7 @@ def test_delete_forwards_local_and_force(run: RunCli, daemon: Served) -> None:
     assert run("delete", "-i", "x", "-t", "t").code == 3
 
 
-def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: Served) -> None:
+def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"data"
     daemon.node.pending = ("cd" * 16,)
     result = run("--format", "json", "delete", "-i", "x")
@@ -402,7 +406,7 @@ def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: Served
 
 
 def test_delete_prompts_when_other_node_is_publisher(
-    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon.node.publisher = "cd" * 16
     for answer, option, code in (("n", "", 130), ("y", "", 0), ("", "--yes", 0)):
@@ -416,7 +420,7 @@ def test_delete_prompts_when_other_node_is_publisher(
     assert run("delete", "x").code == 0
 
 
-def test_delete_lists_removed_and_pending_copies(run: RunCli, daemon: Served) -> None:
+def test_delete_lists_removed_and_pending_copies(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", "v1"] = b"data"
     daemon.node.pending = ("cd" * 16,)
     result = run("--format", "human", "delete", "-i", "x", "-t", "v1")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from gossipcache.cli.output import ProgressBar
 from tests.cli.conftest import RunCli
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
-def test_control_characters_in_names_are_escaped(run: RunCli, daemon: Served) -> None:
+def test_control_characters_in_names_are_escaped(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["\x1b[2Jevil", ""] = b"data"
     result = run("--format", "human", "ls")
     assert "\x1b" not in result.out

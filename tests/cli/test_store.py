@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from gossipcache.model.results import UncheckedTask
 from tests.cli.conftest import RunCli
-from tests.fakes.served import Served
+from tests.fakes.served import FakeDaemon
 
 
-def test_ls_pin_unpin_gc_and_verify_call_node(run: RunCli, daemon: Served) -> None:
+def test_ls_pin_unpin_gc_and_verify_call_node(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"data"
     assert run("--format", "json", "ls").json["tasks"][0]["cid"] == "x"
     assert run("pin", "-i", "x").code == 0
@@ -19,8 +19,8 @@ def test_ls_pin_unpin_gc_and_verify_call_node(run: RunCli, daemon: Served) -> No
     assert run("--format", "json", "verify").json["checked"] == 1
 
 
-def test_verify_prints_result_and_exits_6_when_corrupt(run: RunCli, daemon: Served) -> None:
-    daemon.node.bad = {"00": (1, 2)}
+def test_verify_prints_result_and_exits_6_when_corrupt(run: RunCli, daemon: FakeDaemon) -> None:
+    daemon.node.corrupt_pieces = {"00": (1, 2)}
     result = run("--format", "json", "verify")
     assert result.code == 6
     assert result.json["bad"] == {"00": [1, 2]}
@@ -28,18 +28,18 @@ def test_verify_prints_result_and_exits_6_when_corrupt(run: RunCli, daemon: Serv
     assert run("--format", "human", "verify").out.endswith("00 (tag v1): corrupt, not repaired\n")
 
 
-def test_verify_exit_code_prefers_corruption_to_read_error(run: RunCli, daemon: Served) -> None:
+def test_verify_exit_code_prefers_corruption_to_read_error(run: RunCli, daemon: FakeDaemon) -> None:
     cause = "No space left on device"
     daemon.node.unchecked = (UncheckedTask("big", "v1", "00", "no_space", cause),)
     result = run("--format", "json", "verify")
     assert (result.code, result.json["unchecked"][0]["cause"]) == (9, cause)
     assert result.err.startswith(f"error: cannot check 1 file: {cause}\nhint: ")
-    daemon.node.bad = {"00": (1, 2)}
+    daemon.node.corrupt_pieces = {"00": (1, 2)}
     result = run("--format", "human", "verify")
     assert (result.code, result.out.splitlines()[-1]) == (6, f"big (tag v1): not checked: {cause}")
 
 
-def test_ls_filters_local_and_cluster_listing_by_prefix(run: RunCli, daemon: Served) -> None:
+def test_ls_filters_local_and_cluster_listing_by_prefix(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks |= {("b/1", "v1"): b"12345", ("a", ""): b"", ("b/2", ""): b"1"}
     assert [task["cid"] for task in run("--format", "json", "ls", "b/").json["tasks"]] == [
         "b/1",
@@ -54,7 +54,7 @@ def test_ls_filters_local_and_cluster_listing_by_prefix(run: RunCli, daemon: Ser
 
 
 def test_ls_prints_partial_listing_when_schedulers_are_unreachable(
-    run: RunCli, daemon: Served
+    run: RunCli, daemon: FakeDaemon
 ) -> None:
     daemon.node.tasks["a", ""] = b"content"
     daemon.node.pending = ("c", "d")

@@ -37,17 +37,17 @@ from gossipcache.node.commands.export import Provided
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 from gossipcache.testing import cluster
 from tests.fakes.node import NODE_ID, FakeReader
-from tests.fakes.served import Served, served
+from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 
 @pytest.fixture
-def fake(tmp_path: Path) -> Iterator[Served]:
-    with served(Home(tmp_path / "home")) as running:
+def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with run_fake_daemon(Home(tmp_path / "home")) as running:
         yield running
 
 
 @pytest.fixture
-def cache(fake: Served) -> Cache:
+def cache(fake: FakeDaemon) -> Cache:
     return Cache(fake.home.path)
 
 
@@ -71,7 +71,7 @@ def test_methods_return_typed_results(cache: Cache, tmp_path: Path) -> None:
     assert cache.tasks() == ()
 
 
-def test_list_all_returns_cluster_tasks(fake: Served, cache: Cache) -> None:
+def test_list_all_returns_cluster_tasks(fake: FakeDaemon, cache: Cache) -> None:
     for cid in ("b/2", "a", "b/1"):
         cache.import_bytes(b"content", cid)
     assert [task.cid for task in cache.list_all().tasks] == ["a", "b/1", "b/2"]
@@ -111,7 +111,7 @@ CONTENTS: dict[str, tuple[Callable[[], AnyContent], bytes]] = {
 
 @pytest.mark.parametrize("name", CONTENTS)
 async def test_import_bytes_accepts_buffers_files_and_iterables(
-    fake: Served, tmp_path: Path, name: str
+    fake: FakeDaemon, tmp_path: Path, name: str
 ) -> None:
     make, expected = CONTENTS[name]
     await trio.to_thread.run_sync(Cache(fake.home.path).import_bytes, make(), "x")
@@ -135,7 +135,7 @@ async def test_import_bytes_accepts_buffers_files_and_iterables(
     ],
 )
 def test_import_bytes_rejects_unsupported_types(
-    fake: Served, cache: Cache, content: object, fragment: str
+    fake: FakeDaemon, cache: Cache, content: object, fragment: str
 ) -> None:
     with pytest.raises(TypeError) as caught:
         cache.import_bytes(content, "x")  # type: ignore[arg-type]
@@ -166,7 +166,7 @@ def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Pa
     assert "specify tag=v1" in str(TaskNotFound("not found", "specify -t v1"))
 
 
-def test_import_bytes_stores_nothing_when_source_raises(fake: Served, cache: Cache) -> None:
+def test_import_bytes_stores_nothing_when_source_raises(fake: FakeDaemon, cache: Cache) -> None:
     def parts() -> Iterator[bytes]:
         yield bytes(2_000_000)
         fake.wait_for(fake.node.importing)
@@ -180,7 +180,7 @@ def test_import_bytes_stores_nothing_when_source_raises(fake: Served, cache: Cac
 
 @pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda it: loads(dumps(it))])
 async def test_cache_can_be_copied_before_and_after_connecting(
-    fake: Served, clone: Callable[[Cache | AsyncCache], Any]
+    fake: FakeDaemon, clone: Callable[[Cache | AsyncCache], Any]
 ) -> None:
     fake.node.tasks["x", ""] = b"data"
 
@@ -232,7 +232,7 @@ def test_watch_yields_current_version(cache: Cache) -> None:
 
 
 def test_get_retries_when_task_is_replaced_during_download(
-    fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node briefly reports the old digest after it has stopped serving the old content.
 
@@ -253,7 +253,7 @@ def test_get_retries_when_task_is_replaced_during_download(
 
 
 def test_read_retries_when_task_is_replaced_during_read(
-    fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader, conflicts = fake.node.open_reader, [Conflict("replaced")]
 
@@ -277,7 +277,7 @@ def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_pa
     assert not (tmp_path / "new").exists()
 
 
-def test_unclosed_cache_emits_no_warnings(fake: Served) -> None:
+def test_unclosed_cache_emits_no_warnings(fake: FakeDaemon) -> None:
     def use() -> None:
         cache = Cache(fake.home.path)
         cache.import_bytes(b"data", "x")
@@ -341,7 +341,7 @@ def read_by(size: int) -> Callable[[io.BufferedReader], bytes]:
     ],
 )
 def test_sequential_reads_make_few_requests(
-    fake: Served, cache: Cache, read: Callable[[io.BufferedReader], bytes]
+    fake: FakeDaemon, cache: Cache, read: Callable[[io.BufferedReader], bytes]
 ) -> None:
     data = os.urandom(3_000_000)
     cache.import_bytes(data, "x")
@@ -351,7 +351,7 @@ def test_sequential_reads_make_few_requests(
     assert len(fake.node.requests) <= 4
 
 
-def test_large_read_is_not_split_into_requests(fake: Served, cache: Cache) -> None:
+def test_large_read_is_not_split_into_requests(fake: FakeDaemon, cache: Cache) -> None:
     data = os.urandom(3_000_000)
     cache.import_bytes(data, "x")
     with cache.open("x") as file:
@@ -364,7 +364,7 @@ def test_large_read_is_not_split_into_requests(fake: Served, cache: Cache) -> No
 
 
 def test_open_returns_before_content_is_downloaded(
-    fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache.import_bytes(b"far away", "x")
     monkeypatch.setattr(FakeReader, "is_cached", False)
@@ -377,16 +377,16 @@ def test_open_returns_before_content_is_downloaded(
 
 def test_open_file_survives_node_restart(tmp_path: Path) -> None:
     home, data = Home(tmp_path / "home"), os.urandom(600_000)
-    with served(home) as fake:
+    with run_fake_daemon(home) as fake:
         fake.node.tasks["x", ""] = data
         file = Cache(home.path, start=False).open("x")
         read = file.read(10)
-    with served(home) as fake:
+    with run_fake_daemon(home) as fake:
         fake.node.tasks["x", ""] = data
         assert read + file.read() == data
 
 
-def test_corrupt_piece_raises_instead_of_short_read(fake: Served, cache: Cache) -> None:
+def test_corrupt_piece_raises_instead_of_short_read(fake: FakeDaemon, cache: Cache) -> None:
     cache.import_bytes(bytes(500_000), "x")
     fake.node.fail_after = 300_000
     with cache.open("x") as file, pytest.raises(IntegrityError):
@@ -394,7 +394,7 @@ def test_corrupt_piece_raises_instead_of_short_read(fake: Served, cache: Cache) 
 
 
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
-def test_async_cache_works_on_each_backend(fake: Served, tmp_path: Path, runtime: str) -> None:
+def test_async_cache_works_on_each_backend(fake: FakeDaemon, tmp_path: Path, runtime: str) -> None:
     async def use() -> None:
         cache = AsyncCache(fake.home.path)
         seen: list[Progress] = []
@@ -421,7 +421,7 @@ def test_async_cache_works_on_each_backend(fake: Served, tmp_path: Path, runtime
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 @pytest.mark.parametrize("verb", ["export", "export_files", "get"])
 def test_cancelling_call_cancels_work_in_node(
-    fake: Served, tmp_path: Path, runtime: str, verb: str
+    fake: FakeDaemon, tmp_path: Path, runtime: str, verb: str
 ) -> None:
     async def export_files(cache: AsyncCache) -> None:
         async for _ in cache.export_files([("x", tmp_path / "out")]):
@@ -447,7 +447,7 @@ def test_cancelling_call_cancels_work_in_node(
     anyio.run(use, backend=runtime)
 
 
-def test_batch_import_fails_when_client_is_aborted(fake: Served, tmp_path: Path) -> None:
+def test_batch_import_fails_when_client_is_aborted(fake: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "f").write_text("content")
     client = ControlClient(fake.home)
     client.abort()
@@ -455,7 +455,7 @@ def test_batch_import_fails_when_client_is_aborted(fake: Served, tmp_path: Path)
         import_files(client, [ImportRequest(tmp_path / "f")])
 
 
-def test_asyncio_timeout_cancels_work_in_node(fake: Served) -> None:
+def test_asyncio_timeout_cancels_work_in_node(fake: FakeDaemon) -> None:
     async def use() -> None:
         fake.node.tasks["x", ""] = b"data"
         fake.node.hang = True
@@ -533,7 +533,7 @@ def test_content_parts_do_not_crash_interpreter_when_collected_in_cycle() -> Non
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_batch_import_sends_if_digest(fake: Served, tmp_path: Path) -> None:
+def test_batch_import_sends_if_digest(fake: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
     requests = [ImportRequest(tmp_path / "file", cid, if_digest="none") for cid in "ab"]
     with closing(ControlClient(fake.home)) as client:
@@ -553,7 +553,7 @@ def test_list_all_names_schedulers_when_silent_for_one_page_only(
     assert [node.name for node in cache.list_all().silent] == ["c", "d"]
 
 
-def test_import_forwards_no_wait(fake: Served, cache: Cache, tmp_path: Path) -> None:
+def test_import_forwards_no_wait(fake: FakeDaemon, cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
     cache.import_file(tmp_path / "file", "a", copies=2, no_wait=True)
     cache.import_bytes(b"content", "b", copies=2, no_wait=True)

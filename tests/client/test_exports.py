@@ -26,14 +26,14 @@ from gossipcache.transfer.files.listing import (
     build_listing,
     encode_listing,
 )
-from tests.fakes.served import Served, served
+from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 CONTENT = b"0123456789" * 500
 
 
 @pytest.fixture
-def fake(tmp_path: Path) -> Iterator[Served]:
-    with served(Home(tmp_path / "home")) as running:
+def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with run_fake_daemon(Home(tmp_path / "home")) as running:
         running.node.tasks["x", ""] = CONTENT
         yield running
 
@@ -45,7 +45,7 @@ def output_dir(tmp_path: Path) -> Path:
     return path
 
 
-def export_to(fake: Served, target: str | Path, **options: Any) -> dict[str, Any]:
+def export_to(fake: FakeDaemon, target: str | Path, **options: Any) -> dict[str, Any]:
     client = ControlClient(fake.home)
     try:
         is_directory = str(target).endswith("/")
@@ -57,7 +57,7 @@ def export_to(fake: Served, target: str | Path, **options: Any) -> dict[str, Any
         client.close()
 
 
-def store_tree(fake: Served, **files: bytes) -> None:
+def store_tree(fake: FakeDaemon, **files: bytes) -> None:
     """Store a directory with `files` and a symlink in the node. `__` in a name stands for `/`."""
     entries: list[TreeEntry] = [SymlinkEntry(b"link", b"a")]
     entries += [
@@ -70,13 +70,13 @@ def store_tree(fake: Served, **files: bytes) -> None:
     fake.node.tasks["x", ""] = listing + b"".join(files[name] for name in sorted(files))
 
 
-def test_export_rejects_missing_target_directory(fake: Served, output_dir: Path) -> None:
+def test_export_rejects_missing_target_directory(fake: FakeDaemon, output_dir: Path) -> None:
     with pytest.raises(Conflict, match="no such directory"):
         export_to(fake, f"{output_dir}/new/")
     assert not list(output_dir.iterdir())
 
 
-def test_export_applies_caller_umask(fake: Served, output_dir: Path) -> None:
+def test_export_applies_caller_umask(fake: FakeDaemon, output_dir: Path) -> None:
     result = export_to(fake, output_dir / "out")
     assert (output_dir / "out").read_bytes() == CONTENT
     assert (output_dir / "out").stat().st_mode & 0o777 == 0o640
@@ -89,7 +89,7 @@ def test_export_applies_caller_umask(fake: Served, output_dir: Path) -> None:
     assert os.listdir(output_dir) == ["out"]
 
 
-def test_export_validates_target_before_fetching(fake: Served, output_dir: Path) -> None:
+def test_export_validates_target_before_fetching(fake: FakeDaemon, output_dir: Path) -> None:
     (output_dir / "file").touch()
     for name in ("none", "file"):
         with pytest.raises(
@@ -105,7 +105,9 @@ def test_export_validates_target_before_fetching(fake: Served, output_dir: Path)
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_export_creates_or_merges_directory(fake: Served, output_dir: Path, exists: bool) -> None:
+def test_export_creates_or_merges_directory(
+    fake: FakeDaemon, output_dir: Path, exists: bool
+) -> None:
     store_tree(fake, a=b"1", sub__run=b"2" * 5000)
     target = output_dir / "out"
     if exists:
@@ -123,7 +125,7 @@ def test_export_creates_or_merges_directory(fake: Served, output_dir: Path, exis
 
 
 def test_export_works_on_file_system_without_modes_or_links(
-    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Emulate FAT, which rejects these system calls."""
 
@@ -145,7 +147,7 @@ def test_export_works_on_file_system_without_modes_or_links(
 
 @pytest.mark.parametrize("is_tree", [False, True])
 def test_export_bypasses_store_when_store_is_full(
-    fake: Served, output_dir: Path, is_tree: bool
+    fake: FakeDaemon, output_dir: Path, is_tree: bool
 ) -> None:
     fake.node.is_full = True
     if is_tree:
@@ -159,7 +161,7 @@ def test_export_bypasses_store_when_store_is_full(
 
 @pytest.mark.parametrize("target", ["file", "stream", "only file"])
 def test_export_succeeds_when_store_frees_space_before_retry(
-    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch, target: str
+    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
     """The node then serves the content from its store, and leaves the scratch file empty."""
     real, errors = ControlClient.fetch, [NoSpace("the store is full")]
@@ -189,7 +191,9 @@ def raise_no_space(*_args: object, **_options: object) -> None:
     raise NoSpace("the store is full")
 
 
-def test_export_leaves_no_output_when_content_is_corrupt(fake: Served, output_dir: Path) -> None:
+def test_export_leaves_no_output_when_content_is_corrupt(
+    fake: FakeDaemon, output_dir: Path
+) -> None:
     fake.node.fail_after = 0
     with pytest.raises(IntegrityError):
         export_to(fake, output_dir / "out")
@@ -197,7 +201,7 @@ def test_export_leaves_no_output_when_content_is_corrupt(fake: Served, output_di
 
 
 def test_export_writes_in_place_when_directory_is_read_only(
-    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This is the case for a file that is bind-mounted into a read-only container."""
     out = output_dir / "out"
@@ -215,7 +219,7 @@ def test_export_writes_in_place_when_directory_is_read_only(
 
 
 def test_in_place_export_ignores_symlink_swapped_in_during_fetch(
-    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out, secret = output_dir / "out", output_dir / "secret"
     out.write_bytes(b"mine")
@@ -233,7 +237,7 @@ def test_in_place_export_ignores_symlink_swapped_in_during_fetch(
     assert secret.read_bytes() == b"my secret"
 
 
-def test_export_writes_to_open_descriptors_and_pipes(fake: Served, output_dir: Path) -> None:
+def test_export_writes_to_open_descriptors_and_pipes(fake: FakeDaemon, output_dir: Path) -> None:
     with (output_dir / "log").open("wb", buffering=0) as log:
         log.write(b"before ")
         for name in (f"/dev/fd/{log.fileno()}", f"/proc/self/fd/{log.fileno()}"):
@@ -246,7 +250,7 @@ def test_export_writes_to_open_descriptors_and_pipes(fake: Served, output_dir: P
         assert pipe.read() == CONTENT
 
 
-def test_export_never_replaces_device_or_fifo(fake: Served, output_dir: Path) -> None:
+def test_export_never_replaces_device_or_fifo(fake: FakeDaemon, output_dir: Path) -> None:
     pipe = output_dir / "pipe"
     os.mkfifo(pipe)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
@@ -262,7 +266,7 @@ def test_export_never_replaces_device_or_fifo(fake: Served, output_dir: Path) ->
 
 @pytest.mark.parametrize("is_tree", [False, True])
 def test_stream_export_uses_temporary_file_when_store_is_full(
-    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch, is_tree: bool
+    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, is_tree: bool
 ) -> None:
     if is_tree:
         store_tree(fake, a=CONTENT)
@@ -283,12 +287,12 @@ def test_stream_export_uses_temporary_file_when_store_is_full(
     assert os.listdir(output_dir) == []
 
 
-def test_export_rejects_closed_descriptor(fake: Served) -> None:
+def test_export_rejects_closed_descriptor(fake: FakeDaemon) -> None:
     with pytest.raises(UsageError, match="not open"):
         export_to(fake, "/dev/fd/999")
 
 
-def test_batch_export_entries_fail_independently(fake: Served, output_dir: Path) -> None:
+def test_batch_export_entries_fail_independently(fake: FakeDaemon, output_dir: Path) -> None:
     cache = Cache(fake.home.path, start=False)
     reading, writing = os.pipe()
     tasks: list[tuple[str, str | Path]] = [
@@ -309,7 +313,7 @@ def test_batch_export_entries_fail_independently(fake: Served, output_dir: Path)
 
 
 def test_export_raises_not_permitted_when_target_is_unwritable(
-    fake: Served, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
     with pytest.raises(NotPermitted, match="permission denied"):

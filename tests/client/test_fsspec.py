@@ -14,7 +14,7 @@ from gossipcache.client.fsspec import CacheFileSystem
 from gossipcache.errors import Conflict, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster
-from tests.fakes.served import served
+from tests.fakes.served import run_fake_daemon
 
 
 @pytest.fixture(scope="module")
@@ -187,7 +187,7 @@ def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
 
 
 def test_listing_fails_when_schedulers_do_not_respond(tmp_path: Path) -> None:
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
         fake.node.tasks["data/a", ""] = b"content"
         fake.node.pending = ("c", "d")
         files = CacheFileSystem(str(fake.home.path), start=False)

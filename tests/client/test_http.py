@@ -18,7 +18,7 @@ from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TaskNotF
 from gossipcache.home.directory import Home
 from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
 from tests.fakes.forked import forked_child
-from tests.fakes.served import served
+from tests.fakes.served import run_fake_daemon
 
 JSON_RESPONSE = b'HTTP/1.1 200 \r\nContent-Length: 14\r\n\r\n{"status":"o"}'
 
@@ -121,7 +121,7 @@ def test_idle_connections_are_evicted_at_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 2)
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
         clients = [ControlClient(fake.home) for _ in range(5)]
         for _ in range(3):
             for client in clients:
@@ -134,12 +134,12 @@ def test_idle_connections_are_evicted_at_limit(
 def test_queued_call_gets_first_free_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 60.0)
-    with served(Home(tmp_path / "home")) as fake, ThreadPoolExecutor(1) as pool:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake, ThreadPoolExecutor(1) as pool:
         waiting: list[Future[dict[str, object]]] = []
 
         def parts() -> Iterator[bytes]:
             waiting.append(pool.submit(ControlClient(fake.home).call, "GET", "/health"))
-            fake.wait_settled()
+            fake.wait_until_idle()
             yield b"content"
 
         client = ControlClient(fake.home)
@@ -152,7 +152,7 @@ def test_call_raises_busy_when_all_slots_are_in_use(
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.01)
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:
             with pytest.raises(Busy, match="1 are already running"):
@@ -207,7 +207,7 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
         yield b"one"
         raise ValueError("no more")
 
-    with served(home):
+    with run_fake_daemon(home):
         client = ControlClient(home)
         with pytest.raises(ValueError, match="no more"):
             client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
@@ -215,7 +215,7 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
 
 
 def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path) -> None:
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
         fake.node.tasks["x", ""] = bytes(3_000_000)
         client = ControlClient(fake.home)
         with pytest.raises(TaskNotFound):
@@ -233,14 +233,14 @@ def test_client_reconnects_after_node_restart(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     client = ControlClient(home)
     for _ in range(2):
-        with served(home):
+        with run_fake_daemon(home):
             client.call("GET", "/health")
     with pytest.raises(NodeUnreachable, match="no node is running"):
         client.call("GET", "/health")
 
 
 def test_client_is_thread_safe(tmp_path: Path) -> None:
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
         cids = [f"task {number}" for number in range(200)]
         for cid in cids:
             fake.node.tasks[cid, ""] = b"data"
@@ -251,7 +251,7 @@ def test_client_is_thread_safe(tmp_path: Path) -> None:
 
 
 def test_aborted_client_rejects_further_calls(tmp_path: Path) -> None:
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
         client = ControlClient(fake.home)
         client.call("GET", "/health")
         client.abort()
@@ -270,7 +270,7 @@ def test_truncated_status_line_is_malformed(tmp_path: Path) -> None:
 
 
 def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -> None:
-    with served(Home(tmp_path / "home")) as fake, ExitStack() as children:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake, ExitStack() as children:
         fake.node.tasks["x", ""] = b"data"
         fake.node.hang = True
 
@@ -285,7 +285,7 @@ def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -
 
 
 def test_forked_child_opens_own_connections(tmp_path: Path) -> None:
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
         client = ControlClient(fake.home)
         client.call("GET", "/health")
         pid = os.fork()
@@ -311,11 +311,11 @@ def test_client_falls_back_to_system_node_when_user_runs_none(
         return "machine" if client.uses_system_node else "user"
 
     own = Home(tmp_path / "own", is_default=True)
-    with served(Home(tmp_path / "machine")) as fake:
+    with run_fake_daemon(Home(tmp_path / "machine")) as fake:
         monkeypatch.setattr("gossipcache.client.http.SYSTEM_SOCKET", fake.home.control_path)
         assert find_responder(own) == "machine"
         assert find_responder(Home(own.path)) == "none", "an explicit home has no fallback"
-        with served(own):
+        with run_fake_daemon(own):
             assert find_responder(own) == "user"
         assert find_responder(own) == "machine"
         with own.lock_node():

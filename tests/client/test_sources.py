@@ -20,12 +20,12 @@ from gossipcache.home.directory import Home
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.transfer.files.mtimes import pack_mtimes
-from tests.fakes.served import Served, served
+from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 
 @pytest.fixture
-def fake(tmp_path: Path) -> Iterator[Served]:
-    with served(Home(tmp_path / "home")) as running:
+def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with run_fake_daemon(Home(tmp_path / "home")) as running:
         yield running
 
 
@@ -74,7 +74,7 @@ def test_missing_file_and_broken_symlink_are_distinguished(tmp_path: Path) -> No
         ImportSource.from_path(str(tmp_path / "dangling"))
 
 
-def test_batch_import_handles_mixed_file_types(fake: Served, tmp_path: Path) -> None:
+def test_batch_import_handles_mixed_file_types(fake: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"mine")
     (tmp_path / "large").write_bytes(bytes(MAX_BATCHED_FILE_BYTES + 1))
     cache = Cache(fake.home.path)
@@ -96,7 +96,7 @@ def test_batch_import_handles_mixed_file_types(fake: Served, tmp_path: Path) -> 
     }
 
 
-def test_batch_import_opens_fifo_once(fake: Served, tmp_path: Path) -> None:
+def test_batch_import_opens_fifo_once(fake: FakeDaemon, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     writing = subprocess.Popen(["sh", "-c", f"echo content > {tmp_path}/pipe"])
     (imported,) = Cache(fake.home.path).import_files([(tmp_path / "pipe", "x")])
@@ -104,7 +104,7 @@ def test_batch_import_opens_fifo_once(fake: Served, tmp_path: Path) -> None:
     assert writing.wait() == 0
 
 
-def test_directory_import_skips_special_files(fake: Served, tmp_path: Path) -> None:
+def test_directory_import_skips_special_files(fake: FakeDaemon, tmp_path: Path) -> None:
     directory = tmp_path / "directory"
     directory.mkdir()
     (directory / "file").write_bytes(b"mine")
@@ -116,7 +116,7 @@ def test_directory_import_skips_special_files(fake: Served, tmp_path: Path) -> N
     assert fake.node.tasks["tree", ""].endswith(b"mine")
 
 
-def test_directory_name_may_be_invalid_utf8(fake: Served, tmp_path: Path) -> None:
+def test_directory_name_may_be_invalid_utf8(fake: FakeDaemon, tmp_path: Path) -> None:
     directory = tmp_path / os.fsdecode(b"M\xfcller")  # Latin-1
     directory.mkdir()
     Cache(fake.home.path).import_file(directory, "tree")
@@ -132,7 +132,7 @@ def test_unreadable_file_is_rejected(tmp_path: Path) -> None:
 
 
 def test_unlistable_directory_does_not_fail_rest_of_batch(
-    fake: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("closed", "open"):
         (tmp_path / name).mkdir()

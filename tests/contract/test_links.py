@@ -13,7 +13,7 @@ from gossipcache.net.interface import PieceChannel, RpcTransport
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.transfer import OpenTaskResponse, TaskRefused
 from tests.fakes.identities import node_id
-from tests.fakes.links import Switchboard
+from tests.fakes.links import FakeRpcNetwork
 from tests.net.harness import EchoRequest, EchoResponse, RpcNode, make_node, run_nodes
 
 
@@ -45,7 +45,7 @@ class NodePair:
 async def pair(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIterator[NodePair]:
     one, other = make_node(1), make_node(2)
     if request.param == "fake":
-        board = Switchboard(nursery)
+        board = FakeRpcNetwork(nursery)
         transport, other_transport = board.join(one.identity), board.join(other.identity)
         other_transport.register_handler(EchoRequest, other.handle_echo)
         yield NodePair(transport, other, other_transport, other_transport.me.remote)

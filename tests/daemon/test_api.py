@@ -43,33 +43,33 @@ from gossipcache.requests import (
 from gossipcache.system.concurrency import unwrap_single_error
 from tests.e2e.cluster import list_open_files
 from tests.fakes.node import FakeNode, FakeReader
-from tests.fakes.served import Served, served
+from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 FETCH = FetchRequest(TaskQuery("x"))
 
 
 @pytest.fixture
-def fake(tmp_path: Path) -> Iterator[Served]:
-    with served(Home(tmp_path / "home")) as running:
+def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with run_fake_daemon(Home(tmp_path / "home")) as running:
         yield running
 
 
 @pytest.fixture
-def client(fake: Served) -> ControlClient:
+def client(fake: FakeDaemon) -> ControlClient:
     return ControlClient(fake.home)
 
 
-def add_task(fake: Served, data: bytes, cid: str = "x", tag: str = "") -> None:
+def add_task(fake: FakeDaemon, data: bytes, cid: str = "x", tag: str = "") -> None:
     fake.node.tasks[cid, tag] = data
 
 
-def test_socket_is_accessible_only_to_owner(fake: Served) -> None:
+def test_socket_is_accessible_only_to_owner(fake: FakeDaemon) -> None:
     assert stat.S_IMODE(fake.home.control_path.stat().st_mode) == 0o600
     assert stat.S_IMODE(fake.home.path.stat().st_mode) == 0o700
 
 
 def test_unprivileged_user_cannot_call_admin_routes(
-    fake: Served, client: ControlClient, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.api._unprivileged_uid", lambda _request: 1000)
     for path in ("status", "members", "tasks", "cluster", "limits"):
@@ -87,13 +87,13 @@ def test_unprivileged_user_cannot_call_admin_routes(
 
 def test_socket_path_may_exceed_sun_path_limit(tmp_path: Path) -> None:
     home = Home(tmp_path / ("long" * 20) / ("er" * 40))
-    with served(home):
+    with run_fake_daemon(home):
         assert ControlClient(home).call("GET", "/health") == {"status": "ok"}
 
 
 @pytest.mark.parametrize("cid", ["x", "a/b?c#d", "../..", ".", "ünï 漢字", "%2F", "a b+c"])
 def test_cid_with_special_characters_round_trips(
-    fake: Served, client: ControlClient, cid: str
+    fake: FakeDaemon, client: ControlClient, cid: str
 ) -> None:
     add_task(fake, b"data", cid, "t/1")
     assert client.call("GET", task_path(cid), query={"tag": "t/1"})["cid"] == cid
@@ -115,7 +115,7 @@ def test_import_reports_progress_and_result(client: ControlClient, tmp_path: Pat
     assert [(event["phase"], event["done_bytes"]) for event in seen] == [("hash", 5)]
 
 
-def test_upload_streams_body(fake: Served, client: ControlClient) -> None:
+def test_upload_streams_body(fake: FakeDaemon, client: ControlClient) -> None:
     parts = (bytes([n]) * 100_000 for n in range(20))
     result = client.upload("/v1/tasks", query={"cid": "x", "pin": True}, parts=parts)
     assert result["size"] == 2_000_000
@@ -125,7 +125,7 @@ def test_upload_streams_body(fake: Served, client: ControlClient) -> None:
 
 @pytest.mark.parametrize("waits", [True, False], ids=["expect-continue", "immediate"])
 def test_upload_accepts_chunks_of_any_size(
-    fake: Served, waits: bool, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.httpd.body.BODY_FILL_TIMEOUT_S", 60.0)
     parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, BODY_BUFFER_BYTES + 1, 2, 3)]
@@ -148,7 +148,7 @@ def test_upload_accepts_chunks_of_any_size(
     connection.close()
 
 
-def test_interrupted_upload_cancels_import(fake: Served, client: ControlClient) -> None:
+def test_interrupted_upload_cancels_import(fake: FakeDaemon, client: ControlClient) -> None:
     def parts() -> Iterator[bytes]:
         yield b"first"
         fake.wait_for(fake.node.importing)
@@ -160,7 +160,7 @@ def test_interrupted_upload_cancels_import(fake: Served, client: ControlClient) 
     assert not fake.node.tasks
 
 
-def test_stream_content_returns_all_bytes(fake: Served, client: ControlClient) -> None:
+def test_stream_content_returns_all_bytes(fake: FakeDaemon, client: ControlClient) -> None:
     add_task(fake, bytes(range(256)) * 20)
     assert (
         b"".join(client.stream_content(task_path("x", "content"), query={}))
@@ -168,7 +168,9 @@ def test_stream_content_returns_all_bytes(fake: Served, client: ControlClient) -
     )
 
 
-def test_stream_content_raises_integrity_error_midway(fake: Served, client: ControlClient) -> None:
+def test_stream_content_raises_integrity_error_midway(
+    fake: FakeDaemon, client: ControlClient
+) -> None:
     add_task(fake, bytes(5000))
     fake.node.fail_after = 2000
     parts = iter(client.stream_content(task_path("x", "content"), query={}))
@@ -178,7 +180,7 @@ def test_stream_content_raises_integrity_error_midway(fake: Served, client: Cont
 
 
 def test_slow_reader_gets_intact_data_then_timeout(
-    fake: Served, client: ControlClient, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = bytes(range(256)) * 2**15
     monkeypatch.setattr("tests.fakes.node.CHUNK_BYTES", len(data))
@@ -195,7 +197,7 @@ def test_slow_reader_gets_intact_data_then_timeout(
     ("start", "stop"), [(0, 1), (0, 10), (995, 1005), (4990, 6000), (0, 5000), (5000, 5001)]
 )
 def test_range_request_matches_slice(
-    fake: Served, client: ControlClient, start: int, stop: int
+    fake: FakeDaemon, client: ControlClient, start: int, stop: int
 ) -> None:
     data = bytes(n % 251 for n in range(5000))
     add_task(fake, data)
@@ -205,7 +207,7 @@ def test_range_request_matches_slice(
     assert (status, body) == ((206, data[start:stop]) if start < 5000 else (416, b""))
 
 
-def get_content(fake: Served, headers: dict[str, str]) -> tuple[int, bytes]:
+def get_content(fake: FakeDaemon, headers: dict[str, str]) -> tuple[int, bytes]:
     connection = open_raw_connection(fake)
     connection.request("GET", "/v1/tasks/x/content", headers=headers)
     response = connection.getresponse()
@@ -214,7 +216,7 @@ def get_content(fake: Served, headers: dict[str, str]) -> tuple[int, bytes]:
     return found
 
 
-def test_conditional_requests_check_etag(fake: Served) -> None:
+def test_conditional_requests_check_etag(fake: FakeDaemon) -> None:
     add_task(fake, b"new content")
     etag = f'"{FakeReader(b"", None).digest}"'
     assert get_content(fake, {"Range": "bytes=4-", "If-Range": etag}) == (206, b"content")
@@ -235,7 +237,7 @@ def test_conditional_requests_check_etag(fake: Served) -> None:
     ],
 )
 def test_invalid_request_returns_error_status(
-    fake: Served, method: str, path: str, status: int
+    fake: FakeDaemon, method: str, path: str, status: int
 ) -> None:
     connection = open_raw_connection(fake)
     connection.request(method, path)
@@ -243,7 +245,7 @@ def test_invalid_request_returns_error_status(
     connection.close()
 
 
-def open_raw_connection(fake: Served) -> http.client.HTTPConnection:
+def open_raw_connection(fake: FakeDaemon) -> http.client.HTTPConnection:
     import socket
 
     connection = http.client.HTTPConnection("localhost", timeout=10)
@@ -252,7 +254,7 @@ def open_raw_connection(fake: Served) -> http.client.HTTPConnection:
     return connection
 
 
-def test_connection_is_reused_across_requests(fake: Served) -> None:
+def test_connection_is_reused_across_requests(fake: FakeDaemon) -> None:
     connection = open_raw_connection(fake)
     for _ in range(3):
         connection.request("GET", "/health")
@@ -264,7 +266,7 @@ def test_connection_is_reused_across_requests(fake: Served) -> None:
     connection.close()
 
 
-def test_server_survives_malformed_requests(fake: Served, client: ControlClient) -> None:
+def test_server_survives_malformed_requests(fake: FakeDaemon, client: ControlClient) -> None:
     connection = open_raw_connection(fake)
     connection.sock.sendall(b"\x00\xff garbage\r\n\r\n")
     assert connection.sock.recv(100).startswith(b"HTTP/1.1 400")
@@ -283,7 +285,7 @@ def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
         client.run("/v1/tasks", body={"cid": "x"})
 
 
-def test_request_fields_round_trip(fake: Served, client: ControlClient) -> None:
+def test_request_fields_round_trip(fake: FakeDaemon, client: ControlClient) -> None:
     add_task(fake, b"data")
     fetched = FetchRequest(TaskQuery("x", digest="blake3:00"), link=True, umask=0o022)
     client.fetch(fetched._replace(timeout_s=0.0))
@@ -320,10 +322,10 @@ def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
 
 
 def test_recovery_validates_key_and_accepts_names_with_spaces(
-    fake: Served, client: ControlClient
+    fake: FakeDaemon, client: ControlClient
 ) -> None:
     client.call("POST", "/v1/recovery", body={"root_key": "0a" * 32, "without": ["build 7", "b"]})
-    assert fake.node.decided == [(b"\n" * 32, ("build 7", "b"))]
+    assert fake.node.admin_calls == [(b"\n" * 32, ("build 7", "b"))]
     for key in ("0a", "no hex"):
         with pytest.raises(UsageError, match="root_key"):
             client.call("POST", "/v1/recovery", body={"root_key": key})
@@ -337,7 +339,7 @@ def generate_batch(
 
 
 def test_batch_import_pairs_content_with_requests_and_enforces_limits(
-    fake: Served, client: ControlClient
+    fake: FakeDaemon, client: ControlClient
 ) -> None:
     ended = list(client.run_batch("/v1/imports", generate_batch([3] * 250, {"pin": True})))
     assert [line["result"]["cid"] for line, _ in ended] == [f"x{number}" for number in range(250)]
@@ -347,7 +349,7 @@ def test_batch_import_pairs_content_with_requests_and_enforces_limits(
             list(client.run_batch("/v1/imports", generate_batch(sizes, {})))
 
 
-def test_limits_can_be_read_changed_and_reset(fake: Served, client: ControlClient) -> None:
+def test_limits_can_be_read_changed_and_reset(fake: FakeDaemon, client: ControlClient) -> None:
     assert client.call("GET", "/v1/limits")["upload_rate"] == 10 * 2**20
     body = {"upload_rate": "100MiB/s", "download_rate": "none", "max_uploads": 8}
     client.call("PUT", "/v1/limits", body=body)
@@ -367,15 +369,15 @@ def test_invalid_rate_is_rejected(client: ControlClient, rate: object) -> None:
         client.call("PUT", "/v1/limits", body={"upload_rate": rate})
 
 
-def test_metrics_use_prometheus_text_format(fake: Served) -> None:
-    fake.on_loop(lambda: fake.node.metrics.count("pieces_rejected", 3))
+def test_metrics_use_prometheus_text_format(fake: FakeDaemon) -> None:
+    fake.run_on_loop(lambda: fake.node.metrics.count("pieces_rejected", 3))
     connection = open_raw_connection(fake)
     connection.request("GET", "/metrics")
     assert b"gossipcache_pieces_rejected_total 3.0\n" in connection.getresponse().read()
     connection.close()
 
 
-def test_client_disconnect_cancels_command(fake: Served, client: ControlClient) -> None:
+def test_client_disconnect_cancels_command(fake: FakeDaemon, client: ControlClient) -> None:
     add_task(fake, b"data")
     fake.node.hang = True
     reply: list[dict[str, object]] = []
@@ -389,7 +391,7 @@ def test_client_disconnect_cancels_command(fake: Served, client: ControlClient) 
     fake.wait_for(fake.node.cancelled)
 
 
-def test_abort_cancels_running_call(fake: Served, client: ControlClient) -> None:
+def test_abort_cancels_running_call(fake: FakeDaemon, client: ControlClient) -> None:
     add_task(fake, b"data")
     fake.node.hang = True
     with pytest.raises(NodeUnreachable):
@@ -445,7 +447,7 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
 
 
 def test_passed_descriptor_is_closed_before_response(
-    fake: Served, client: ControlClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, client: ControlClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An open descriptor would make a following `umount` fail."""
 
@@ -464,14 +466,16 @@ def test_passed_descriptor_is_closed_before_response(
         assert list_open_files(os.getpid()).count(str(path)) == 1
 
 
-def test_stop_request_shuts_down_node(fake: Served, client: ControlClient) -> None:
+def test_stop_request_shuts_down_node(fake: FakeDaemon, client: ControlClient) -> None:
     assert client.call("POST", "/v1/stop") == {"stopping": True}
     assert fake.stopped.wait(10)
     with pytest.raises(NodeUnreachable, match="no node is running"):
         client.call("GET", "/health")
 
 
-def test_stop_if_idle_is_refused_while_node_is_busy(fake: Served, client: ControlClient) -> None:
+def test_stop_if_idle_is_refused_while_node_is_busy(
+    fake: FakeDaemon, client: ControlClient
+) -> None:
     def parts() -> Iterator[bytes]:
         response = ControlClient(fake.home).call("POST", "/v1/stop", body={"if_idle": True})
         assert response == {"stopping": False}
@@ -559,6 +563,6 @@ async def test_wait_idle_allows_extra_time_for_first_request(
     assert trio.current_time() - start == pytest.approx(FIRST_REQUEST_WAIT_S)
 
 
-def test_batch_import_forwards_if_digest(fake: Served, client: ControlClient) -> None:
+def test_batch_import_forwards_if_digest(fake: FakeDaemon, client: ControlClient) -> None:
     list(client.run_batch("/v1/imports", generate_batch([3, 3], {"if_digest": "none"})))
     assert [getattr(one, "if_digest", None) for one in fake.node.requests] == ["none", "none"]

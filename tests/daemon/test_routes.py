@@ -13,7 +13,7 @@ from gossipcache.daemon.api import ROUTES, ApiRoute
 from gossipcache.daemon.params import MembersParams, parse_seconds
 from gossipcache.errors import NotPermitted
 from gossipcache.home.directory import Home
-from tests.fakes.served import served
+from tests.fakes.served import run_fake_daemon
 
 USER_ROUTES = {
     "GET /health",
@@ -51,7 +51,7 @@ USER_ROUTES = {
 @pytest.fixture
 def client(tmp_path: Path) -> Iterator[ControlClient]:
     home = Home(tmp_path / "home")
-    with served(home):
+    with run_fake_daemon(home):
         yield ControlClient(home)
 
 

@@ -31,7 +31,7 @@ class PieceArrived:
 
 
 @dataclass
-class Wire:
+class LinkFaults:
     """Faults to inject into a node's outgoing traffic. `tamper` transforms each piece."""
 
     piece_s: float = 0.0
@@ -40,7 +40,7 @@ class Wire:
     frozen: bool = False
 
 
-def peer_of(node: NodeId) -> Peer:
+def make_channel_peer(node: NodeId) -> Peer:
     """Return the `Peer` that represents `node` to the other end of a channel."""
     return Peer(node, bytes(32), frozenset(("peer",)), 1, Address("127.0.0.1", 1))
 
@@ -51,7 +51,7 @@ class FakeChannel:
     def __init__(
         self,
         peer: Peer,
-        wire: Wire,
+        wire: LinkFaults,
         outgoing: trio.MemorySendChannel[Item],
         incoming: trio.MemoryReceiveChannel[Item],
     ) -> None:
@@ -152,12 +152,12 @@ class FakeChannel:
 
 
 def channel_pair(
-    child: NodeId, parent: NodeId, wire: Wire | None = None
+    child: NodeId, parent: NodeId, wire: LinkFaults | None = None
 ) -> tuple[FakeChannel, FakeChannel]:
     """Return the child's and the parent's end of a new channel. `wire` applies to the parent."""
     up_send, up_receive = trio.open_memory_channel[Item](math.inf)
     down_send, down_receive = trio.open_memory_channel[Item](1)
     return (
-        FakeChannel(peer_of(parent), Wire(), up_send, down_receive),
-        FakeChannel(peer_of(child), wire or Wire(), down_send, up_receive),
+        FakeChannel(make_channel_peer(parent), LinkFaults(), up_send, down_receive),
+        FakeChannel(make_channel_peer(child), wire or LinkFaults(), down_send, up_receive),
     )

@@ -30,14 +30,14 @@ from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.interface import ChannelHandler, MessageHandler, Peer
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.signing import Identity
-from tests.fakes.channels import FakeChannel, Wire, channel_pair
+from tests.fakes.channels import FakeChannel, LinkFaults, channel_pair
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R", bound=Message)
 LATENCY_S = 0.001
 
 
-class Switchboard:
+class FakeRpcNetwork:
     """A set of nodes that can reach each other. Piece channel handlers run in `nursery`."""
 
     def __init__(self, nursery: trio.Nursery | None = None) -> None:
@@ -48,24 +48,24 @@ class Switchboard:
         """The target of every attempt to open a piece channel."""
         self.channels: list[tuple[FakeChannel, FakeChannel]] = []
         """Both ends of every piece channel."""
-        self._nodes: dict[Address, FakeLinks] = {}
+        self._nodes: dict[Address, FakeTransport] = {}
         self._addresses: dict[NodeId, Address] = {}
         self._refusing: set[NodeId] = set()
         self._silent: set[NodeId] = set()
 
-    def join(self, identity: Identity, roles: frozenset[str] = frozenset()) -> FakeLinks:
+    def join(self, identity: Identity, roles: frozenset[str] = frozenset()) -> FakeTransport:
         """Add a node and return its transport. Joining again simulates a restart."""
         address = Address("127.0.0.1", len(self._addresses) + 1)
         address = self._addresses.setdefault(identity.node_id, address)
-        links = FakeLinks(self, identity, address, roles)
+        links = FakeTransport(self, identity, address, roles)
         self.connect(links)
         return links
 
-    def connect(self, links: FakeLinks) -> None:
+    def connect(self, links: FakeTransport) -> None:
         """Start accepting connections at the transport's address."""
         self._nodes[links.me.remote] = links
 
-    def disconnect(self, links: FakeLinks) -> None:
+    def disconnect(self, links: FakeTransport) -> None:
         """Stop accepting connections at the transport's address."""
         del self._nodes[links.me.remote]
 
@@ -87,7 +87,7 @@ class Switchboard:
         """Return the address of `node`, or None if it has not joined."""
         return self._addresses.get(node)
 
-    async def dial(self, caller: Peer, address: Address | None) -> FakeLinks:
+    async def dial(self, caller: Peer, address: Address | None) -> FakeTransport:
         """Return the transport listening at `address`, or raise `NodeUnreachable`."""
         await trio.sleep(LATENCY_S)
         target = None if address is None else self._nodes.get(address)
@@ -102,7 +102,7 @@ class Switchboard:
         return bool({one.node_id, other.node_id} & self._refusing)
 
 
-class FakeLinks:
+class FakeTransport:
     """An in-memory `RpcTransport`.
 
     As in the real one, `resolve` looks up a node's address and `on_refused` is called when a
@@ -111,7 +111,7 @@ class FakeLinks:
 
     def __init__(
         self,
-        board: Switchboard,
+        board: FakeRpcNetwork,
         identity: Identity,
         address: Address,
         roles: frozenset[str] = frozenset(),
@@ -121,7 +121,7 @@ class FakeLinks:
         self.me = Peer(identity.node_id, identity.public_key, roles, 1, address)
         self.handlers: dict[type[Message], Callable[[Peer, Any], Awaitable[Message | None]]] = {}
         """Tests can replace these to simulate a malicious node."""
-        self.wire = Wire()
+        self.wire = LinkFaults()
         """The faults injected into the pieces that this node sends."""
         self._board = board
         self._resolve, self._on_refused = resolve or board.address_of, on_refused
@@ -168,7 +168,7 @@ class FakeLinks:
         self._board.nursery.start_soon(target._serve_channel, parent)
         return child
 
-    async def _connect(self, node: NodeId) -> FakeLinks:
+    async def _connect(self, node: NodeId) -> FakeTransport:
         try:
             target = await self._board.dial(self.me, self._resolve(node))
         except NodeUnreachable:
@@ -178,14 +178,14 @@ class FakeLinks:
             raise NodeUnreachable("a different node is listening at this address")
         return target
 
-    async def _request(self, target: FakeLinks, message: Message, response_type: type[R]) -> R:
+    async def _request(self, target: FakeTransport, message: Message, response_type: type[R]) -> R:
         response = await self._send(target, message)
         assert response is not None
         if not isinstance(response, response_type):
             raise ProtocolError(f"unexpected response type: {type(response).__name__}")
         return _round_trip(response)
 
-    async def _send(self, target: FakeLinks, message: Message) -> Message | None:
+    async def _send(self, target: FakeTransport, message: Message) -> Message | None:
         self._board.sent.append((self.me.node_id, target.me.node_id, message))
         handler = target.handlers.get(type(message))
         if handler is None:

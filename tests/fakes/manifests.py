@@ -24,12 +24,12 @@ PIECE = 1000
 TASK = derive_task_id("a cid", "")
 
 
-def content_of(size: int, seed: int = 0) -> bytes:
+def random_content(size: int, seed: int = 0) -> bytes:
     """Return `size` pseudorandom bytes, determined by `seed`."""
     return random.Random(seed).randbytes(size)
 
 
-def tree_of(content: bytes, piece_size: int = PIECE) -> DigestTree:
+def build_digest_tree(content: bytes, piece_size: int = PIECE) -> DigestTree:
     return DigestTree(
         b"".join(
             piece_digest(content[at : at + piece_size]) for at in range(0, len(content), piece_size)
@@ -37,7 +37,7 @@ def tree_of(content: bytes, piece_size: int = PIECE) -> DigestTree:
     )
 
 
-def manifest_named(
+def make_signed_manifest(
     cid: str = "a cid",
     *,
     pieces: int = 8,
@@ -62,18 +62,18 @@ def manifest_named(
 
 
 def manifest_for(content: bytes, **options: Any) -> SignedManifest:
-    """Sign a manifest that matches `content`. `options` are passed to `manifest_named`."""
+    """Sign a manifest that matches `content`. `options` are passed to `make_signed_manifest`."""
     actual: dict[str, Any] = {
         "size": len(content),
-        "root": tree_of(content).root,
+        "root": build_digest_tree(content).root,
         "digest": f"blake3:{piece_digest(content).hex()}",
     }
-    return manifest_named(**(actual | options))
+    return make_signed_manifest(**(actual | options))
 
 
-def manifest_of(ingested: IngestResult, **options: Any) -> SignedManifest:
-    """Sign a manifest for ingested content. `options` are passed to `manifest_named`."""
-    return manifest_named(
+def manifest_for_ingest(ingested: IngestResult, **options: Any) -> SignedManifest:
+    """Sign a manifest for ingested content. `options` are passed to `make_signed_manifest`."""
+    return make_signed_manifest(
         kind="tree" if ingested.listing_digest else "file",
         size=ingested.size,
         listing_size=ingested.listing_size,
@@ -84,6 +84,6 @@ def manifest_of(ingested: IngestResult, **options: Any) -> SignedManifest:
     )
 
 
-def tombstone_of(manifest: SignedManifest, deleted_at: int = 0) -> SignedTombstone:
+def make_signed_tombstone(manifest: SignedManifest, deleted_at: int = 0) -> SignedTombstone:
     """Sign a tombstone for `manifest` as the default publisher."""
     return sign_tombstone(manifest, PUBLISHER, policy_number=0, deleted_at=deleted_at)

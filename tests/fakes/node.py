@@ -148,7 +148,7 @@ class FakeNode(Node):
         self.cluster_view = ClusterInfo("63" * 8, 1, "publisher", "on", "open", True, (), (), ())
         slow = TaskLimits("00" * 32, "big", "", 2**20, None)
         self.limits_view = LimitsInfo(10 * 2**20, None, None, None, 64, 2, 1, (slow,))
-        self.decided: list[object] = []
+        self.admin_calls: list[object] = []
         self.hanging = trio.Event()
         self.cancelled = trio.Event()
         self.read_ended = trio.Event()
@@ -157,13 +157,13 @@ class FakeNode(Node):
         """The kind reported for every task."""
         self.listing_size = 0
         self.pending: tuple[str, ...] = ()
-        self.sole: list[str] = []
+        self.unreplicated_cids: list[str] = []
         """The cids of tasks that have no other copy and cannot be replicated."""
-        self.holder_answers = True
-        self.reached: tuple[Reachability, ...] = ()
+        self.is_holder_responsive = True
+        self.reachability: tuple[Reachability, ...] = ()
         self.known_problems: tuple[JoinFailure, ...] = ()
         self.skews_s: tuple[float, ...] | None = ()
-        self.bad: dict[str, tuple[int, ...]] = {}
+        self.corrupt_pieces: dict[str, tuple[int, ...]] = {}
         self.unchecked: tuple[UncheckedTask, ...] = ()
         self.parts_received = 0
 
@@ -246,7 +246,7 @@ class FakeNode(Node):
         return StatResult(
             task.cid, task.tag, derive_task_id(task.cid, task.tag).hex(), len(data),
             "blake3:" + "0" * 64, 1, 4096, 1, self.kind, NODE_ID, NODE_ID, (),
-            (HolderStatus(NODE_ID, "fake", "127.0.0.1:1", 1, True, self.holder_answers),),
+            (HolderStatus(NODE_ID, "fake", "127.0.0.1:1", 1, True, self.is_holder_responsive),),
             LocalCopy(True, True, False), None, ("only one holder",),
         )  # fmt: skip
 
@@ -338,13 +338,13 @@ class FakeNode(Node):
         )  # fmt: skip
 
     async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
-        if self.sole:
+        if self.unreplicated_cids:
             raise NoSpace("other nodes cannot take 'x'")
         return DrainResult(len(self.tasks), 1, 2048)
 
     async def find_unreplicated(self) -> UnreplicatedTasks:
         return UnreplicatedTasks(
-            tuple(UnreplicatedTask(cid, "v1", 1) for cid in self.sole), len(self.tasks)
+            tuple(UnreplicatedTask(cid, "v1", 1) for cid in self.unreplicated_cids), len(self.tasks)
         )
 
     async def list_cluster(
@@ -374,8 +374,12 @@ class FakeNode(Node):
         return GcResult(("00",), 10, 1, dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:
-        corrupt = (CorruptTask(cid, "v1", "00", bad, False) for cid, bad in self.bad.items())
-        return VerifyResult(len(self.tasks), self.bad, {}, tuple(corrupt), self.unchecked)
+        corrupt = (
+            CorruptTask(cid, "v1", "00", bad, False) for cid, bad in self.corrupt_pieces.items()
+        )
+        return VerifyResult(
+            len(self.tasks), self.corrupt_pieces, {}, tuple(corrupt), self.unchecked
+        )
 
     def members(self) -> tuple[MemberInfo, ...]:
         return (MemberInfo(NODE_ID, "fake", "127.0.0.1:1", "alive", ("peer",), 7),)
@@ -389,7 +393,7 @@ class FakeNode(Node):
         return self.members()
 
     async def check_reachability(self) -> tuple[Reachability, ...]:
-        return self.reached
+        return self.reachability
 
     async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
         if self.skews_s is None:
@@ -416,21 +420,21 @@ class FakeNode(Node):
         encryption: Literal["on", "off"] | None = None,
         admission: Literal["open", "closed"] | None = None,
     ) -> ClusterInfo:
-        self.decided.append((write, encryption, admission))
+        self.admin_calls.append((write, encryption, admission))
         return self.cluster_view
 
     async def invite(
         self, role: str | None, ttl_s: float | None, addresses: Sequence[Address] = ()
     ) -> InviteInfo:
-        self.decided.append((role, ttl_s, *addresses))
+        self.admin_calls.append((role, ttl_s, *addresses))
         return InviteInfo("gc1-code", "00" * 5, role or "auto", None)
 
     async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterInfo:
-        self.decided.append((name, with_nodes))
+        self.admin_calls.append((name, with_nodes))
         return self.cluster_view
 
     async def recover(self, root_seed: bytes, without: Sequence[str]) -> KeyRotationProgress:
-        self.decided.append((root_seed, tuple(without)))
+        self.admin_calls.append((root_seed, tuple(without)))
         return KeyRotationProgress(2, 2)
 
     def ring(self, task: TaskQuery | None) -> RingResult:

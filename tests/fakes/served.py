@@ -15,8 +15,8 @@ from gossipcache.home.directory import Home, RunningNode
 from tests.fakes.node import FakeNode
 
 
-class Served:
-    """A running control server and its fake node. Use `on_loop` to call into its event loop."""
+class FakeDaemon:
+    """A running control server and its fake node. Use `run_on_loop` to call into its event loop."""
 
     def __init__(self, home: Home) -> None:
         self.home = home
@@ -39,7 +39,7 @@ class Served:
                 self._ready.set()
         self.stopped.set()
 
-    def on_loop(self, call: Callable[[], object]) -> None:
+    def run_on_loop(self, call: Callable[[], object]) -> None:
         assert self._token is not None
         trio.from_thread.run_sync(call, trio_token=self._token)
 
@@ -53,7 +53,7 @@ class Served:
 
         trio.from_thread.run(wait, trio_token=self._token)
 
-    def wait_settled(self) -> None:
+    def wait_until_idle(self) -> None:
         """Block the calling thread until all of the server's tasks are blocked."""
         assert self._token is not None
         trio.from_thread.run(trio.testing.wait_all_tasks_blocked, 0.01, trio_token=self._token)
@@ -66,14 +66,14 @@ class Served:
 
     def stop(self) -> None:
         if not self.stopped.is_set():
-            self.on_loop(self._scope.cancel)
+            self.run_on_loop(self._scope.cancel)
 
 
 @contextmanager
-def served(home: Home, http: TcpEndpoint | None = None) -> Iterator[Served]:
+def run_fake_daemon(home: Home, http: TcpEndpoint | None = None) -> Iterator[FakeDaemon]:
     """Serve a fake node from `home` for the duration of the block."""
     home.prepare()
-    fake = Served(home)
+    fake = FakeDaemon(home)
     thread = fake.start(http)
     try:
         yield fake

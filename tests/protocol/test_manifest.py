@@ -9,7 +9,7 @@ import pytest
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import ProtocolError
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES, MAX_PIECES, verify_manifest
-from tests.fakes.manifests import manifest_named
+from tests.fakes.manifests import make_signed_manifest
 
 TREE = {"kind": "tree", "digest": f"tree:{'0' * 64}", "piece_size": 2**20}
 
@@ -30,7 +30,7 @@ def test_verify_manifest_enforces_size_limits(
     fields: dict[str, Any], over_limit: dict[str, Any]
 ) -> None:
     """Without these limits, a manifest with millions of pieces could stall every node."""
-    largest, larger = manifest_named(**fields), manifest_named(**fields | over_limit)
+    largest, larger = make_signed_manifest(**fields), make_signed_manifest(**fields | over_limit)
     assert verify_manifest(largest.signed, LOOPBACK_CLUSTER.cluster_id).manifest == largest.manifest
     with pytest.raises(ProtocolError):
         verify_manifest(larger.signed, LOOPBACK_CLUSTER.cluster_id)

@@ -28,7 +28,7 @@ from gossipcache.schedule.swarm_state import ClusterState, RecordView
 from gossipcache.system.metrics import Metrics
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity
-from tests.fakes.links import Switchboard
+from tests.fakes.links import FakeRpcNetwork
 
 
 @dataclass(frozen=True)
@@ -119,7 +119,7 @@ class SchedulerCluster:
     """Scheduler clients and servers that share a fake network, ring and membership view."""
 
     def __init__(self) -> None:
-        self.board = Switchboard()
+        self.board = FakeRpcNetwork()
         self.ring = FixedRing()
         self.dead: set[NodeId] = set()
         self.records: dict[NodeId, dict[TaskId, FakeRecord]] = {}

@@ -33,12 +33,12 @@ from gossipcache.schedule.announcer import (
     SendToReplica,
 )
 from tests.fakes.identities import identity
-from tests.fakes.manifests import manifest_named, tombstone_of
+from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
 from tests.schedule.fixtures import make_entry
 
 REPLICA_1, REPLICA_2, REPLICA_3 = (identity(number).node_id for number in (101, 102, 103))
-TASK = manifest_named("a")
-OTHER_TASK = manifest_named("b")
+TASK = make_signed_manifest("a")
+OTHER_TASK = make_signed_manifest("b")
 
 
 class AnnouncerHarness:
@@ -135,7 +135,7 @@ def test_many_tasks_are_split_into_sequential_batches() -> None:
     holder = AnnouncerHarness()
     holder.default_replicas = (REPLICA_1,)
     for number in range(2000):
-        holder.announcer.announce(make_entry(manifest_named(f"task {number}", pieces=1)), 0.0)
+        holder.announcer.announce(make_entry(make_signed_manifest(f"task {number}", pieces=1)), 0.0)
     first = holder.poll()
     assert len(first) == 1
     holder.acknowledge(get_single_batch(first))
@@ -145,7 +145,7 @@ def test_many_tasks_are_split_into_sequential_batches() -> None:
 
 
 def test_progress_is_coalesced_and_completion_is_immediate(holder: AnnouncerHarness) -> None:
-    partial = manifest_named("partial")
+    partial = make_signed_manifest("partial")
     holder.announcer.announce(make_entry(partial, 0), holder.now)
     holder.advance(0.0)
     for pieces in range(1, 6):
@@ -221,7 +221,7 @@ def test_ring_change_sweep_covers_more_than_one_batch() -> None:
     holder = AnnouncerHarness()
     holder.default_replicas = (REPLICA_1,)
     entries = [
-        make_entry(manifest_named(f"task {number}", pieces=1))
+        make_entry(make_signed_manifest(f"task {number}", pieces=1))
         for number in range(SWEEP_BATCH_SIZE + 1)
     ]
     for held in entries:
@@ -239,7 +239,7 @@ def test_ring_change_sweep_covers_more_than_one_batch() -> None:
 def test_repeated_ring_changes_do_not_starve_tasks() -> None:
     holder = AnnouncerHarness()
     for number in range(2 * SWEEP_BATCH_SIZE):
-        holder.announcer.announce(make_entry(manifest_named(f"task {number}", pieces=1)), 0.0)
+        holder.announcer.announce(make_entry(make_signed_manifest(f"task {number}", pieces=1)), 0.0)
     holder.advance(0.0)
     holder.default_replicas = (REPLICA_3,)
     announced: set[bytes] = set()
@@ -341,7 +341,7 @@ def test_task_is_confirmed_after_record_is_restored(holder: AnnouncerHarness) ->
 def test_deletion_proof_drops_task_without_withdrawal(holder: AnnouncerHarness) -> None:
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     sent = get_single_batch(holder.poll())
-    tombstone = tombstone_of(OTHER_TASK)
+    tombstone = make_signed_tombstone(OTHER_TASK)
     proof = DeletionProof(
         task_id=OTHER_TASK.task_id, tombstone=tombstone.signed, manifest=OTHER_TASK.signed
     )
@@ -353,7 +353,7 @@ def test_deletion_proof_drops_task_without_withdrawal(holder: AnnouncerHarness) 
 def test_deletion_proof_for_task_outside_batch_is_ignored(holder: AnnouncerHarness) -> None:
     holder.replicas[OTHER_TASK.task_id] = (REPLICA_2,)
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
-    third = manifest_named("c")
+    third = make_signed_manifest("c")
     holder.announcer.announce(make_entry(third), holder.now)
     sent = get_single_batch(holder.poll())
     empty = Signed(b"", bytes(32), bytes(64))

@@ -27,10 +27,10 @@ from gossipcache.schedule.client import (
     SchedulerClient,
 )
 from tests.fakes.identities import identity
-from tests.fakes.manifests import manifest_named, tombstone_of
+from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
 from tests.schedule.fixtures import FakeRecord, SchedulerCluster
 
-TASK = manifest_named("a")
+TASK = make_signed_manifest("a")
 REPLICA_1, REPLICA_2, REPLICA_3, SEED, CHILD = (
     identity(number).node_id for number in (101, 102, 103, 2, 3)
 )
@@ -89,7 +89,7 @@ async def test_unreachable_replicas_do_not_block_flush_or_lookup(
     scenario = await start_scenario(nursery)
     scenario.cluster.kill(101)
     scenario.cluster.board.silence(REPLICA_2)
-    other = manifest_named("b")
+    other = make_signed_manifest("b")
     scenario.seed.announce(other.task_id, other.hash, 8, 8)
     await scenario.seed.flush(other.task_id, 6.0)
     started_at = trio.current_time()
@@ -137,7 +137,7 @@ async def test_flush_waits_until_replica_recovers(
     scenario = await start_scenario(nursery)
     for number in (101, 102, 103):
         scenario.cluster.kill(number)
-    other = manifest_named("b")
+    other = make_signed_manifest("b")
     scenario.cluster.publish(other)
     scenario.seed.announce(other.task_id, other.hash, 8, 8)
     nursery.start_soon(scenario.seed.flush, other.task_id, 10.0)
@@ -155,9 +155,9 @@ async def test_flush_and_lookup_raise_when_all_replicas_are_down(
         scenario.cluster.kill(number)
     with pytest.raises(NodeUnreachable):
         await scenario.child.find_holders(TASK.task_id, 5.0)
-    scenario.seed.announce(manifest_named("b").task_id, bytes(32), 8, 8)
+    scenario.seed.announce(make_signed_manifest("b").task_id, bytes(32), 8, 8)
     with pytest.raises(TimedOut):
-        await scenario.seed.flush(manifest_named("b").task_id, 5.0)
+        await scenario.seed.flush(make_signed_manifest("b").task_id, 5.0)
 
 
 async def test_flush_does_not_wait_for_hung_replica(
@@ -165,7 +165,7 @@ async def test_flush_does_not_wait_for_hung_replica(
 ) -> None:
     scenario = await start_scenario(nursery)
     scenario.cluster.board.silence(REPLICA_2)
-    other = manifest_named("b")
+    other = make_signed_manifest("b")
     scenario.cluster.publish(other)
     scenario.seed.announce(other.task_id, other.hash, 8, 8)
     with trio.fail_after(0.5):
@@ -177,7 +177,7 @@ async def test_holder_of_replaced_task_loses_confirmation(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.cluster.publish(manifest_named("a", generation=2))
+    scenario.cluster.publish(make_signed_manifest("a", generation=2))
     for scheduler in scenario.cluster.schedulers.values():
         scheduler.on_generation_ended(TASK.task_id)
     await trio.sleep(10)
@@ -253,7 +253,9 @@ async def test_returning_holder_drops_deleted_task(
     scenario = await start_scenario(nursery)
     scenario.cluster.kill(2)
     for replica, scheduler in scenario.cluster.schedulers.items():
-        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
+            tombstone=make_signed_tombstone(TASK)
+        )
         scheduler.on_generation_ended(TASK.task_id)
     await trio.sleep(60)
     scenario.cluster.board.revive(SEED)
@@ -273,7 +275,7 @@ async def test_missing_record_is_restored_by_holder(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    lost = manifest_named("lost")
+    lost = make_signed_manifest("lost")
     scenario.seed.announce(lost.task_id, lost.hash, 8, 8)
     await scenario.seed.flush(lost.task_id, 5.0)
     await trio.sleep(0.1)
@@ -290,7 +292,7 @@ async def test_concurrent_sessions_are_independent(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    other = manifest_named("b")
+    other = make_signed_manifest("b")
     scenario.cluster.publish(other)
     async with (
         scenario.child.open_session(TASK, ()) as swarm,
@@ -435,7 +437,7 @@ async def test_deletion_ends_session_and_drops_pieces(
         await swarm.next_parents()
         for replica, scheduler in scenario.cluster.schedulers.items():
             scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
-                tombstone=tombstone_of(TASK)
+                tombstone=make_signed_tombstone(TASK)
             )
             scheduler.on_generation_ended(TASK.task_id)
         with trio.fail_after(1.0), pytest.raises(TaskNotFound, match="was deleted"):
@@ -452,7 +454,9 @@ async def test_session_reports_deletion_when_removing_pieces_fails(
     scenario = await start_scenario(nursery)
     monkeypatch.setattr(scenario.child, "_on_deleted", fail)
     for replica in scenario.cluster.schedulers:
-        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
+            tombstone=make_signed_tombstone(TASK)
+        )
     with pytest.raises(TaskNotFound, match="was deleted"):
         async with scenario.child.open_session(TASK, ()) as swarm:
             await swarm.next_parents()
@@ -462,11 +466,13 @@ async def test_session_ignores_deletion_of_older_generation(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    newer = manifest_named("a", generation=2)
+    newer = make_signed_manifest("a", generation=2)
     scenario.cluster.publish(newer)
     scenario.seed.announce(newer.task_id, newer.hash, 8, 8)
     await scenario.seed.flush(newer.task_id, 5.0)
-    scenario.cluster.records[REPLICA_1][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+    scenario.cluster.records[REPLICA_1][TASK.task_id] = FakeRecord(
+        tombstone=make_signed_tombstone(TASK)
+    )
     async with scenario.child.open_session(newer, ()) as swarm:
         with trio.fail_after(5.0):
             assert await swarm.next_parents() == (SEED,)

@@ -57,11 +57,11 @@ from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S
 from gossipcache.schedule.zone_stripes import RELAY_STALL_TIMEOUT_S
 from tests.fakes.identities import identity
-from tests.fakes.manifests import PUBLISHER, manifest_named, tombstone_of
+from tests.fakes.manifests import PUBLISHER, make_signed_manifest, make_signed_tombstone
 from tests.schedule.fixtures import FakeRecord, SchedulerHarness, make_entry
 
-TASK = manifest_named("a")
-LARGE_TASK = manifest_named("large", pieces=64)
+TASK = make_signed_manifest("a")
+LARGE_TASK = make_signed_manifest("large", pieces=64)
 SEED, OTHER_SEED = identity(2), identity(3)
 CHILDREN = [identity(10 + number) for number in range(8)]
 
@@ -147,7 +147,7 @@ class TestAnnouncements:
         assert list_holders(replica) == []
 
     def test_entry_for_other_manifest_is_rejected(self, replica: SchedulerHarness) -> None:
-        other = manifest_named("a", pieces=5)
+        other = make_signed_manifest("a", pieces=5)
         response = replica.announce(identity(3), make_entry(other))
         assert response.mismatched == (TASK.task_id,)
         assert list_holders(replica) == [(SEED.node_id, 8)]
@@ -176,25 +176,25 @@ class TestAnnouncements:
     def test_register_accepts_unknown_manifest_with_other_piece_count(
         self, replica: SchedulerHarness
     ) -> None:
-        later = manifest_named("a", pieces=5)
+        later = make_signed_manifest("a", pieces=5)
         assert replica.register(identity(3), later).status == "assigned"
 
     def test_entry_without_record_is_accepted_and_flagged_unknown(
         self, replica: SchedulerHarness
     ) -> None:
-        lost = manifest_named("lost")
+        lost = make_signed_manifest("lost")
         assert replica.announce(SEED, make_entry(lost)).unknown == (lost.task_id,)
         assert list_holders(replica, lost) == [(SEED.node_id, 8)]
 
     def test_rejected_entry_removes_previous_entry(self, replica: SchedulerHarness) -> None:
-        other = make_entry(manifest_named("b"))
+        other = make_entry(make_signed_manifest("b"))
         replica.announce(SEED, other)
-        replica.records[TASK.task_id] = FakeRecord(manifest_named("a", pieces=5))
+        replica.records[TASK.task_id] = FakeRecord(make_signed_manifest("a", pieces=5))
         assert replica.announce(SEED, make_entry(TASK)).mismatched == (TASK.task_id,)
         assert not send_heartbeat(replica, SEED, other).resync
 
     def test_entry_is_refused_when_not_replica(self, replica: SchedulerHarness) -> None:
-        elsewhere = manifest_named("elsewhere")
+        elsewhere = make_signed_manifest("elsewhere")
         replica.foreign_tasks.add(elsewhere.task_id)
         assert replica.announce(SEED, make_entry(elsewhere)).refused == (elsewhere.task_id,)
         assert replica.scheduler.find_holders(elsewhere.task_id).replicas == (
@@ -202,30 +202,30 @@ class TestAnnouncements:
         )
 
     def test_announcing_deleted_task_returns_proof(self, replica: SchedulerHarness) -> None:
-        tombstone = tombstone_of(TASK)
+        tombstone = make_signed_tombstone(TASK)
         replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone)
         (proof,) = replica.announce(identity(3), make_entry(TASK)).deleted
         assert (proof.tombstone, proof.manifest) == (tombstone.signed, TASK.signed)
         assert list_holders(replica) == []
 
     def test_deletion_proofs_over_count_limit_are_deferred(self, replica: SchedulerHarness) -> None:
-        tasks = [manifest_named(f"task {number}") for number in range(100)]
+        tasks = [make_signed_manifest(f"task {number}") for number in range(100)]
         for task in tasks:
-            replica.records[task.task_id] = FakeRecord(tombstone=tombstone_of(task))
+            replica.records[task.task_id] = FakeRecord(tombstone=make_signed_tombstone(task))
         response = replica.announce(SEED, *map(make_entry, tasks))
         assert 0 < len(response.deleted) <= 32
         assert len(response.deleted) + len(response.refused) == 100
 
     def test_deletion_proofs_respect_size_limit(self, replica: SchedulerHarness) -> None:
-        tasks = [manifest_named("long" * 200, tag=f"{number}") for number in range(32)]
+        tasks = [make_signed_manifest("long" * 200, tag=f"{number}") for number in range(32)]
         for task in tasks:
-            replica.records[task.task_id] = FakeRecord(tombstone=tombstone_of(task))
+            replica.records[task.task_id] = FakeRecord(tombstone=make_signed_tombstone(task))
         response = replica.announce(SEED, *map(make_entry, tasks))
         sizes = [len(encode(proof)) for proof in response.deleted]
         assert MAX_TOMBSTONE_BYTES - max(sizes) < sum(sizes) <= MAX_TOMBSTONE_BYTES
 
     def test_fresh_batch_replaces_previous_entries(self, replica: SchedulerHarness) -> None:
-        other = manifest_named("b")
+        other = make_signed_manifest("b")
         replica.announce(SEED, make_entry(other), fresh=True)
         assert (list_holders(replica), list_holders(replica, other)) == ([], [(SEED.node_id, 8)])
         assert replica.scheduler.list_lost_holders(TASK.task_id) == (), "the node is online"
@@ -244,7 +244,10 @@ class TestAnnouncements:
 
     @pytest.mark.parametrize(
         "later",
-        [FakeRecord(manifest_named("a", generation=2)), FakeRecord(tombstone=tombstone_of(TASK))],
+        [
+            FakeRecord(make_signed_manifest("a", generation=2)),
+            FakeRecord(tombstone=make_signed_tombstone(TASK)),
+        ],
     )
     def test_lost_holders_are_cleared_when_task_is_replaced_or_deleted(
         self, replica: SchedulerHarness, later: FakeRecord
@@ -258,7 +261,7 @@ class TestAnnouncements:
         self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 2)
-        other, second, third = identity(3), manifest_named("b"), manifest_named("c")
+        other, second, third = identity(3), make_signed_manifest("b"), make_signed_manifest("c")
         assert replica.announce(other, make_entry(second, 1)).refused == ()
         for _ in range(2):
             response = replica.announce(other, make_entry(second), make_entry(third))
@@ -273,10 +276,10 @@ class TestAnnouncements:
         self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(holder_index, "MAX_LOST_TASKS", 2)
-        partial, deleted, *complete = (manifest_named(name) for name in "bcdef")
+        partial, deleted, *complete = (make_signed_manifest(name) for name in "bcdef")
         replica.add_records(deleted)
         replica.announce(SEED, *map(make_entry, (*complete, deleted)), make_entry(partial, 3))
-        replica.records[deleted.task_id] = FakeRecord(tombstone=tombstone_of(deleted))
+        replica.records[deleted.task_id] = FakeRecord(tombstone=make_signed_tombstone(deleted))
         replica.scheduler.on_generation_ended(deleted.task_id)
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         lost = [
@@ -302,7 +305,7 @@ class TestLeases:
         assert list_holders(replica) == []
 
     def test_heartbeat_renews_all_entries(self, replica: SchedulerHarness) -> None:
-        other = make_entry(manifest_named("b"))
+        other = make_entry(make_signed_manifest("b"))
         replica.announce(SEED, other)
         for _ in range(4):
             advance(replica, LEASE_TTL_S - 1)
@@ -361,7 +364,7 @@ class TestLeases:
         assert not request_eviction(replica, last, one), "the other holder still has a grant"
 
     def test_heartbeat_delivers_missed_deletion(self, replica: SchedulerHarness) -> None:
-        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
         replica.scheduler.on_generation_ended(TASK.task_id)
         (proof,) = send_heartbeat(replica, SEED, make_entry(TASK)).deleted
         assert proof.task_id == TASK.task_id
@@ -730,7 +733,7 @@ class TestSessions:
         assert pushes[one.node_id] == (two.node_id,)
 
     def test_holder_of_other_manifest_is_not_assigned(self, replica: SchedulerHarness) -> None:
-        other = manifest_named("a", pieces=5)
+        other = make_signed_manifest("a", pieces=5)
         del replica.records[TASK.task_id]
         replica.announce(identity(3), make_entry(other))
         assert replica.register(CHILDREN[0], TASK).parents == (SEED.node_id,)
@@ -947,7 +950,7 @@ class TestSessions:
 
     def test_deletion_closes_sessions_and_pushes_proof(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
         (push,) = replica.scheduler.on_generation_ended(TASK.task_id)
         assert push.message.deleted is not None
         assert replica.register(CHILDREN[1], TASK).status == "deleted"
@@ -957,7 +960,7 @@ class TestSessions:
         replica.register(CHILDREN[0], TASK)
         done = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
         replica.scheduler.on_leave(done, CHILDREN[0].node_id, replica.now)
-        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
         assert replica.scheduler.on_generation_ended(TASK.task_id) == []
 
     def test_failure_reports_are_cleared_when_parent_restarts(
@@ -978,7 +981,7 @@ class TestSessions:
 
     def test_child_keeps_its_parents_when_task_is_replaced(self, replica: SchedulerHarness) -> None:
         parents = replica.register(CHILDREN[0], TASK).parents
-        replica.add_records(manifest_named("a", generation=2))
+        replica.add_records(make_signed_manifest("a", generation=2))
         replica.scheduler.on_generation_ended(TASK.task_id)
         assert advance(replica, 10 * REVIEW_INTERVAL_S) == []
         assert send_report(replica, CHILDREN[0]).parents == parents
@@ -988,7 +991,7 @@ class TestSessions:
     ) -> None:
         for child in CHILDREN[:2]:
             replica.register(child, TASK)
-        replica.add_records(manifest_named("a", generation=2))
+        replica.add_records(make_signed_manifest("a", generation=2))
         replica.scheduler.on_generation_ended(TASK.task_id)
         send_report(replica, CHILDREN[0], 0)
         send_report(replica, CHILDREN[1], 1)
@@ -1009,7 +1012,9 @@ class TestSessions:
         assert replica.scheduler.list_transfers() == ()
 
     def test_pieces_per_peer_are_limited(self, replica: SchedulerHarness) -> None:
-        huge = [manifest_named(f"huge {number}") for number in range(MAX_PIECES_PER_PEER // 2**22)]
+        huge = [
+            make_signed_manifest(f"huge {number}") for number in range(MAX_PIECES_PER_PEER // 2**22)
+        ]
         for task in huge[:-1]:
             replica.register(CHILDREN[0], task, piece_count=2**22)
         with pytest.raises(Busy):
@@ -1023,13 +1028,13 @@ class TestSessions:
         for task in (TASK, LARGE_TASK):
             assert replica.register(CHILDREN[0], task).status == "assigned"
         with pytest.raises(Busy):
-            replica.register(CHILDREN[0], manifest_named("b"))
+            replica.register(CHILDREN[0], make_signed_manifest("b"))
         assert replica.register(CHILDREN[0], TASK, session=2).status == "assigned", (
             "replaces a session"
         )
 
     def test_total_piece_limit_evicts_from_heaviest_peer(self, replica: SchedulerHarness) -> None:
-        task, per_peer = manifest_named("huge"), 2**22
+        task, per_peer = make_signed_manifest("huge"), 2**22
         count = MAX_TOTAL_PIECES // (per_peer + SESSION_OVERHEAD_PIECES)
         greedy = [identity(1000 + number) for number in range(count)]
         for peer in greedy:

@@ -30,9 +30,9 @@ from gossipcache.schedule.session import (
     SessionState,
 )
 from tests.fakes.identities import identity
-from tests.fakes.manifests import manifest_named, tombstone_of
+from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
 
-TASK = manifest_named("a")
+TASK = make_signed_manifest("a")
 OWNER, SECOND, THIRD, SEED, OTHER = (identity(n).node_id for n in (101, 102, 103, 2, 4))
 
 
@@ -264,7 +264,7 @@ def test_parent_failure_is_reported_again_after_reregistration(
 def test_forged_deletion_proof_causes_long_backoff() -> None:
     harness = SessionHarness()
     assert harness.expect_request(0.0).replica == OWNER
-    forged = replace(tombstone_of(TASK).signed, signature=bytes(64))
+    forged = replace(make_signed_tombstone(TASK).signed, signature=bytes(64))
     proof = DeletionProof(task_id=TASK.task_id, tombstone=forged, manifest=TASK.signed)
     harness.state.on_response(SessionResponse(status="deleted", deleted=proof), 0.0)
     assert harness.state.deletion is None

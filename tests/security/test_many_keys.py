@@ -11,7 +11,7 @@ from gossipcache.protocol.messages.schedule import ReportPiecesRequest
 from gossipcache.schedule import holder_index
 from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
-from tests.fakes.manifests import manifest_named
+from tests.fakes.manifests import make_signed_manifest
 from tests.node.harness import SimCluster, run_in_cluster
 from tests.schedule.fixtures import SchedulerHarness, make_entry
 from tests.security.governed import AttackScenario, run_scenario
@@ -44,7 +44,7 @@ def test_sybil_accusations_do_not_kill_node() -> None:
 
 def test_fake_holders_do_not_hide_publisher() -> None:
     replica, publisher = SchedulerHarness(), identity(1)
-    task = manifest_named("model", publisher=publisher)
+    task = make_signed_manifest("model", publisher=publisher)
     replica.add_records(task)
     for node in (*(identity(number) for number in range(1000, 2000)), publisher):
         replica.announce(node, make_entry(task))
@@ -63,7 +63,7 @@ def test_fake_holders_do_not_hide_publisher() -> None:
 def test_announcement_flood_leaves_capacity_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 20)
     replica, honest, attacker = SchedulerHarness(), identity(1), identity(2)
-    tasks = [make_entry(manifest_named(str(number))) for number in range(30)]
+    tasks = [make_entry(make_signed_manifest(str(number))) for number in range(30)]
     assert len(replica.announce(attacker, *tasks).refused) == 10
     assert len(replica.announce(honest, *tasks).refused) == 20
     replica.scheduler.on_member_down(attacker.node_id, replica.now)

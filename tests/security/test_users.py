@@ -20,16 +20,16 @@ from gossipcache.home.directory import Home
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.fd_passing import pack_fd
 from gossipcache.transfer.files.ingest_tree import read_tree_files, scan_tree
-from tests.fakes.served import Served, served
+from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 
 @pytest.fixture
-def fake(tmp_path: Path) -> Iterator[Served]:
-    with served(Home(tmp_path / "home")) as running:
+def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with run_fake_daemon(Home(tmp_path / "home")) as running:
         yield running
 
 
-def test_passed_file_descriptors_do_not_accumulate(fake: Served) -> None:
+def test_passed_file_descriptors_do_not_accumulate(fake: FakeDaemon) -> None:
     before = len(os.listdir("/proc/self/fd"))
     with socket.socket(socket.AF_UNIX) as caller, open(os.devnull) as file:
         caller.connect(str(fake.home.control_path))
@@ -41,7 +41,7 @@ def test_passed_file_descriptors_do_not_accumulate(fake: Served) -> None:
 
 
 def test_blocking_close_does_not_stall_other_clients(
-    fake: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example, closing a file on an unresponsive FUSE file system blocks."""
     (tmp_path / "f").touch()
@@ -72,7 +72,7 @@ def test_connection_limit_is_per_user(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr("gossipcache.httpd.server.get_peer_uid", lambda _option: next(users))
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.01)
-    with served(Home(tmp_path / "home")) as fake:
+    with run_fake_daemon(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:
             assert ControlClient(fake.home).call("GET", "/health") == {"status": "ok"}
@@ -97,7 +97,7 @@ def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
 
 
 def test_client_refuses_default_home_node_of_other_user(
-    fake: Served, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens with `sudo -E`, which preserves HOME."""
     monkeypatch.setattr("gossipcache.client.http.get_peer_uid", lambda _option: 1000)
@@ -108,7 +108,7 @@ def test_client_refuses_default_home_node_of_other_user(
 
 
 def test_client_drops_connection_when_effective_uid_changes(
-    fake: Served, monkeypatch: pytest.MonkeyPatch
+    fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = ControlClient(fake.home)
     client.call("GET", "/health")

@@ -21,7 +21,7 @@ from gossipcache.transfer.store.blobs import Staging
 from gossipcache.transfer.store.recovery import open_store
 from gossipcache.transfer.store.scrub import check_pieces
 from gossipcache.transfer.store.store import Store
-from tests.fakes.manifests import PIECE, TASK, manifest_for, manifest_of, tree_of
+from tests.fakes.manifests import PIECE, TASK, build_digest_tree, manifest_for, manifest_for_ingest
 
 
 @dataclass
@@ -76,7 +76,7 @@ class StoreHarness:
             stream = StreamIngester(self.disk, staging, want_sha256=False, piece_size=PIECE)
             stream.feed(content)
             ingested = stream.finish()
-            signed = manifest_of(
+            signed = manifest_for_ingest(
                 ingested,
                 generation=generation,
                 cid=cid,
@@ -99,7 +99,7 @@ class StoreHarness:
         staging = self.store.stage()
         path = self.root / cid
         ingested, _ = ingest_tree(self.disk, staging, path, piece_size=PIECE)
-        signed = manifest_of(ingested, cid=cid)
+        signed = manifest_for_ingest(ingested, cid=cid)
         self.store.adopt(staging, signed, ingested.tree, published=True)
         return signed
 
@@ -108,7 +108,7 @@ class StoreHarness:
         packing = self.store.pack()
         try:
             for cid in cids:
-                packing.add(manifest_for(content, cid=cid), tree_of(content), content)
+                packing.add(manifest_for(content, cid=cid), build_digest_tree(content), content)
             task_ids = self.store.adopt_all(packing)
         finally:
             packing.discard()
@@ -119,7 +119,7 @@ class StoreHarness:
         """Import the file at `path` as a hard link."""
         staging = self.store.stage()
         ingested = ingest(self.disk, staging, path, piece_size=PIECE, link=True)
-        signed = manifest_of(ingested)
+        signed = manifest_for_ingest(ingested)
         self.store.adopt(staging, signed, ingested.tree, published=True, linked=ingested.linked)
         return signed.task_id
 

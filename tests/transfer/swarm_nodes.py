@@ -20,9 +20,9 @@ from gossipcache.transfer.download.runner import Downloader
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.upload.server import PieceServer
 from sim.storage.disk import SimDisk
-from tests.fakes.channels import Wire
+from tests.fakes.channels import LinkFaults
 from tests.fakes.env import fake_env
-from tests.fakes.links import Switchboard
+from tests.fakes.links import FakeRpcNetwork
 from tests.transfer.samples import StoreHarness
 
 R = TypeVar("R")
@@ -33,7 +33,7 @@ class SwarmNode:
 
     def __init__(
         self,
-        board: Switchboard,
+        board: FakeRpcNetwork,
         name: str,
         *,
         identity: Identity | None = None,
@@ -59,9 +59,9 @@ class SwarmNode:
             env.wall_time,
         )
 
-    def serve(self, wire: Wire | None = None) -> None:
+    def serve(self, wire: LinkFaults | None = None) -> None:
         """Start accepting piece channels."""
-        self.links.wire = wire or Wire()
+        self.links.wire = wire or LinkFaults()
         self.links.register_channel_handler(self.server.serve)
 
 

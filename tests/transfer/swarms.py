@@ -34,7 +34,7 @@ from gossipcache.transfer.download.events import (
     StoreReady,
 )
 from gossipcache.transfer.limits import QUEUED_NOTICE_INTERVAL_S
-from tests.fakes.manifests import PIECE, content_of, manifest_for
+from tests.fakes.manifests import PIECE, manifest_for, random_content
 
 BUDGET = 8
 
@@ -73,7 +73,7 @@ class SwarmSimulation:
     """A simulation that runs one core against `parents`, checking invariants at each step."""
 
     def __init__(self, piece_count: int, parents: dict[NodeId, FakeParent], seed: int = 0) -> None:
-        self.manifest = manifest_for(content_of(piece_count * PIECE - 1))
+        self.manifest = manifest_for(random_content(piece_count * PIECE - 1))
         self.all_pieces = (1 << piece_count) - 1
         self.parents = parents
         self.core = DownloadCore(

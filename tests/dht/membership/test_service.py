@@ -55,7 +55,7 @@ from gossipcache.system.metrics import Metrics
 from sim.cluster.security import SimAuthority
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity, node_id
-from tests.fakes.links import FakeLinks, Switchboard
+from tests.fakes.links import FakeRpcNetwork, FakeTransport
 
 CLUSTER, OTHER = SimAuthority(random.Random(1)), SimAuthority(random.Random(2))
 PEER: frozenset[Role] = frozenset({"peer"})
@@ -69,7 +69,7 @@ class FakeNetwork:
     """An in-memory network that carries datagrams and RPCs between running nodes."""
 
     def __init__(self) -> None:
-        self.board = Switchboard()
+        self.board = FakeRpcNetwork()
         self.nodes: dict[Address, Node] = {}
         self.dns_addresses: list[Address] = []
         """The addresses that every DNS name resolves to."""
@@ -124,7 +124,7 @@ class Node:
         self.identity = identity(number if key is None else key)
         self.network = network
         self.metrics = Metrics()
-        self.links = FakeLinks(
+        self.links = FakeTransport(
             network.board, self.identity, address(number),
             resolve=lambda node: self.service.resolve(node),
             on_refused=lambda node: self.service.on_connection_refused(node),

@@ -21,7 +21,7 @@ from gossipcache.system.metrics import Metrics
 from sim.storage.disk import SimDisk
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity
-from tests.fakes.links import Switchboard
+from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import manifest_for
 
 
@@ -119,7 +119,7 @@ class Cluster:
     """A set of nodes that share one view of the live schedulers."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
-        self.board = Switchboard()
+        self.board = FakeRpcNetwork()
         self.nursery = nursery
         self.anyone_may_write = True
         """Whether any node may replace or delete tasks that another node published."""

@@ -36,7 +36,7 @@ from sim.storage.disk import SimDisk
 from tests.dht.records.harness import Node, open_cluster
 from tests.dht.records.test_wal import Scheduler
 from tests.fakes.env import START_S
-from tests.fakes.manifests import manifest_for, manifest_named
+from tests.fakes.manifests import make_signed_manifest, manifest_for
 
 
 async def test_published_record_is_readable_from_every_node(
@@ -211,7 +211,7 @@ async def test_forged_manifests_are_rejected_and_attributed_to_sender(
     async with open_cluster(3) as cluster:
         attacker = cluster.add(is_scheduler=False)
         version = attacker.service.next_version()
-        true, *others = (manifest_named(f"task {n}", generation=version) for n in range(3))
+        true, *others = (make_signed_manifest(f"task {n}", generation=version) for n in range(3))
         forged = [
             replace(one, signed=replace_struct(one.signed, signature=bytes(64))) for one in others
         ]
@@ -259,7 +259,11 @@ async def test_publish_many_retries_records_rejected_by_higher_ballot(
 ) -> None:
     async with open_cluster(3) as cluster:
         one, *others = cluster.nodes
-        refused, taken, ring = manifest_named("a"), manifest_named("b"), one.service.ring
+        refused, taken, ring = (
+            make_signed_manifest("a"),
+            make_signed_manifest("b"),
+            one.service.ring,
+        )
         ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
         promise = PaxosPrepareRequest(ring=ring, keys=(refused.task_id,), ballot=ballot)
         for other in others:
@@ -274,7 +278,7 @@ async def test_unresponsive_replica_does_not_block_repair_of_others(
         writer, stuck, away = cluster.nodes[:3]
         await trio.sleep(5.0)
         ring = writer.service.ring.members
-        tasks = [manifest_named(f"task {number}") for number in range(400)]
+        tasks = [make_signed_manifest(f"task {number}") for number in range(400)]
         of_stuck = [one for one in tasks if stuck.node_id in get_replicas(ring, one.task_id)]
         others = [one for one in tasks if one not in of_stuck]
         missed = [one for one in others if away.node_id in get_replicas(ring, one.task_id)][:2]
@@ -297,7 +301,9 @@ async def test_publish_many_batches_messages(
     async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
         version = peer.service.next_version()
-        manifests = [manifest_named(f"task {number}", generation=version) for number in range(40)]
+        manifests = [
+            make_signed_manifest(f"task {number}", generation=version) for number in range(40)
+        ]
         before = len(cluster.board.sent)
         published = await peer.service.publish_many(manifests)
         assert len(published) == 40
@@ -316,7 +322,9 @@ async def test_batch_is_completed_when_response_exceeds_size_limit(
     async with open_cluster(1) as cluster:
         service = cluster.nodes[0].service
         long_name = "x" * 1000
-        tasks = [manifest_named(f"{long_name}{number}") for number in range(MAX_TASKS_PER_MESSAGE)]
+        tasks = [
+            make_signed_manifest(f"{long_name}{number}") for number in range(MAX_TASKS_PER_MESSAGE)
+        ]
         assert len(await service.publish_many(tasks)) == MAX_TASKS_PER_MESSAGE
         assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS_PER_MESSAGE
 
@@ -326,7 +334,7 @@ async def test_overlapping_batches_do_not_deadlock(
 ) -> None:
     async with open_cluster(1) as cluster:
         peers = [cluster.add(is_scheduler=False) for _ in range(4)]
-        tasks = [manifest_named("a"), manifest_named("b")]
+        tasks = [make_signed_manifest("a"), make_signed_manifest("b")]
         with trio.fail_after(1.0):
             async with trio.open_nursery() as nursery:
                 for peer in peers:
@@ -337,7 +345,7 @@ async def test_overlapping_batches_do_not_deadlock(
 async def test_expired_record_is_dropped_from_cache(autojump_clock: MockClock) -> None:
     async with open_cluster(1) as cluster:
         service = cluster.nodes[0].service
-        short = manifest_named("short", expires_at=int(START_S) + 60)
+        short = make_signed_manifest("short", expires_at=int(START_S) + 60)
         await service.publish_many([short])
         for is_there in (True, False):
             assert (await service.read(short.task_id, timeout_s=1.0) is not None) == is_there
@@ -385,7 +393,7 @@ async def test_new_scheduler_copies_records_in_few_messages(
         node = cluster.nodes[0]
         version = node.service.next_version()
         await node.service.publish_many(
-            [manifest_named(f"task {number}", generation=version) for number in range(300)]
+            [make_signed_manifest(f"task {number}", generation=version) for number in range(300)]
         )
         new_node = cluster.add()
         before = len(cluster.board.sent)
@@ -436,7 +444,7 @@ async def test_expiry_follows_majority_of_scheduler_clocks(
         wrong.clock_ahead_s = 3600.0
         version = others[0].service.next_version()
         ends_at = int(START_S + trio.current_time()) + 60
-        short = manifest_named("short", generation=version, expires_at=ends_at)
+        short = make_signed_manifest("short", generation=version, expires_at=ends_at)
         await others[0].service.publish_many([short])
         assert await wrong.read("short") is not None
         await trio.sleep(61.0)

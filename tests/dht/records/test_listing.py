@@ -21,7 +21,7 @@ from gossipcache.protocol.messages.records import (
 from tests.dht.records.harness import Cluster, Node, open_cluster
 from tests.fakes.env import START_S
 from tests.fakes.identities import node_id
-from tests.fakes.manifests import manifest_named
+from tests.fakes.manifests import make_signed_manifest
 
 
 async def list_cids(node: Node, prefix: str = "") -> list[str]:
@@ -41,7 +41,7 @@ async def publish(cluster: Cluster, *cids: str) -> None:
     node = cluster.nodes[0]
     version = node.service.next_version()
     published = await node.service.publish_many(
-        [manifest_named(cid, generation=version) for cid in cids]
+        [make_signed_manifest(cid, generation=version) for cid in cids]
     )
     assert len(published) == len(cids)
 
@@ -89,8 +89,10 @@ async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock
         node = cluster.nodes[0]
         await publish(cluster, "kept", "deleted")
         version = node.service.next_version()
-        short = manifest_named("short", generation=version, expires_at=int(START_S) + 60)
-        tagged = [manifest_named("kept", generation=version, tag=tag) for tag in ("v10", "v2")]
+        short = make_signed_manifest("short", generation=version, expires_at=int(START_S) + 60)
+        tagged = [
+            make_signed_manifest("kept", generation=version, tag=tag) for tag in ("v10", "v2")
+        ]
         await node.service.publish_many([short, *tagged])
         assert await list_cids(node) == ["deleted", "kept", "kept", "kept", "short"]
         assert node.service.list_local_tags("kept") == ("", "v10", "v2")

@@ -31,7 +31,7 @@ from gossipcache.protocol.messages.records import (
 )
 from tests.dht.records.harness import Node, open_cluster
 from tests.fakes.env import START_S
-from tests.fakes.manifests import manifest_for, manifest_named
+from tests.fakes.manifests import make_signed_manifest, manifest_for
 
 
 async def test_change_without_manifest_is_rejected(autojump_clock: MockClock) -> None:
@@ -279,10 +279,10 @@ async def test_expired_record_is_purged_after_retention_period(
         one = cluster.nodes[0]
         version, ends_at = one.service.next_version(), int(START_S) + 100
         short = [
-            manifest_named(f"short {number}", generation=version, expires_at=ends_at)
+            make_signed_manifest(f"short {number}", generation=version, expires_at=ends_at)
             for number in range(MAX_TASKS_PER_MESSAGE + 1)
         ]
-        await one.service.publish_many([*short, manifest_named("kept", generation=version)])
+        await one.service.publish_many([*short, make_signed_manifest("kept", generation=version)])
         await trio.sleep(650.0)
         assert one.service.record_count == len(short) + 1
         await trio.sleep(200.0)
@@ -316,7 +316,7 @@ async def test_fast_clock_does_not_purge_live_records(
         wrong, one, _ = cluster.nodes
         version, ends_at = one.service.next_version(), int(START_S) + 10 * 24 * 3600
         tasks = [
-            manifest_named(f"task {number}", generation=version, expires_at=ends_at)
+            make_signed_manifest(f"task {number}", generation=version, expires_at=ends_at)
             for number in range(20)
         ]
         await one.service.publish_many(tasks)

@@ -20,7 +20,7 @@ from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import Names, Standing, Value, unless_gone
 from gossipcache.node.node import Node
 from gossipcache.requests import TaskQuery
-from tests.fakes.manifests import manifest_named
+from tests.fakes.manifests import make_signed_manifest
 
 
 class Body:
@@ -100,7 +100,9 @@ async def test_a_name_that_moves_just_when_it_is_read_is_read_again() -> None:
     class Moving:
         services = SimpleNamespace(
             records=SimpleNamespace(
-                last_read=lambda _task_id: TaskRecord(manifest_named("cache/name"), None, 1, ())
+                last_read=lambda _task_id: TaskRecord(
+                    make_signed_manifest("cache/name"), None, 1, ()
+                )
             )
         )
 

@@ -18,7 +18,7 @@ from gossipcache.node.node import Node
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import FetchRequest, TaskQuery
 from gossipcache.testing import cluster
-from tests.fakes.manifests import PUBLISHER, TASK, manifest_named
+from tests.fakes.manifests import PUBLISHER, TASK, make_signed_manifest
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.test_oci import digest_of, make_manifest, push_blob
 
@@ -128,16 +128,16 @@ async def test_what_a_silent_node_may_need_stays_and_holds_up_no_upload(
             yield
 
     room = Room(cast("Node", Silent()))
-    name = TaskRecord(manifest_named("cache/name"), None, 1, ())
+    name = TaskRecord(make_signed_manifest("cache/name"), None, 1, ())
     with trio.fail_after(10):
         assert await room._names(name, f"sha256:{'0' * 64}")
 
 
 async def test_the_names_of_many_contents_are_read_together() -> None:
     """One by one, an upload into a store with 100,000 small objects would wait for minutes."""
-    names = [manifest_named(f"cache/{number}") for number in range(3)]
+    names = [make_signed_manifest(f"cache/{number}") for number in range(3)]
     contents = [
-        TaskRecord(manifest_named(f"sha256:{number}", needed_by=(name.task_id,)), None, 1, ())
+        TaskRecord(make_signed_manifest(f"sha256:{number}", needed_by=(name.task_id,)), None, 1, ())
         for number, name in enumerate(names)
     ]
     texts = [b"sha256:0", b"sha256:other", b"sha256:2"]
@@ -194,15 +194,15 @@ async def test_old_content_that_a_client_puts_again_is_safe_until_it_has_a_name(
     age_s: int, needed_by: tuple[TaskId, ...] | None, is_renewed: bool
 ) -> None:
     """A large object can come in parts that an earlier upload has left."""
-    part = manifest_named(f"sha256:{'0' * 64}", needed_by=needed_by)
+    part = make_signed_manifest(f"sha256:{'0' * 64}", needed_by=needed_by)
     node = Records({part.task_id: TaskRecord(part, None, 1000, ())}, at=1 + age_s)
     await Room(cast("Node", node)).expect_name(part.manifest.cid)
     assert node.renewed == [part.manifest] * is_renewed
 
 
 async def test_content_stays_while_nobody_knows_whether_its_name_is_there() -> None:
-    name = manifest_named("cache/name").task_id
-    content = TaskRecord(manifest_named(f"sha256:{'0' * 64}", needed_by=(name,)), None, 1, ())
+    name = make_signed_manifest("cache/name").task_id
+    content = TaskRecord(make_signed_manifest(f"sha256:{'0' * 64}", needed_by=(name,)), None, 1, ())
     for records, is_needed in (({}, True), ({name: None}, False)):
         room = Room(cast("Node", Records(records, at=1e9)))
         assert await room.is_needed(content) == is_needed

@@ -37,7 +37,7 @@ from sim.storage.disk import SimDisk
 from tests.fakes.authority import FakeCluster
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity, node_id
-from tests.fakes.links import Switchboard
+from tests.fakes.links import FakeRpcNetwork
 
 CLUSTER = FakeCluster()
 ROOT = b"cluster root".ljust(32, b".")
@@ -46,7 +46,7 @@ NODE_NUMBERS = range(3)
 
 @asynccontextmanager
 async def open_schedulers(
-    board: Switchboard, *, running: tuple[int, ...] = ()
+    board: FakeRpcNetwork, *, running: tuple[int, ...] = ()
 ) -> AsyncIterator[list[PolicyService]]:
     """Create three schedulers with the same policy. Node 2 lacks the signing key."""
     given = [CLUSTER.credentials(identity(number)) for number in NODE_NUMBERS]
@@ -95,7 +95,7 @@ def load_trust(node: PolicyService) -> TrustStore:
 async def test_policy_change_is_persisted_on_all_nodes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1)) as nodes:
         policy = await nodes[0].amend_policy(write="anyone")
         assert load_trust(nodes[0]).policy == policy
         await trio.sleep(1.0)
@@ -106,7 +106,7 @@ async def test_policy_change_is_persisted_on_all_nodes(
 async def test_concurrent_revocations_are_merged(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1)) as nodes:
         async with trio.open_nursery() as nursery:
             for number, revoked in ((0, 7), (1, 8)):
                 decide = partial(nodes[number].amend_policy, revoked_nodes=[node_id(revoked)])
@@ -120,7 +120,7 @@ async def test_concurrent_revocations_are_merged(
 async def test_revocations_are_merged_when_update_is_cancelled(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard()) as (one, two, _three):
+    async with open_schedulers(FakeRpcNetwork()) as (one, two, _three):
         await one.amend_policy(revoked_nodes=[node_id(7)])
         await two.amend_policy(revoked_nodes=[node_id(8)])
         mine, other = one.trust.signed_policy, two.trust.signed_policy
@@ -138,7 +138,7 @@ async def test_revocations_are_merged_when_update_is_cancelled(
 async def test_key_rotation_readmits_only_known_members(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1, 2)) as nodes:
         await trio.sleep(3.0)
         keys = nodes[0].trust.keys
         assert keys is not None
@@ -163,7 +163,7 @@ async def test_key_rotation_readmits_only_known_members(
 
 
 async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role() -> None:
-    async with open_schedulers(Switchboard()) as nodes:
+    async with open_schedulers(FakeRpcNetwork()) as nodes:
         _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER_INVITE)
         nodes[0].trust.verify_claims(node_id(1), admission)
         with pytest.raises(NotPermitted):
@@ -179,7 +179,7 @@ def make_rotation(node: PolicyService, name: bytes = b"new key") -> SigningKeyRo
 async def test_rejected_key_rotation_changes_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1)) as (one, two, _three):
         known = one.trust.version
         with pytest.raises(NotPermitted, match="cannot revoke this node"):
             await one.rotate_signing_key(make_rotation(one), revoked_nodes=[node_id(0)])
@@ -204,7 +204,7 @@ async def test_second_key_rotation_raises_conflict_while_first_is_running(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Simulate a user who interrupts the command and runs it again."""
-    async with open_schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1, 2)) as nodes:
         done: list[tuple[int, int]] = []
 
         async def first() -> None:
@@ -228,7 +228,7 @@ async def test_second_key_rotation_raises_conflict_while_first_is_running(
 async def test_concurrent_key_rotations_converge_on_one_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1, 2)) as nodes:
         await trio.sleep(3.0)
         rivals = [make_rotation(nodes[0], name) for name in (b"one", b"two")]
         winner, loser = sorted(rivals, key=lambda new: new.transitional_keys.payload, reverse=True)
@@ -252,7 +252,7 @@ async def test_concurrent_key_rotations_converge_on_one_key(
 async def test_key_rotation_recovers_from_exhausted_policy_numbers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1)) as nodes:
         policy = nodes[0].trust.policy
         assert policy is not None
         last = structs.replace(policy, number=MAX_POLICY_NUMBER)
@@ -271,7 +271,7 @@ async def test_compromised_scheduler_cannot_block_certificate_renewal(
 ) -> None:
     """The attacker remains a scheduler until the old key is retired, and is contacted first."""
     monkeypatch.setattr("gossipcache.node.cluster.policy_sync.CERTIFICATE_RENEWAL_TIMEOUT_S", 1.0)
-    async with open_schedulers(Switchboard(), running=(0, 2)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 2)) as nodes:
         thief = nodes[1]
         void = await thief._issue_certificate(
             thief.authority, identity(2).public_key, frozenset(("peer",))
@@ -290,7 +290,7 @@ async def test_compromised_scheduler_cannot_block_certificate_renewal(
 async def test_certificate_renewal_succeeds_when_disk_is_full(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard(), running=(0, 1)) as nodes:
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1)) as nodes:
         disk = nodes[1]._env.disk
         assert isinstance(disk, SimDisk)
         room, disk.medium.capacity_bytes = disk.medium.capacity_bytes, 0
@@ -318,7 +318,7 @@ async def test_certificate_renewal_succeeds_when_disk_is_full(
 async def test_sync_with_updates_whichever_node_is_behind(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    board = Switchboard()
+    board = FakeRpcNetwork()
     async with open_schedulers(board) as (one, two, three):
         await one.sync_with(node_id(1), two.trust.version)
         assert board.sent == [], "both know the same"
@@ -332,7 +332,7 @@ async def test_sync_with_updates_whichever_node_is_behind(
 async def test_ensure_policy_fetches_newer_policy(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(Switchboard()) as (one, two, _three):
+    async with open_schedulers(FakeRpcNetwork()) as (one, two, _three):
         policy = await one.amend_policy(write="anyone")
         await two.ensure_policy(policy.number)
         assert two.trust.policy == policy
@@ -343,7 +343,7 @@ async def test_ensure_policy_fetches_newer_policy(
 async def test_scheduler_retries_signing_key_request_until_it_succeeds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    board = Switchboard()
+    board = FakeRpcNetwork()
     async with open_schedulers(board, running=(0, 1, 2)) as nodes:
         for number in (0, 1):
             board.silence(node_id(number))

@@ -22,7 +22,7 @@ from gossipcache.transfer.store.store import Store
 from sim.cluster.client import SimNode
 from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
-from tests.fakes.manifests import manifest_for, tree_of
+from tests.fakes.manifests import build_digest_tree, manifest_for
 from tests.node.harness import PIECE_BYTES
 from tests.security.governed import AttackScenario, run_scenario
 from tests.security.test_bad_members import start_with_attacker
@@ -74,7 +74,7 @@ async def hold(
         staging = store.stage()
         with closing(liar.disk.open(staging.data, "create")) as file:
             file.write_at(0, content)
-        store.adopt(staging, lie, tree_of(content), published=True)
+        store.adopt(staging, lie, build_digest_tree(content), published=True)
 
     async def announce_it(node: SimNode) -> None:
         adopt(node.services.store)

@@ -28,7 +28,7 @@ from gossipcache.transfer.download.events import (
 )
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import FANOUT, DigestTree
-from tests.fakes.manifests import PIECE, manifest_for, manifest_of
+from tests.fakes.manifests import PIECE, manifest_for, manifest_for_ingest
 
 PAGES = 2 * MAX_PAGES_PER_REQUEST + 3
 TREE = DigestTree(random.Random(1).randbytes(PAGES * FANOUT * 32))
@@ -40,7 +40,7 @@ def page(level: int, index: int) -> DigestPageResponse:
 
 def test_digest_pages_are_split_across_parents() -> None:
     size = PAGES * FANOUT * PIECE
-    pages = SharedDigestTree(manifest_of(IngestResult(size, PIECE, TREE, blake3="0" * 64)))
+    pages = SharedDigestTree(manifest_for_ingest(IngestResult(size, PIECE, TREE, blake3="0" * 64)))
     assert [pages.next_page_range(turn) for turn in range(2)] == [(1, 0, 1)] * 2
     pages.add_page(page(1, 0))
     wanted = [pages.next_page_range(turn) for turn in range(4)]

@@ -13,11 +13,11 @@ from gossipcache.protocol.manifest import SignedManifest, sign_manifest
 from gossipcache.transfer.download import dedup
 from gossipcache.transfer.download.dedup import LocalDedup
 from sim.storage.disk import SimDisk
-from tests.fakes.manifests import PIECE, PUBLISHER, content_of, manifest_for, tree_of
+from tests.fakes.manifests import PIECE, PUBLISHER, build_digest_tree, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 
-OLD = {name: content_of(5 * PIECE + 1, seed) for seed, name in enumerate("abcd")}
-CHANGED = content_of(3 * PIECE, seed=9)
+OLD = {name: random_content(5 * PIECE + 1, seed) for seed, name in enumerate("abcd")}
+CHANGED = random_content(3 * PIECE, seed=9)
 NEW = {"a": OLD["a"], "b": CHANGED, "c": OLD["d"], "d": OLD["c"], "e": b"", "f": OLD["b"]}
 
 
@@ -76,7 +76,7 @@ def test_dedup_finds_file_inside_directory_or_under_other_name(
     local_store: StoreHarness, remote_store: StoreHarness
 ) -> None:
     local_store.import_directory("old", OLD)
-    local_store.import_bytes(content_of(3 * PIECE), cid="of the same size")
+    local_store.import_bytes(random_content(3 * PIECE), cid="of the same size")
     local_store.import_bytes(CHANGED, cid="alone")
     for content in (OLD["c"], CHANGED):
         local = find_local_matches(local_store, remote_store, manifest_for(content, cid="other"))
@@ -119,22 +119,22 @@ def test_dedup_finds_identical_pieces_under_different_digest(local_store: StoreH
 
 
 def test_dedup_finds_pieces_of_other_version(local_store: StoreHarness) -> None:
-    old = content_of(9 * PIECE + 5)
+    old = random_content(9 * PIECE + 5)
     new = old[: 2 * PIECE] + CHANGED[:PIECE] + old[5 * PIECE :]
     local_store.import_bytes(old, cid="model", tag="1")
     local_store.import_bytes(old, cid="something else")
     local = LocalDedup(local_store.store, manifest_for(new, cid="model", tag="2"))
     assert read_copyable_pieces(local) == {}
-    local.find_pieces(tree_of(new))
+    local.find_pieces(build_digest_tree(new))
     assert read_copyable_pieces(local) == split_pieces(new, [0, 1, 3, 4, 5, 6, 7])
     unrelated = LocalDedup(local_store.store, manifest_for(new, cid="other"))
-    unrelated.find_pieces(tree_of(new))
+    unrelated.find_pieces(build_digest_tree(new))
     assert read_copyable_pieces(unrelated) == {}
 
 
 def test_dedup_ignores_incomplete_task(local_store: StoreHarness) -> None:
     partial = manifest_for(OLD["a"], cid="partial")
-    local_store.store.begin(partial, tree_of(OLD["a"]))
+    local_store.store.begin(partial, build_digest_tree(OLD["a"]))
     assert (
         read_copyable_pieces(LocalDedup(local_store.store, manifest_for(OLD["a"], cid="other")))
         == {}

@@ -13,13 +13,13 @@ from trio.testing import MockClock
 
 from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk
-from tests.fakes.channels import Wire
-from tests.fakes.links import Switchboard
-from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for
+from tests.fakes.channels import LinkFaults
+from tests.fakes.links import FakeRpcNetwork
+from tests.fakes.manifests import PIECE, TASK, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
-CONTENT = content_of(8 * PIECE) + bytes(PIECE) + content_of(5)
+CONTENT = random_content(8 * PIECE) + bytes(PIECE) + random_content(5)
 SIGNED = manifest_for(CONTENT)
 
 
@@ -54,10 +54,10 @@ async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
 ) -> None:
     outcomes = set[int]()
     for steps in range(1, 400, 13):
-        board = Switchboard(nursery)
+        board = FakeRpcNetwork(nursery)
         parent, child = SwarmNode(board, "p"), SwarmNode(board, "c")
         parent.harness.import_bytes(CONTENT)
-        parent.serve(Wire(piece_s=0.02))
+        parent.serve(LinkFaults(piece_s=0.02))
         disk = child.harness.disk
         assert isinstance(disk, SimDisk)
         open_before = disk.open_files

@@ -7,13 +7,13 @@ from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.swarm import PieceReport
 from gossipcache.transfer.download.progress import DownloadProgress
 from gossipcache.transfer.download.runner import DownloadStats
-from tests.fakes.manifests import PIECE, content_of, manifest_for
+from tests.fakes.manifests import PIECE, manifest_for, random_content
 
 A, B = (NodeId(name * 16) for name in (b"a", b"b"))
 
 
 def test_reports_cover_only_pieces_since_previous_report() -> None:
-    stats = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
+    stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest)
     stats.record_received(A, 0, elapsed_s=0.5)
     stats.record_received(A, 3, elapsed_s=0.25)
     stats.record_failure(B)
@@ -27,7 +27,7 @@ def test_reports_cover_only_pieces_since_previous_report() -> None:
 
 
 def test_resumed_and_copied_pieces_count_as_done_and_resumed() -> None:
-    stats = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
+    stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest)
     assert stats.progress() == DownloadProgress(0, 0, {})
     stats.record_resumed(PieceSet.empty(4).with_pieces([0, 3]))
     stats.record_copied(1)

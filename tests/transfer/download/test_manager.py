@@ -15,13 +15,13 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
 from gossipcache.transfer.download.manager import DownloadManager
 from sim.storage.disk import SimDisk
-from tests.fakes.channels import Wire
-from tests.fakes.links import Switchboard
-from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for
+from tests.fakes.channels import LinkFaults
+from tests.fakes.links import FakeRpcNetwork
+from tests.fakes.manifests import PIECE, TASK, manifest_for, random_content
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 T = TypeVar("T")
-CONTENT = content_of(20 * PIECE + 1)
+CONTENT = random_content(20 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
 
 
@@ -29,10 +29,10 @@ class ManagerHarness:
     """A child with a download manager, and a parent that sends one piece/s per connection."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
-        board = Switchboard(nursery)
+        board = FakeRpcNetwork(nursery)
         parent = SwarmNode(board, "p")
         parent.harness.import_bytes(CONTENT)
-        parent.serve(Wire(piece_s=1.0))
+        parent.serve(LinkFaults(piece_s=1.0))
         self.child = SwarmNode(board, "c")
         self.parent_id = parent.node_id
         self.swarm = FakeSwarm(parent.node_id)
@@ -411,7 +411,7 @@ async def test_download_completes_within_linger_period(
 async def test_pieces_of_superseded_content_are_not_announced(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    bench.child.harness.import_bytes(content_of(5 * PIECE, seed=1))
+    bench.child.harness.import_bytes(random_content(5 * PIECE, seed=1))
     async with bench.downloads.join(manifest_for(CONTENT, generation=2)):
         await trio.sleep(1.0)
         assert bench.sessions == 1

@@ -35,31 +35,31 @@ from gossipcache.transfer.download.runner import PieceBufferPool, PieceDemand
 from gossipcache.transfer.download.writer import OutOfOrderHasher
 from gossipcache.transfer.upload import server
 from sim.storage.disk import SimDisk
-from tests.fakes.channels import Wire
-from tests.fakes.links import Switchboard
-from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
+from tests.fakes.channels import LinkFaults
+from tests.fakes.links import FakeRpcNetwork
+from tests.fakes.manifests import PIECE, TASK, build_digest_tree, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
-CONTENT = content_of(20 * PIECE + 1)
+CONTENT = random_content(20 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
 
 
 @pytest.fixture
-def board(nursery: trio.Nursery) -> Switchboard:
-    return Switchboard(nursery)
+def board(nursery: trio.Nursery) -> FakeRpcNetwork:
+    return FakeRpcNetwork(nursery)
 
 
 @pytest.fixture
-def child(board: Switchboard) -> SwarmNode:
+def child(board: FakeRpcNetwork) -> SwarmNode:
     return SwarmNode(board, "c")
 
 
-def make_holder(board: Switchboard, name: str, wire: Wire | None = None) -> SwarmNode:
+def make_holder(board: FakeRpcNetwork, name: str, wire: LinkFaults | None = None) -> SwarmNode:
     """Return a node that stores and serves the task."""
     node = SwarmNode(board, name)
     node.harness.import_bytes(CONTENT)
-    node.serve(wire or Wire(piece_s=0.1))
+    node.serve(wire or LinkFaults(piece_s=0.1))
     return node
 
 
@@ -77,14 +77,16 @@ async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
             match await channel.receive():
                 case DigestPageRequest():
                     await channel.send(
-                        DigestPageResponse(level=0, index=0, data=tree_of(CONTENT).page(0, 0))
+                        DigestPageResponse(
+                            level=0, index=0, data=build_digest_tree(CONTENT).page(0, 0)
+                        )
                     )
                 case PieceRequest(request_id=request_id):
                     await channel.send(PieceRefused(request_id=request_id))
 
 
 async def test_download_uses_and_reports_all_parents(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parents = [make_holder(board, name) for name in "ab"]
     swarm = FakeSwarm(*(parent.node_id for parent in parents))
@@ -100,7 +102,7 @@ async def test_download_uses_and_reports_all_parents(
 
 
 async def test_each_parent_receives_have_updates(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parents = [make_holder(board, name).node_id for name in "ab"]
     await child.downloader.download(SIGNED, FakeSwarm(*parents))
@@ -114,9 +116,9 @@ async def test_each_parent_receives_have_updates(
 
 
 async def test_new_pieces_are_reported_to_schedulers_during_download(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    swarm = FakeSwarm(make_holder(board, "a", Wire(piece_s=1.0)).node_id)
+    swarm = FakeSwarm(make_holder(board, "a", LinkFaults(piece_s=1.0)).node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm)
         await trio.sleep(5.5)
@@ -125,7 +127,7 @@ async def test_new_pieces_are_reported_to_schedulers_during_download(
 
 
 async def test_rate_limit_change_applies_to_running_download(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.downloader.limits.update(LimitsChange(download_rate=1))
     swarm = FakeSwarm(make_holder(board, "a").node_id)
@@ -138,7 +140,7 @@ async def test_rate_limit_change_applies_to_running_download(
 
 
 async def test_progress_is_monotonic(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = make_holder(board, "a")
     progress: list[DownloadProgress] = []
@@ -161,7 +163,7 @@ async def test_stalled_download_reports_cause_in_progress(
 
 
 async def test_progress_during_stall_diagnosis_cancels_timeout(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def diagnose(
         _signed: object, _faults: object, _waited_s: float, is_over: bool
@@ -173,7 +175,7 @@ async def test_progress_during_stall_diagnosis_cancels_timeout(
             "the only holder, which is off", NodeUnreachable("") if is_over else None
         )
 
-    parent, swarm = make_holder(board, "a", Wire(piece_s=1.0)), FakeSwarm()
+    parent, swarm = make_holder(board, "a", LinkFaults(piece_s=1.0)), FakeSwarm()
     child.downloader.diagnose_stall = diagnose
     progress: list[DownloadProgress] = []
     await child.downloader.download(SIGNED, swarm, PieceDemand(progress.append))
@@ -184,10 +186,10 @@ async def test_progress_during_stall_diagnosis_cancels_timeout(
 
 
 async def test_piece_both_fetched_and_copied_is_counted_once(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.harness.import_bytes(CONTENT[: 20 * PIECE], tag="old")
-    parent, demand = make_holder(board, "a", Wire(piece_s=1.0)), PieceDemand()
+    parent, demand = make_holder(board, "a", LinkFaults(piece_s=1.0)), PieceDemand()
     demand.update(1 << 3, fetch_all=True)
     outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), demand)
     assert child.metrics.value("pieces_received") == 1
@@ -195,7 +197,7 @@ async def test_piece_both_fetched_and_copied_is_counted_once(
 
 
 async def test_local_copying_is_deferred_until_fetch_all(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.harness.import_bytes(CONTENT[: 20 * PIECE], tag="old")
     swarm, demand = FakeSwarm(make_holder(board, "a").node_id), PieceDemand()
@@ -212,9 +214,9 @@ async def test_local_copying_is_deferred_until_fetch_all(
 
 
 async def test_new_generation_is_fetched_while_old_one_is_stored(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    child.harness.import_bytes(content_of(5 * PIECE, seed=1))
+    child.harness.import_bytes(random_content(5 * PIECE, seed=1))
     parent = SwarmNode(board, "a")
     parent.harness.import_bytes(CONTENT, generation=2)
     parent.serve()
@@ -235,10 +237,10 @@ async def test_empty_task_completes_without_parents(
 
 
 async def test_corrupt_pieces_are_refetched_from_honest_parent(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    malicious = make_holder(board, "a", Wire(tamper=lambda piece: bytes(len(piece))))
-    honest = make_holder(board, "b", Wire(piece_s=0.5))
+    malicious = make_holder(board, "a", LinkFaults(tamper=lambda piece: bytes(len(piece))))
+    honest = make_holder(board, "b", LinkFaults(piece_s=0.5))
     swarm = FakeSwarm(malicious.node_id, honest.node_id)
     outcome = await child.downloader.download(SIGNED, swarm)
     assert is_complete(child)
@@ -248,7 +250,7 @@ async def test_corrupt_pieces_are_refetched_from_honest_parent(
 
 
 async def test_forged_digest_page_is_detected(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def lie(channel: PieceChannel) -> None:
         assert isinstance(await channel.receive(), OpenTaskRequest)
@@ -269,7 +271,7 @@ async def test_forged_digest_page_is_detected(
 
 
 async def test_parent_without_task_is_reported_but_busy_parent_is_not(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def refuse(channel: PieceChannel) -> None:
         await channel.receive()
@@ -285,7 +287,10 @@ async def test_parent_without_task_is_reported_but_busy_parent_is_not(
 
 
 async def test_download_completes_when_parent_allows_only_one_channel(
-    board: Switchboard, child: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+    board: FakeRpcNetwork,
+    child: SwarmNode,
+    monkeypatch: pytest.MonkeyPatch,
+    autojump_clock: MockClock,
 ) -> None:
     monkeypatch.setattr(server, "MAX_CHANNELS", 1)
     parent = make_holder(board, "a")
@@ -296,7 +301,7 @@ async def test_download_completes_when_parent_allows_only_one_channel(
 
 
 async def test_refused_requests_release_their_buffers(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     """A malicious parent could announce every piece and then refuse each request."""
 
@@ -323,7 +328,7 @@ async def test_refused_requests_release_their_buffers(
 
 @pytest.mark.parametrize("stays", [False, True])
 async def test_parent_without_pieces_is_not_reported_as_failed(
-    board: Switchboard, child: SwarmNode, stays: bool, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, stays: bool, autojump_clock: MockClock
 ) -> None:
     async def serve(channel: PieceChannel) -> None:
         with trio.move_on_after(1000.0 if stays else 1.0):
@@ -340,7 +345,7 @@ async def test_parent_without_pieces_is_not_reported_as_failed(
 
 
 async def test_download_fails_over_when_parent_dies(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     first, second = make_holder(board, "a"), make_holder(board, "b")
     swarm = FakeSwarm(first.node_id)
@@ -358,13 +363,13 @@ async def test_download_fails_over_when_parent_dies(
 
 
 async def test_download_uses_buffer_budget_freed_by_other_download(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     def asked() -> int:
         sent = [message for near, _ in board.channels for message in near.sent]
         return sum(isinstance(message, PieceRequest) for message in sent)
 
-    parent = make_holder(board, "a", Wire(piece_s=10.0))
+    parent = make_holder(board, "a", LinkFaults(piece_s=10.0))
     swarm = FakeSwarm(parent.node_id)
     buffers = child.downloader.buffers = PieceBufferPool(limit_bytes=2 * PIECE)
     async with trio.open_nursery() as nursery:
@@ -379,13 +384,13 @@ async def test_download_uses_buffer_budget_freed_by_other_download(
 
 
 async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    content = content_of(4 * PIECE)
+    content = random_content(4 * PIECE)
     first, second = SwarmNode(board, "a"), SwarmNode(board, "b")
     for node in (first, second):
         node.harness.import_bytes(content)
-        node.serve(Wire(piece_s=0.1))
+        node.serve(LinkFaults(piece_s=0.1))
     swarm = FakeSwarm(first.node_id)
     child.downloader.buffers = PieceBufferPool(limit_bytes=4 * PIECE)
     async with trio.open_nursery() as nursery:
@@ -399,9 +404,9 @@ async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
 
 
 async def test_stalled_parent_requests_are_cancelled_and_reassigned(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    wire = Wire(piece_s=0.1)
+    wire = LinkFaults(piece_s=0.1)
     first, second = make_holder(board, "a", wire), make_holder(board, "b")
     swarm = FakeSwarm(first.node_id, second.node_id)
     with trio.fail_after(25):
@@ -415,7 +420,7 @@ async def test_stalled_parent_requests_are_cancelled_and_reassigned(
 
 
 async def test_interrupted_download_resumes(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = make_holder(board, "a")
     with trio.move_on_after(0.75):
@@ -431,13 +436,13 @@ async def test_interrupted_download_resumes(
 
 
 async def test_directory_download_fetches_only_listing_and_changed_files(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    old = {name: content_of(10 * PIECE, seed) for seed, name in enumerate("abc")}
+    old = {name: random_content(10 * PIECE, seed) for seed, name in enumerate("abc")}
     parent = SwarmNode(board, "a")
-    parent.serve(Wire(piece_s=0.1))
+    parent.serve(LinkFaults(piece_s=0.1))
     child.harness.import_directory("old", old)
-    signed = parent.harness.import_directory("new", old | {"b": content_of(PIECE)})
+    signed = parent.harness.import_directory("new", old | {"b": random_content(PIECE)})
     with trio.fail_after(60):
         outcome = await child.downloader.download(signed, FakeSwarm(parent.node_id))
     assert child.harness.content(signed.task_id) == parent.harness.content(signed.task_id)
@@ -447,9 +452,9 @@ async def test_directory_download_fetches_only_listing_and_changed_files(
 
 
 async def test_running_download_checkpoints_progress(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = make_holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", LinkFaults(piece_s=1.0))
     child.downloader.config = dataclasses.replace(
         child.downloader.config, checkpoint_interval_s=1.0
     )
@@ -463,9 +468,9 @@ async def test_running_download_checkpoints_progress(
 
 
 async def test_child_serves_pieces_before_they_are_durable(
-    board: Switchboard, autojump_clock: MockClock
+    board: FakeRpcNetwork, autojump_clock: MockClock
 ) -> None:
-    parent = make_holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", LinkFaults(piece_s=1.0))
     first, second = SwarmNode(board, "b"), SwarmNode(board, "c")
     first.serve()
     async with trio.open_nursery() as nursery:
@@ -478,9 +483,9 @@ async def test_child_serves_pieces_before_they_are_durable(
 
 
 async def test_download_fails_when_scheduler_reports_deletion(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = make_holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", LinkFaults(piece_s=1.0))
     swarm = FakeSwarm(parent.node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call_after, 3.5, swarm.delete)
@@ -489,9 +494,9 @@ async def test_download_fails_when_scheduler_reports_deletion(
 
 
 async def test_download_times_out_when_no_parent_sends(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    frozen = Wire(piece_s=0.1)
+    frozen = LinkFaults(piece_s=0.1)
     parent = make_holder(board, "a", frozen)
     frozen.frozen = True
     with pytest.raises(NodeUnreachable, match="no node is sending"), trio.fail_after(60):
@@ -499,9 +504,9 @@ async def test_download_times_out_when_no_parent_sends(
 
 
 async def test_download_fails_when_task_is_removed_from_store(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent = make_holder(board, "a", Wire(piece_s=1.0))
+    parent = make_holder(board, "a", LinkFaults(piece_s=1.0))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call_after, 3.5, lambda: child.store.remove(TASK, "deleted"))
         with pytest.raises(TaskNotFound):
@@ -515,12 +520,12 @@ async def call_after(delay_s: float, call: Callable[[], object]) -> None:
 
 @pytest.mark.parametrize("honest", [True, False])
 async def test_sha256_cid_is_verified_end_to_end(
-    board: Switchboard, child: SwarmNode, honest: bool, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, honest: bool, autojump_clock: MockClock
 ) -> None:
     digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
     signed = manifest_for(CONTENT, cid=digest, digest=digest)
     parent = SwarmNode(board, "a")
-    parent.store.begin(signed, tree_of(CONTENT))
+    parent.store.begin(signed, build_digest_tree(CONTENT))
     parent.harness.download(CONTENT, signed, list(range(21)))
     parent.serve()
     swarm = FakeSwarm(parent.node_id)
@@ -535,11 +540,11 @@ async def test_sha256_cid_is_verified_end_to_end(
 
 
 async def test_digest_is_verified_when_check_digest_is_set(
-    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     signed = manifest_for(CONTENT, digest=f"blake3:{bytes(32).hex()}")
     parent = SwarmNode(board, "a")
-    parent.store.begin(signed, tree_of(CONTENT))
+    parent.store.begin(signed, build_digest_tree(CONTENT))
     parent.harness.download(CONTENT, signed, list(range(21)))
     parent.serve()
     with pytest.raises(IntegrityError):
@@ -550,12 +555,12 @@ async def test_digest_is_verified_when_check_digest_is_set(
 
 @pytest.mark.parametrize("honest", [True, False])
 async def test_uncached_download_stores_and_announces_nothing(
-    board: Switchboard, child: SwarmNode, honest: bool, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, honest: bool, autojump_clock: MockClock
 ) -> None:
     digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
     signed = manifest_for(CONTENT, cid=digest, digest=digest)
     parent = SwarmNode(board, "a")
-    parent.store.begin(signed, tree_of(CONTENT))
+    parent.store.begin(signed, build_digest_tree(CONTENT))
     parent.harness.download(CONTENT, signed, list(range(21)))
     parent.serve()
     swarm, offered = FakeSwarm(parent.node_id), set[int | None]()
@@ -582,7 +587,7 @@ async def test_uncached_download_stores_and_announces_nothing(
 @given(order=st.permutations(range(8)), present=st.sets(st.integers(0, 7)), kept=st.integers(0, 3))
 @example(order=[1, 0, 3, 4, 2, 5, 6, 7], present=set(), kept=2)  # Two pieces reuse a buffer.
 def test_hasher_accepts_pieces_in_any_order(order: list[int], present: set[int], kept: int) -> None:
-    content = content_of(7 * PIECE + 5)
+    content = random_content(7 * PIECE + 5)
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
     manifest = manifest_for(content, digest=digest).manifest
     harness = StoreHarness(SimDisk(), PurePath("/home"))
@@ -611,11 +616,11 @@ def test_buffers_are_shared_between_downloads() -> None:
 
 
 async def test_all_children_complete_from_slow_parent_with_one_slot(
-    board: Switchboard, autojump_clock: MockClock
+    board: FakeRpcNetwork, autojump_clock: MockClock
 ) -> None:
-    parent, content = SwarmNode(board, "p"), content_of(3 * PIECE)
+    parent, content = SwarmNode(board, "p"), random_content(3 * PIECE)
     parent.harness.import_bytes(content)
-    parent.serve(Wire(piece_s=12.0))
+    parent.serve(LinkFaults(piece_s=12.0))
     parent.limits.update(LimitsChange(max_uploads=1))
     children, signed = [SwarmNode(board, name) for name in "abcdef"], manifest_for(content)
     async with trio.open_nursery() as downloads:

@@ -29,7 +29,7 @@ from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk
 from tests.fakes.env import InlineWorkers
-from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
+from tests.fakes.manifests import PIECE, TASK, build_digest_tree, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 
 PARENT = NodeId(b"p" * 32)
@@ -44,7 +44,7 @@ class RecordingWriter(PieceWriter):
         done: Callable[[PieceCheckResult], None],
         write: Callable[[int], bool] = lambda _index: True,
     ) -> None:
-        signed = manifest_for(content_of(1))
+        signed = manifest_for(random_content(1))
         super().__init__(workers, cast(Store, None), signed, None, done)
         self.written: list[tuple[int, bytes]] = []
         self._write = write
@@ -157,7 +157,7 @@ async def test_write_error_stops_only_its_own_worker() -> None:
     assert sorted(results) == [0, 2, 3]
 
 
-CONTENT = content_of(4 * PIECE + 1)
+CONTENT = random_content(4 * PIECE + 1)
 
 
 async def write_pieces(
@@ -166,7 +166,7 @@ async def write_pieces(
     """Return a writer that has written the first `pieces` pieces of `CONTENT` to the store."""
     signed = manifest_for(CONTENT, generation=generation)
     writer = PieceWriter(InlineWorkers(), harness.store, signed, None, lambda _checked: None)
-    present = await writer.open(tree_of(CONTENT), check_digest=check_digest)
+    present = await writer.open(build_digest_tree(CONTENT), check_digest=check_digest)
     for index in range(present.count, pieces):
         assert writer.verify_and_write(
             index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE]
@@ -267,7 +267,7 @@ async def test_zero_pieces_are_recorded_as_present() -> None:
     )
     signed = manifest_for(content)
     writer = PieceWriter(InlineWorkers(), harness.store, signed, None, lambda _checked: None)
-    assert list(await writer.open(tree_of(content), check_digest=False)) == [1, 2]
+    assert list(await writer.open(build_digest_tree(content), check_digest=False)) == [1, 2]
     await writer.close(failed=False)
     assert list(harness.store.require(TASK).have) == [1, 2]
 

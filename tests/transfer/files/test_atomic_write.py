@@ -22,7 +22,7 @@ from gossipcache.transfer.files.atomic_write import (
 )
 from sim.storage.directory import SimDirHandle
 from sim.storage.disk import SimDisk
-from tests.fakes.manifests import PIECE, TASK, content_of
+from tests.fakes.manifests import PIECE, TASK, random_content
 from tests.transfer.samples import StoreHarness, export_task
 
 
@@ -365,7 +365,7 @@ def test_bind_mounted_file_is_overwritten_in_place(
 def test_overwrite_in_place_keeps_old_content_when_disk_is_full() -> None:
     disk = SimDisk()
     disk.put(PurePath("/mounted"), b"old")
-    disk.put(PurePath("/new"), content_of(3 * 2**20))
+    disk.put(PurePath("/new"), random_content(3 * 2**20))
     disk.medium.capacity_bytes = 5 * 2**20
     with (
         closing(disk.open(PurePath("/new"), "read")) as new,
@@ -475,7 +475,7 @@ def test_symlink_at_target_is_replaced_not_followed(os_harness: StoreHarness) ->
 
 @pytest.mark.parametrize("size", [0, 1, PIECE, 2 * 2**20 + 1])
 def test_complete_task_is_exported_from_local_store(harness: StoreHarness, size: int) -> None:
-    content, target = content_of(size), harness.root / "out"
+    content, target = random_content(size), harness.root / "out"
     harness.import_bytes(content)
     export_task(harness, target)
     assert harness.read(target) == content
@@ -486,7 +486,7 @@ def test_complete_task_is_exported_from_local_store(harness: StoreHarness, size:
 
 
 def test_corrupt_piece_fails_export(harness: StoreHarness) -> None:
-    harness.import_bytes(content_of(3 * PIECE))
+    harness.import_bytes(random_content(3 * PIECE))
     with closing(harness.disk.open(harness.store.data_path(TASK), "write")) as file:
         file.write_at(PIECE, b"rot")
     for link in (False, True):
@@ -511,7 +511,7 @@ def test_export_preserves_holes(os_harness: StoreHarness, end: bytes) -> None:
 
 
 def test_link_export_shares_read_only_inode_with_store(os_harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     os_harness.import_bytes(content)
     target = Path(os_harness.root) / "out"
     assert export_task(os_harness, target, umask=0o077, link=True) == "link"
@@ -536,14 +536,14 @@ def test_link_export_shares_read_only_inode_with_store(os_harness: StoreHarness)
 def test_link_export_falls_back_to_copy_across_file_systems() -> None:
     disk = SimDisk()
     harness = StoreHarness(disk, PurePath("/home"))
-    harness.import_bytes(content_of(2 * PIECE))
+    harness.import_bytes(random_content(2 * PIECE))
     disk.fail_next("link", errno.EXDEV)
     assert export_task(harness, harness.root / "out", link=True) != "link"
-    assert harness.read(harness.root / "out") == content_of(2 * PIECE)
+    assert harness.read(harness.root / "out") == random_content(2 * PIECE)
 
 
 def test_link_export_respects_umask(os_harness: StoreHarness) -> None:
-    os_harness.import_bytes(content_of(2 * PIECE))
+    os_harness.import_bytes(random_content(2 * PIECE))
     root = Path(os_harness.root)
     for name in ("private", "private too"):
         export_task(os_harness, root / name, umask=0o077, link=True)
@@ -554,7 +554,7 @@ def test_link_export_respects_umask(os_harness: StoreHarness) -> None:
 
 def test_link_export_keeps_mode_of_linked_source(os_harness: StoreHarness) -> None:
     source, target = Path(os_harness.root) / "source", Path(os_harness.root) / "out"
-    source.write_bytes(content_of(2 * PIECE))
+    source.write_bytes(random_content(2 * PIECE))
     source.chmod(0o644)
     os_harness.import_linked(PurePath(source))
     export_task(os_harness, target, link=True)

@@ -17,14 +17,14 @@ from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, MIN_THREADED_BYTES
 from gossipcache.transfer.files.ingest import StreamIngester
 from sim.storage.disk import SimDisk
-from tests.fakes.manifests import PIECE, TASK, content_of, tree_of
+from tests.fakes.manifests import PIECE, TASK, build_digest_tree, random_content
 from tests.transfer.samples import StoreHarness, ingest
 
 
 @pytest.mark.parametrize("size", [0, 1, PIECE, 2 * PIECE + 1, 3 * 2**20 + 5])
 @pytest.mark.parametrize("want_sha256", [False, True])
 def test_ingest_copies_and_hashes_file(harness: StoreHarness, size: int, want_sha256: bool) -> None:
-    content = content_of(size)
+    content = random_content(size)
     path = harness.write_source("a file", content)
     staging = harness.store.stage()
     done: list[int] = []
@@ -33,7 +33,7 @@ def test_ingest_copies_and_hashes_file(harness: StoreHarness, size: int, want_sh
     )
     assert harness.read(staging.data) == content
     assert ingested.size == size
-    assert ingested.tree.digests == tree_of(content).digests
+    assert ingested.tree.digests == build_digest_tree(content).digests
     if want_sha256:
         assert ingested.digest == f"sha256:{hashlib.sha256(content).hexdigest()}"
     else:
@@ -46,7 +46,7 @@ def test_ingest_copies_and_hashes_file(harness: StoreHarness, size: int, want_sh
 def test_threaded_ingest_copies_and_hashes_large_file(
     os_harness: StoreHarness, want_sha256: bool
 ) -> None:
-    content = content_of(MIN_THREADED_BYTES + 12_345)
+    content = random_content(MIN_THREADED_BYTES + 12_345)
     path = os_harness.write_source("large", content)
     staging = os_harness.store.stage()
     ingested = ingest(
@@ -58,13 +58,13 @@ def test_threaded_ingest_copies_and_hashes_large_file(
         new_worker=ThreadWorkerPool().serial_worker,
     )
     assert os_harness.read(staging.data) == content
-    assert ingested.tree.digests == tree_of(content).digests
+    assert ingested.tree.digests == build_digest_tree(content).digests
     whole = hashlib.sha256(content) if want_sha256 else blake3(content)
     assert ingested.digest.partition(":")[2] == whole.hexdigest()
 
 
 def test_stream_and_file_ingest_produce_same_digests(harness: StoreHarness) -> None:
-    content = content_of(5 * PIECE + 3)
+    content = random_content(5 * PIECE + 3)
     stream = StreamIngester(harness.disk, harness.store.stage(), want_sha256=True, piece_size=PIECE)
     with closing(stream):
         for at in range(0, len(content), 777):
@@ -141,7 +141,7 @@ def truncate(path: PurePath) -> None:
 def test_ingest_fails_when_source_changes(
     os_harness: StoreHarness, change: Callable[[PurePath], None], link: bool
 ) -> None:
-    path = os_harness.write_source("file", content_of(LARGE_CHUNK_BYTES + 1))
+    path = os_harness.write_source("file", random_content(LARGE_CHUNK_BYTES + 1))
     pending = [change]
 
     def modify_source(_done: int) -> None:
@@ -191,7 +191,7 @@ class AbortAfter:
 
 
 def test_unmodified_linked_file_is_served(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     path = harness.write_source("file", content)
     harness.import_linked(path)
     harness.reopen()
@@ -201,7 +201,7 @@ def test_unmodified_linked_file_is_served(harness: StoreHarness) -> None:
 
 
 def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     path = harness.write_source("file", content)
     harness.import_linked(path)
     with closing(harness.disk.open(path, "write")) as file:
@@ -214,7 +214,7 @@ def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
     # Intact pieces are recovered, and the rest are repaired without touching the user's file.
     assert harness.store.verify(TASK) == (0,)
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     harness.download(content, signed, [0])
     harness.store.finish(TASK)
     assert harness.content() == content
@@ -223,7 +223,7 @@ def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
 
 
 def test_touched_linked_file_is_served_again_after_verify(os_harness: StoreHarness) -> None:
-    path = os_harness.write_source("file", content_of(2 * PIECE))
+    path = os_harness.write_source("file", random_content(2 * PIECE))
     os_harness.import_linked(path)
     os.utime(path)
     with pytest.raises(IntegrityError):
@@ -234,7 +234,7 @@ def test_touched_linked_file_is_served_again_after_verify(os_harness: StoreHarne
 
 
 def test_linked_task_survives_removal_of_source(harness: StoreHarness) -> None:
-    content = content_of(PIECE)
+    content = random_content(PIECE)
     path = harness.write_source("file", content)
     harness.import_linked(path)
     harness.disk.remove(path)
@@ -252,7 +252,7 @@ def test_ingest_falls_back_to_copy_when_link_fails() -> None:
 
 
 def test_new_hard_link_to_source_does_not_fail_ingest(os_harness: StoreHarness) -> None:
-    path = Path(os_harness.write_source("file", content_of(3 * 2**20)))
+    path = Path(os_harness.write_source("file", random_content(3 * 2**20)))
     names = iter(range(10))
 
     def link(_done: int) -> None:

@@ -29,16 +29,22 @@ from gossipcache.transfer.files.listing import (
 from gossipcache.transfer.files.materialize import ContentFile, place
 from gossipcache.transfer.files.tar import ContentRange, VirtualTar
 from gossipcache.transfer.store.scrub import check_whole
-from tests.fakes.manifests import PIECE, TASK, content_of, manifest_of, tree_of
+from tests.fakes.manifests import (
+    PIECE,
+    TASK,
+    build_digest_tree,
+    manifest_for_ingest,
+    random_content,
+)
 from tests.transfer.samples import StoreHarness, export_task, ingest_tree
 
 
 def make_tree(root: Path) -> None:
     (root / "sub" / "deep").mkdir(parents=True)
     (root / "empty").mkdir()
-    (root / "a file with spaces").write_bytes(content_of(PIECE + 3))
+    (root / "a file with spaces").write_bytes(random_content(PIECE + 3))
     (root / "sub" / "nothing").touch()
-    (root / "sub" / "ünï").write_bytes(content_of(5 * PIECE, seed=2))
+    (root / "sub" / "ünï").write_bytes(random_content(5 * PIECE, seed=2))
     (root / "sub" / "run.sh").write_bytes(b"#!/bin/sh\n")
     (root / "sub" / "run.sh").chmod(0o755)
     (root / "sub" / "link").symlink_to("../a file with spaces")
@@ -62,7 +68,7 @@ def snapshot_tree(root: Path) -> dict[str, tuple[str, bytes | str, bool]]:
 def import_tree(harness: StoreHarness, path: PurePath) -> tuple[TaskId, IngestResult]:
     staging = harness.store.stage()
     ingested, _ = ingest_tree(harness.disk, staging, path, piece_size=PIECE)
-    harness.store.adopt(staging, manifest_of(ingested), ingested.tree, published=True)
+    harness.store.adopt(staging, manifest_for_ingest(ingested), ingested.tree, published=True)
     return TASK, ingested
 
 
@@ -79,7 +85,7 @@ def test_directory_round_trip_preserves_content_modes_and_symlinks(
 ) -> None:
     task_id, ingested = import_tree(os_harness, tree_path)
     content = os_harness.content(task_id)
-    assert ingested.tree.digests == tree_of(content).digests
+    assert ingested.tree.digests == build_digest_tree(content).digests
     assert len(content) == ingested.size
     target, done = Path(os_harness.root) / "out", list[int]()
     export_task(os_harness, target, umask=0o020, progress=done.append)
@@ -118,8 +124,8 @@ def test_listing_with_wrong_file_digest_is_detected(
     task_id, ingested = import_tree(os_harness, tree_path)
     content = bytearray(os_harness.content(task_id))
     content[-1] ^= 1
-    tree = tree_of(bytes(content))
-    lie = manifest_of(dataclasses.replace(ingested, tree=tree), cid="a lie")
+    tree = build_digest_tree(bytes(content))
+    lie = manifest_for_ingest(dataclasses.replace(ingested, tree=tree), cid="a lie")
     os_harness.store.begin(lie, tree)
     os_harness.download(bytes(content), lie, list(range(lie.manifest.piece_count)))
     with pytest.raises(IntegrityError, match="does not match the directory listing"):
@@ -147,7 +153,7 @@ def test_piece_digests_are_correct_for_any_listing_alignment(
     staging = os_harness.store.stage()
     ingested, _ = ingest_tree(os_harness.disk, staging, tree_path, piece_size=piece_size)
     content = os_harness.read(staging.data)
-    assert ingested.tree.digests == tree_of(content, piece_size).digests
+    assert ingested.tree.digests == build_digest_tree(content, piece_size).digests
 
 
 def test_empty_directory_round_trip(os_harness: StoreHarness) -> None:

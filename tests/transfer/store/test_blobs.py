@@ -16,10 +16,17 @@ from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.transfer.store.blobs import MAX_OPEN, OpenPacks
 from gossipcache.transfer.store.index import StoredTask
 from sim.storage.disk import SimDisk, SimFile
-from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tombstone_of, tree_of
+from tests.fakes.manifests import (
+    PIECE,
+    TASK,
+    build_digest_tree,
+    make_signed_tombstone,
+    manifest_for,
+    random_content,
+)
 from tests.transfer.samples import StoreHarness, export_task
 
-CONTENT = content_of(2 * PIECE + 7)
+CONTENT = random_content(2 * PIECE + 7)
 HOME = PurePath("/home")
 FILES = HOME / "store" / "content"
 
@@ -39,7 +46,7 @@ def files(harness: StoreHarness) -> list[str]:
 
 @pytest.mark.parametrize("size", [0, 1, PIECE, 3 * PIECE + 1])
 def test_a_packed_task_reads_as_any_other(harness: StoreHarness, size: int) -> None:
-    content = content_of(size)
+    content = random_content(size)
     assert harness.import_batch(content, "a cid") == [TASK]
     for _ in range(2):
         task = harness.store.require(TASK)
@@ -53,7 +60,7 @@ def test_a_packed_task_reads_as_any_other(harness: StoreHarness, size: int) -> N
 
 
 def test_a_packed_task_ends_before_its_neighbour(harness: StoreHarness) -> None:
-    harness.import_batch(content_of(PIECE), "a cid", "neighbour")
+    harness.import_batch(random_content(PIECE), "a cid", "neighbour")
     buffer = memoryview(bytearray(2 * PIECE))
     with closing(harness.store.open_data(harness.manifest())) as file:
         for offset, left in ((0, PIECE), (PIECE - 1, 1), (PIECE, 0), (PIECE + 1, 0)):
@@ -65,7 +72,7 @@ def test_of_two_at_once_one_is_taken(harness: StoreHarness) -> None:
     signed = manifest_for(CONTENT)
     one, other = harness.store.pack(), harness.store.pack()
     for packing in (one, other):
-        packing.add(signed, tree_of(CONTENT), CONTENT)
+        packing.add(signed, build_digest_tree(CONTENT), CONTENT)
     assert harness.store.adopt_all(one) == [TASK]
     assert harness.store.adopt_all(other) == []
     for packing in (one, other):
@@ -76,7 +83,7 @@ def test_of_two_at_once_one_is_taken(harness: StoreHarness) -> None:
 
 def test_what_was_deleted_is_not_taken(harness: StoreHarness) -> None:
     signed = manifest_for(CONTENT)
-    harness.store.remember_tombstone(tombstone_of(signed, 1))
+    harness.store.remember_tombstone(make_signed_tombstone(signed, 1))
     assert harness.import_batch(CONTENT, "a cid", "other") == [derive_task_id("other", "")]
     assert len(files(harness)) == 1
 
@@ -84,16 +91,16 @@ def test_what_was_deleted_is_not_taken(harness: StoreHarness) -> None:
 def test_content_that_is_not_the_manifests_is_refused(harness: StoreHarness) -> None:
     packing = harness.store.pack()
     with pytest.raises(IntegrityError):
-        packing.add(manifest_for(CONTENT), tree_of(CONTENT), CONTENT[:-1])
+        packing.add(manifest_for(CONTENT), build_digest_tree(CONTENT), CONTENT[:-1])
 
 
 def test_a_full_store_refuses_it_and_keeps_nothing() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"), StoreConfig(quota_bytes=2 * len(CONTENT)))
     packing = harness.store.pack()
     for cid in ("one", "two"):
-        packing.add(manifest_for(CONTENT, cid=cid), tree_of(CONTENT), CONTENT)
+        packing.add(manifest_for(CONTENT, cid=cid), build_digest_tree(CONTENT), CONTENT)
     with pytest.raises(NoSpace):
-        packing.add(manifest_for(b"x", cid="three"), tree_of(b"x"), b"x")
+        packing.add(manifest_for(b"x", cid="three"), build_digest_tree(b"x"), b"x")
     packing.discard()
     assert files(harness) == []
     harness.store.budget.check(2 * len(CONTENT))
@@ -108,7 +115,7 @@ def test_a_task_that_was_removed_can_come_again(harness: StoreHarness) -> None:
 def test_what_is_discarded_twice_gives_its_room_back_once() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"), StoreConfig(quota_bytes=10_000))
     packing = harness.store.pack()
-    packing.add(manifest_for(CONTENT), tree_of(CONTENT), CONTENT)
+    packing.add(manifest_for(CONTENT), build_digest_tree(CONTENT), CONTENT)
     for _ in range(2):
         packing.discard()
     harness.store.budget.check(10_000)
@@ -138,7 +145,7 @@ def test_a_file_that_vanished_is_fetched_anew(harness: StoreHarness) -> None:
     with pytest.raises(IntegrityError):
         harness.store.open_data(harness.manifest())
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(CONTENT))
+    harness.store.begin(signed, build_digest_tree(CONTENT))
     harness.download(CONTENT, signed, [0, 1, 2])
     harness.store.finish(TASK)
     assert harness.content() == CONTENT
@@ -196,7 +203,7 @@ def test_a_user_keeps_the_bytes_of_a_task_whose_neighbours_stay(harness: StoreHa
 
 def test_a_start_frees_what_a_crash_left_between_a_removal_and_its_hole() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"))
-    content = content_of(2 * 4096)
+    content = random_content(2 * 4096)
     harness.import_batch(content, "one", "a cid", "last")
     room = room_of(harness)
     for cid in ("one", "last"):
@@ -249,7 +256,10 @@ def test_names_and_bytes_are_the_documented_ones(tmp_path: Path) -> None:
     content = harness.root / "store" / "content"
     assert harness.read(content / "1") == CONTENT.ljust(4096, b"\0") + CONTENT
     assert harness.read(content / "2") == CONTENT
-    for number, starts, digests in ((1, [0, 4096], b""), (2, [None], tree_of(CONTENT).digests)):
+    for number, starts, digests in (
+        (1, [0, 4096], b""),
+        (2, [None], build_digest_tree(CONTENT).digests),
+    ):
         sealed = msgspec.msgpack.decode(harness.read(content / f"{number}.manifests"))
         assert [one[3:] for one in sealed] == [[start, digests] for start in starts]
 
@@ -281,7 +291,7 @@ def test_wherever_it_rots_it_is_found_and_mended(harness: StoreHarness, offset: 
     assert harness.store.verify(TASK) == (0, 1, 2)
     assert harness.store.require(TASK).damaged
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(CONTENT))
+    harness.store.begin(signed, build_digest_tree(CONTENT))
     assert files(harness) == ["1", "2"]
     harness.download(CONTENT, signed, [0, 1, 2])
     harness.store.finish(TASK)
@@ -296,7 +306,7 @@ def test_a_task_that_fills_its_blocks_goes_without_its_neighbours(
     harness: StoreHarness, size: int
 ) -> None:
     """Places in a pack begin at multiples of 4,096 bytes: a hole must end where the next begins."""
-    content = content_of(size)
+    content = random_content(size)
     harness.import_batch(content, "before", "a cid", "behind")
     harness.store.remove(TASK, "deleted")
     for _ in range(2):
@@ -308,7 +318,7 @@ def test_a_task_that_fills_its_blocks_goes_without_its_neighbours(
 
 def test_a_later_manifest_of_a_packed_task_outlives_a_lost_index(harness: StoreHarness) -> None:
     harness.import_batch(CONTENT, "a cid", "neighbour")
-    harness.store.begin(manifest_for(CONTENT, generation=2), tree_of(CONTENT))
+    harness.store.begin(manifest_for(CONTENT, generation=2), build_digest_tree(CONTENT))
     assert files(harness) == ["1"]
     harness.disk.remove(harness.root / "store" / "index")
     harness.reopen()
@@ -329,10 +339,10 @@ def test_what_fits_the_disk_exactly_fits(disk: SimDisk) -> None:
 def test_a_full_disk_leaves_nothing_of_a_task_that_found_no_room(disk: SimDisk) -> None:
     harness = StoreHarness(disk, HOME)
     disk.medium.capacity_bytes = 3 * 2**20
-    content, packing, added = content_of(2**20 // 2), harness.store.pack(), []
+    content, packing, added = random_content(2**20 // 2), harness.store.pack(), []
     for number in range(10):
         try:
-            packing.add(manifest_for(content, cid=str(number)), tree_of(content), content)
+            packing.add(manifest_for(content, cid=str(number)), build_digest_tree(content), content)
             added.append(derive_task_id(str(number), ""))
         except NoSpace:
             disk.medium.capacity_bytes = 4 * 2**20
@@ -357,11 +367,11 @@ def test_a_disk_that_fills_up_in_the_middle_of_a_task_harms_no_other(
         write_at(file, offset, data[: len(data) // 2])
         raise NoSpace("the disk is full")
 
-    packing.add(manifest_for(CONTENT), tree_of(CONTENT), CONTENT)
+    packing.add(manifest_for(CONTENT), build_digest_tree(CONTENT), CONTENT)
     with monkeypatch.context() as full:
         full.setattr(OsFile, "write_at", write_half)
         with pytest.raises(NoSpace):
-            packing.add(manifest_for(CONTENT, cid="two"), tree_of(CONTENT), CONTENT)
+            packing.add(manifest_for(CONTENT, cid="two"), build_digest_tree(CONTENT), CONTENT)
     assert os_harness.store.adopt_all(packing) == [TASK]
     packing.discard()
     assert os_harness.content() == CONTENT
@@ -382,7 +392,7 @@ def test_a_hole_that_fails_is_made_by_the_next_start_and_fails_nothing_else(disk
 
 
 def test_a_task_that_is_here_already_takes_no_room_in_a_pack(disk: SimDisk) -> None:
-    harness, content = StoreHarness(disk, PurePath("/home")), content_of(5 * PIECE)
+    harness, content = StoreHarness(disk, PurePath("/home")), random_content(5 * PIECE)
     harness.import_bytes(content)
     (taken,) = harness.import_batch(content, "a cid", "other")
     pack = harness.store.data_path(taken)
@@ -418,7 +428,7 @@ def test_new_files_are_not_all_open_at_once(disk: SimDisk, monkeypatch: pytest.M
     harness = StoreHarness(disk, HOME)
     packing, open_before = harness.store.pack(), disk.open_files
     for cid in ("one", "two", "three"):
-        packing.add(manifest_for(CONTENT, cid=cid), tree_of(CONTENT), CONTENT)
+        packing.add(manifest_for(CONTENT, cid=cid), build_digest_tree(CONTENT), CONTENT)
         assert disk.open_files == open_before + 1
     assert len(harness.store.adopt_all(packing)) == 3
     packing.discard()
@@ -472,6 +482,6 @@ def test_read_whole_fails_when_range_is_punched_out_during_read(
 def test_open_complete_fails_when_same_content_is_downloaded_again(harness: StoreHarness) -> None:
     signed = harness.manifest(harness.import_batch(CONTENT, "a cid", "b")[0])
     harness.store.remove(TASK, "deleted")
-    harness.store.begin(signed, tree_of(CONTENT))
+    harness.store.begin(signed, build_digest_tree(CONTENT))
     with pytest.raises(TaskNotFound):
         harness.store.open_complete(signed)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
-from tests.fakes.manifests import TASK, content_of, manifest_for, tree_of
+from tests.fakes.manifests import TASK, build_digest_tree, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 
 BLOCK = 4096
@@ -13,7 +13,7 @@ def proposals(harness: StoreHarness, now: float, need_bytes: int = 0) -> list[tu
 
 
 def test_nothing_goes_while_all_fits(harness: StoreHarness) -> None:
-    harness.import_bytes(content_of(BLOCK))
+    harness.import_bytes(random_content(BLOCK))
     assert proposals(harness, now=10**9) == []
 
 
@@ -23,7 +23,9 @@ def test_the_expired_go_first_then_the_idle_then_the_least_recently_used(
     harness.config = StoreConfig(quota_bytes=10**6, idle_ttl_s=100.0)
     harness.reopen()
     old, new, expired, idle, pinned, used = (
-        harness.import_bytes(content_of(BLOCK), cid=cid, pinned=cid == "pinned", expires_at=expiry)
+        harness.import_bytes(
+            random_content(BLOCK), cid=cid, pinned=cid == "pinned", expires_at=expiry
+        )
         for cid, expiry in {
             "old": None,
             "new": None,
@@ -55,8 +57,8 @@ def test_what_expires_makes_room_before_anything_else_goes(harness: StoreHarness
     """The others follow, since the cluster may have prolonged what seems to expire."""
     harness.config = StoreConfig(quota_bytes=10 * BLOCK)
     harness.reopen()
-    expired = harness.import_bytes(content_of(5 * BLOCK), cid="expired", expires_at=1100)
-    other = harness.import_bytes(content_of(2 * BLOCK), cid="other")
+    expired = harness.import_bytes(random_content(5 * BLOCK), cid="expired", expires_at=1100)
+    other = harness.import_bytes(random_content(2 * BLOCK), cid="other")
     assert proposals(harness, 1200.0, need_bytes=5 * BLOCK) == [
         (expired, "expired"),
         (other, "quota"),
@@ -68,8 +70,8 @@ def test_a_task_goes_at_the_second_at_which_it_expires_or_was_idle_for_long(
 ) -> None:
     harness.config = StoreConfig(quota_bytes=10**6, idle_ttl_s=100.0)
     harness.reopen()
-    idle = harness.import_bytes(content_of(BLOCK), cid="idle")
-    expired = harness.import_bytes(content_of(BLOCK), cid="expired", expires_at=1099)
+    idle = harness.import_bytes(random_content(BLOCK), cid="idle")
+    expired = harness.import_bytes(random_content(BLOCK), cid="expired", expires_at=1099)
     assert proposals(harness, 1098.9) == []
     assert proposals(harness, 1099.0) == [(expired, "expired")]
     assert proposals(harness, 1099.9) == [(expired, "expired")]
@@ -79,15 +81,15 @@ def test_a_task_goes_at_the_second_at_which_it_expires_or_was_idle_for_long(
 def test_nothing_goes_for_content_that_just_fits(harness: StoreHarness) -> None:
     harness.config = StoreConfig(quota_bytes=3 * BLOCK)
     harness.reopen()
-    task_id = harness.import_bytes(content_of(BLOCK))
+    task_id = harness.import_bytes(random_content(BLOCK))
     assert proposals(harness, 1000.0, need_bytes=2 * BLOCK) == []
     assert proposals(harness, 1000.0, need_bytes=2 * BLOCK + 1) == [(task_id, "quota")]
 
 
 def test_an_unfinished_import_stays(harness: StoreHarness) -> None:
-    content = content_of(BLOCK)
+    content = random_content(BLOCK)
     packing = harness.store.pack()
-    packing.add(manifest_for(content), tree_of(content), content)
+    packing.add(manifest_for(content), build_digest_tree(content), content)
     harness.store.adopt_all(packing)
     packing.discard()
     assert proposals(harness, 1000.0, need_bytes=10**9) == []
@@ -96,7 +98,7 @@ def test_an_unfinished_import_stays(harness: StoreHarness) -> None:
 
 
 def test_evictable_skips_copy_when_it_awaits_verification(harness: StoreHarness) -> None:
-    harness.import_bytes(content_of(BLOCK))
+    harness.import_bytes(random_content(BLOCK))
     harness.store.close()
     harness.disk.remove(harness.store.path)  # After the index is rebuilt, every task is suspect.
     harness.reopen()

@@ -15,7 +15,7 @@ from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.protocol.manifest import SignedTombstone, renew_manifest
 from gossipcache.transfer.store.index import Place, Shares, StoredTask, new_task
 from sim.storage.disk import SimDisk
-from tests.fakes.manifests import PUBLISHER, TASK, manifest_for, tombstone_of
+from tests.fakes.manifests import PUBLISHER, TASK, make_signed_tombstone, manifest_for
 from tests.transfer.samples import StoreHarness
 
 HOME = PurePath("/home")
@@ -42,7 +42,7 @@ def power_cut(harness: StoreHarness) -> None:
 
 
 def deleted(cid: str, generation: int = 1, *, at: int = 50, **fields: Any) -> SignedTombstone:
-    return tombstone_of(manifest_for(b"x", cid=cid, generation=generation, **fields), at)
+    return make_signed_tombstone(manifest_for(b"x", cid=cid, generation=generation, **fields), at)
 
 
 def test_room_is_counted_once_for_each_task(harness: StoreHarness) -> None:

@@ -23,12 +23,19 @@ from gossipcache.transfer.files.materialize import ContentFile, place
 from gossipcache.transfer.store.index import COMING, coming_id
 from sim.storage.disk import DiskCrashed, SimDisk
 from sim.storage.inodes import Defect
-from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tombstone_of, tree_of
+from tests.fakes.manifests import (
+    PIECE,
+    TASK,
+    build_digest_tree,
+    make_signed_tombstone,
+    manifest_for,
+    random_content,
+)
 from tests.transfer.samples import StoreHarness
 
 HOME = PurePath("/home")
-OLD = content_of(2 * PIECE + 7, seed=1)
-NEW = content_of(3 * PIECE, seed=2)
+OLD = random_content(2 * PIECE + 7, seed=1)
+NEW = random_content(3 * PIECE, seed=2)
 TOKENS = count()
 
 
@@ -42,7 +49,7 @@ def do_import_many(harness: StoreHarness) -> None:
 
 def do_download(harness: StoreHarness) -> None:
     signed = manifest_for(NEW, cid="new")
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     for index in (2, 0, 1):
         harness.download(NEW, signed, [index])
     harness.store.finish(signed.task_id)
@@ -51,7 +58,7 @@ def do_download(harness: StoreHarness) -> None:
 def do_quick_download(harness: StoreHarness) -> None:
     """All pieces are written before any is marked; it is complete before it is durable."""
     signed = manifest_for(NEW, cid="new")
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.write(NEW, signed, [2, 0, 1])
     harness.store.accept(signed.task_id)
     assert harness.store.require(signed.task_id).complete
@@ -61,7 +68,7 @@ def do_quick_download(harness: StoreHarness) -> None:
 def do_link_and_settle(harness: StoreHarness) -> None:
     """As an `export --link` does."""
     signed = manifest_for(NEW, cid="new")
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.write(NEW, signed, [1, 0])
     harness.store.mark(signed.task_id, [1])
     harness.write(NEW, signed, [2])
@@ -85,12 +92,12 @@ def do_remove(harness: StoreHarness) -> None:
 
 def do_delete(harness: StoreHarness) -> None:
     signed = harness.store.require(TASK).signed
-    harness.store.remember_tombstone(tombstone_of(signed, 1))
+    harness.store.remember_tombstone(make_signed_tombstone(signed, 1))
 
 
 def do_replace(harness: StoreHarness) -> None:
     signed = manifest_for(NEW, generation=2)
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.download(NEW, signed, [0, 1, 2])
     harness.store.finish(signed.task_id)
 
@@ -101,7 +108,7 @@ def do_replace_by_import(harness: StoreHarness) -> None:
     staging = harness.store.stage()
     with closing(harness.disk.open(staging.data, "create")) as file:
         file.write_at(0, NEW)
-    harness.store.adopt(staging, waiting, tree_of(NEW), coming_for=TASK)
+    harness.store.adopt(staging, waiting, build_digest_tree(NEW), coming_for=TASK)
     coming = harness.store.require(coming_id(TASK))
     harness.store.take_place(coming, manifest_for(NEW, generation=2), user=None)
 
@@ -119,7 +126,7 @@ def rot(harness: StoreHarness) -> None:
 
 def do_repair(harness: StoreHarness) -> None:
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(OLD))
+    harness.store.begin(signed, build_digest_tree(OLD))
     harness.download(OLD, signed, [0])
     harness.store.finish(TASK)
 
@@ -131,13 +138,13 @@ def do_repair_linked(harness: StoreHarness) -> None:
 
 def do_renew_packed(harness: StoreHarness) -> None:
     """The same content gets a later manifest, which is written beside the pack."""
-    harness.store.begin(manifest_for(OLD, generation=2), tree_of(OLD))
+    harness.store.begin(manifest_for(OLD, generation=2), build_digest_tree(OLD))
 
 
 def do_repair_packed(harness: StoreHarness) -> None:
     """All of a small task is fetched again, into a file of its own."""
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(OLD))
+    harness.store.begin(signed, build_digest_tree(OLD))
     harness.download(OLD, signed, [0, 1, 2])
     harness.store.finish(TASK)
 
@@ -226,7 +233,7 @@ def crashed_at(
 def check_every_claim(harness: StoreHarness) -> None:
     """No piece in any bitmap is anything but the byte-exact piece."""
     for task in harness.store.tasks(unpublished=True):
-        content = {OLD: tree_of(OLD), NEW: tree_of(NEW)}
+        content = {OLD: build_digest_tree(OLD), NEW: build_digest_tree(NEW)}
         right = next(c for c, tree in content.items() if tree.root == task.signed.manifest.root)
         assert not task.complete or task.have.complete
         assert task.generation > harness.store.dead_generation(task.task_id)
@@ -240,7 +247,7 @@ def check_every_claim(harness: StoreHarness) -> None:
             assert data[piece] == right[piece]
         if task.complete:
             assert data == right
-            assert harness.store.tree(task.signed).digests == tree_of(right).digests
+            assert harness.store.tree(task.signed).digests == build_digest_tree(right).digests
     tasks = harness.store.tasks(unpublished=True)
     numbers = {task.place.file for task in tasks}
     names = {name for number in numbers for name in (f"{number}", f"{number}.manifests")}
@@ -322,9 +329,9 @@ def test_a_download_is_complete_without_a_wait_for_the_disk() -> None:
     harness.disk.medium.observer = lambda kind, inode, _offset, _data: (
         synced.append(inode) if kind == "sync" else None
     )
-    harness.store.begin(manifest_for(NEW, cid="new"), tree_of(NEW))
+    harness.store.begin(manifest_for(NEW, cid="new"), build_digest_tree(NEW))
     assert not synced
-    harness.store.begin(manifest_for(NEW, cid="new"), tree_of(NEW))
+    harness.store.begin(manifest_for(NEW, cid="new"), build_digest_tree(NEW))
     assert not synced, "nor when it is resumed"
     harness.write(NEW, manifest_for(NEW, cid="new"), [0, 1, 2])
     harness.store.accept(manifest_for(NEW, cid="new").task_id)
@@ -334,7 +341,7 @@ def test_a_download_is_complete_without_a_wait_for_the_disk() -> None:
 def killed_after_accept() -> tuple[StoreHarness, SimDisk, TaskId]:
     """A process was killed after a download, before the content was durable."""
     harness, signed = prepared(do_quick_download), manifest_for(NEW, cid="new")
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.write(NEW, signed, [0, 1, 2])
     harness.store.accept(signed.task_id)
     assert isinstance(harness.disk, SimDisk)
@@ -379,7 +386,7 @@ def test_a_piece_that_is_lost_shows_that_a_failed_sync_has_lost_more() -> None:
 def test_a_link_to_a_new_task_is_known_after_a_power_loss() -> None:
     harness, signed = prepared(do_quick_download), manifest_for(NEW, cid="new")
     do_export_by_link(harness)
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.write(NEW, signed, [0, 1, 2])
     harness.store.mark(signed.task_id, [1])
     harness.store.accept(signed.task_id)
@@ -395,7 +402,7 @@ def test_a_link_to_a_new_task_is_known_after_a_power_loss() -> None:
 
 def test_after_a_power_loss_what_was_accepted_counts_piece_by_piece() -> None:
     harness, signed = prepared(do_quick_download), manifest_for(NEW, cid="new")
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.download(NEW, signed, [1])
     harness.write(NEW, signed, [0, 2])
     harness.store.accept(signed.task_id)
@@ -498,7 +505,7 @@ def test_without_its_index_a_store_still_checks_content_against_its_cid(is_true:
     digest = hashlib.sha256(NEW if is_true else OLD).hexdigest()
     harness = prepared(do_import)
     signed = manifest_for(NEW, cid=f"sha256:{digest}", digest=f"sha256:{digest}")
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.download(NEW, signed, [0, 1, 2])
     damage_index(harness)
     harness.reopen()
@@ -519,7 +526,7 @@ def test_without_its_index_a_store_still_writes_to_no_file_of_the_user() -> None
     with closing(harness.disk.open(path, "write")) as file:
         file.write_at(0, edited)
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(NEW))
+    harness.store.begin(signed, build_digest_tree(NEW))
     harness.download(NEW, signed, [0])
     harness.store.finish(TASK)
     assert harness.content() == NEW

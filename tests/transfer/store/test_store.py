@@ -22,10 +22,10 @@ from tests.fakes.manifests import (
     PIECE,
     PUBLISHER,
     TASK,
-    content_of,
+    build_digest_tree,
+    make_signed_tombstone,
     manifest_for,
-    tombstone_of,
-    tree_of,
+    random_content,
 )
 from tests.transfer.samples import StoreHarness
 
@@ -34,7 +34,7 @@ SIZES = [0, 1, PIECE - 1, PIECE, PIECE + 1, 3 * PIECE]
 
 @pytest.mark.parametrize("size", SIZES)
 def test_an_import_is_complete_and_stays(harness: StoreHarness, size: int) -> None:
-    content = content_of(size)
+    content = random_content(size)
     task_id = harness.import_bytes(content)
     harness.store.close()
     harness.reopen()
@@ -50,7 +50,7 @@ def test_an_import_is_complete_and_stays(harness: StoreHarness, size: int) -> No
 
 @pytest.mark.parametrize("is_packed", [False, True])
 def test_a_task_gets_another_name(harness: StoreHarness, is_packed: bool) -> None:
-    content = content_of(PIECE)
+    content = random_content(PIECE)
     if is_packed:
         old, other = harness.import_batch(content, "old", "other")
     else:
@@ -69,13 +69,13 @@ def test_a_task_gets_another_name(harness: StoreHarness, is_packed: bool) -> Non
 
 
 def test_new_content_takes_the_place_only_where_the_record_names_it(harness: StoreHarness) -> None:
-    old, new = content_of(2 * PIECE, seed=1), content_of(2 * PIECE, seed=2)
+    old, new = random_content(2 * PIECE, seed=1), random_content(2 * PIECE, seed=2)
     harness.import_bytes(old)
     staging = harness.store.stage()
     with closing(harness.disk.open(staging.data, "create")) as file:
         file.write_at(0, new)
     waiting = manifest_for(new, cid="coming:a")
-    harness.store.adopt(staging, waiting, tree_of(new), coming_for=TASK)
+    harness.store.adopt(staging, waiting, build_digest_tree(new), coming_for=TASK)
     coming = harness.store.require(waiting.task_id)
     with pytest.raises(Conflict):
         harness.store.take_place(coming, manifest_for(old, generation=2), None)
@@ -100,7 +100,7 @@ def test_an_empty_task_needs_no_other_node_to_come_back(harness: StoreHarness) -
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_linked_file_that_has_grown_waits_for_room(disk: SimDisk, is_full: bool) -> None:
-    harness, content = StoreHarness(disk, PurePath("/home")), content_of(2**20)
+    harness, content = StoreHarness(disk, PurePath("/home")), random_content(2**20)
     path = harness.write_source("log", content)
     harness.import_linked(path)
     with closing(disk.open(path, "write")) as file:
@@ -113,14 +113,14 @@ def test_a_linked_file_that_has_grown_waits_for_room(disk: SimDisk, is_full: boo
     task = harness.store.require(TASK)
     assert (task.complete, task.have.complete) == (not is_full, True)
     disk.medium.capacity_bytes = capacity_bytes
-    harness.store.begin(task.signed, tree_of(content))
+    harness.store.begin(task.signed, build_digest_tree(content))
     harness.store.finish(TASK)
     assert harness.content() == content
 
 
 def test_replaced_content_is_kept_until_the_next_one_is(harness: StoreHarness) -> None:
     for number in range(3):
-        content = content_of(PIECE, seed=number)
+        content = random_content(PIECE, seed=number)
         replaced = harness.store.require(harness.import_bytes(content))
         harness.store.set_aside(replaced, manifest_for(content, cid="earlier:a"))
         for _ in range(2):
@@ -144,8 +144,8 @@ def test_replaced_content_is_kept_until_the_next_one_is(harness: StoreHarness) -
 
 @pytest.mark.parametrize("size", SIZES)
 def test_a_download_resumes_where_a_killed_node_left_it(harness: StoreHarness, size: int) -> None:
-    content = content_of(size)
-    signed, tree = manifest_for(content), tree_of(content)
+    content = random_content(size)
+    signed, tree = manifest_for(content), build_digest_tree(content)
     harness.store.begin(signed, tree)
     harness.download(content, signed, list(range(tree.piece_count // 2)))
 
@@ -162,9 +162,9 @@ def test_a_download_resumes_where_a_killed_node_left_it(harness: StoreHarness, s
 
 
 def test_a_download_with_missing_pieces_is_not_finished(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     signed = manifest_for(content)
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     harness.download(content, signed, [1])
     with pytest.raises(IntegrityError, match=r"lacks 1 piece\nhint"):
         harness.store.finish(TASK)
@@ -172,13 +172,13 @@ def test_a_download_with_missing_pieces_is_not_finished(harness: StoreHarness) -
 
 def accepted(harness: StoreHarness, content: bytes) -> None:
     signed = manifest_for(content)
-    harness.store.begin(signed, tree_of(content))
-    harness.write(content, signed, list(range(tree_of(content).piece_count)))
+    harness.store.begin(signed, build_digest_tree(content))
+    harness.write(content, signed, list(range(build_digest_tree(content).piece_count)))
     harness.store.accept(TASK, manifest_name=signed.hash)
 
 
 def test_what_is_accepted_is_complete_and_not_yet_settled(harness: StoreHarness) -> None:
-    accepted(harness, content_of(3 * PIECE))
+    accepted(harness, random_content(3 * PIECE))
     task = harness.store.require(TASK)
     assert task.complete
     assert task.have.complete
@@ -194,7 +194,7 @@ def test_what_is_accepted_is_complete_and_not_yet_settled(harness: StoreHarness)
 
 
 def test_what_is_not_settled_is_never_evicted(harness: StoreHarness) -> None:
-    accepted(harness, content_of(3 * PIECE))
+    accepted(harness, random_content(3 * PIECE))
     need_bytes = harness.store.quota_bytes
     assert harness.store.evictable(10**9, need_bytes) == ()
     assert not harness.store.evict(TASK, "spare")
@@ -204,7 +204,7 @@ def test_what_is_not_settled_is_never_evicted(harness: StoreHarness) -> None:
 
 
 def test_it_can_be_removed_and_then_has_nothing_to_settle(harness: StoreHarness) -> None:
-    accepted(harness, content_of(3 * PIECE))
+    accepted(harness, random_content(3 * PIECE))
     harness.store.remove(TASK, "deleted")
     with pytest.raises(TaskNotFound):
         harness.store.settle(TASK)
@@ -212,9 +212,9 @@ def test_it_can_be_removed_and_then_has_nothing_to_settle(harness: StoreHarness)
 
 
 def test_bad_pieces_of_it_leave_what_is_durable(harness: StoreHarness) -> None:
-    content = content_of(3 * PIECE)
+    content = random_content(3 * PIECE)
     signed = manifest_for(content)
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     harness.download(content, signed, [0, 1])
     harness.write(content, signed, [2])
     harness.store.accept(TASK)
@@ -227,7 +227,7 @@ def test_bad_pieces_of_it_leave_what_is_durable(harness: StoreHarness) -> None:
 
 
 def test_a_start_at_which_the_disk_does_not_sync_leaves_it_to_the_next_one(disk: SimDisk) -> None:
-    harness, content = StoreHarness(disk, PurePath("/home")), content_of(3 * PIECE)
+    harness, content = StoreHarness(disk, PurePath("/home")), random_content(3 * PIECE)
     accepted(harness, content)
     disk.fail_next("sync", count=10)
     harness.reopen()
@@ -244,7 +244,7 @@ def test_a_failed_sync_makes_it_partial_again(code: int, error: type[Exception])
     """Some file systems find out only then that there is no room."""
     disk = SimDisk()
     harness = StoreHarness(disk, PurePath("/home"))
-    accepted(harness, content_of(3 * PIECE))
+    accepted(harness, random_content(3 * PIECE))
     disk.fail_next("sync", code, count=10)
     with pytest.raises(error):
         harness.store.settle(TASK)
@@ -253,10 +253,10 @@ def test_a_failed_sync_makes_it_partial_again(code: int, error: type[Exception])
 
 
 def test_a_publisher_that_names_a_false_digest_is_found_out(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     cid = f"sha256:{'0' * 64}"
     lie = manifest_for(content, cid=cid, digest=cid)
-    harness.store.begin(lie, tree_of(content))
+    harness.store.begin(lie, build_digest_tree(content))
     harness.download(content, lie, [0, 1])
     with pytest.raises(IntegrityError, match="does not match the digest"):
         harness.store.finish(lie.task_id)
@@ -268,10 +268,10 @@ def test_pieces_of_a_replaced_content_are_never_claimed_for_the_new_one(
     harness: StoreHarness, generation: int
 ) -> None:
     """Of two imports at the same time one wins. Then both contents have the same generation."""
-    old, new = content_of(2 * PIECE, seed=1), content_of(2 * PIECE, seed=2)
-    harness.store.begin(manifest_for(old), tree_of(old))
+    old, new = random_content(2 * PIECE, seed=1), random_content(2 * PIECE, seed=2)
+    harness.store.begin(manifest_for(old), build_digest_tree(old))
     with closing(harness.store.open_data(harness.manifest())) as slow_download:
-        harness.store.begin(manifest_for(new, generation=generation), tree_of(new))
+        harness.store.begin(manifest_for(new, generation=generation), build_digest_tree(new))
         slow_download.write_at(0, old[:PIECE])
         with pytest.raises(TaskNotFound):
             harness.store.mark(TASK, [0], manifest_name=manifest_for(old).hash)
@@ -281,12 +281,12 @@ def test_pieces_of_a_replaced_content_are_never_claimed_for_the_new_one(
 
 def test_nor_if_it_is_replaced_while_the_disk_syncs_its_pieces(disk: SimDisk) -> None:
     harness = StoreHarness(disk, PurePath("/home"))
-    old, new = content_of(2 * PIECE, seed=1), content_of(2 * PIECE, seed=2)
-    harness.store.begin(manifest_for(old), tree_of(old))
+    old, new = random_content(2 * PIECE, seed=1), random_content(2 * PIECE, seed=2)
+    harness.store.begin(manifest_for(old), build_digest_tree(old))
 
     def replace_task(*_change: object) -> None:
         disk.medium.observer = None
-        harness.store.begin(manifest_for(new, generation=2), tree_of(new))
+        harness.store.begin(manifest_for(new, generation=2), build_digest_tree(new))
 
     disk.medium.observer = replace_task
     harness.store.mark(TASK, [0], manifest_name=manifest_for(old).hash)
@@ -298,13 +298,13 @@ def test_nor_if_it_is_replaced_while_the_disk_syncs_its_pieces(disk: SimDisk) ->
 def test_an_import_that_is_replaced_while_the_disk_syncs_it_changes_no_other(
     disk: SimDisk, is_lost: bool
 ) -> None:
-    harness, new = StoreHarness(disk, PurePath("/home")), content_of(2 * PIECE, seed=2)
+    harness, new = StoreHarness(disk, PurePath("/home")), random_content(2 * PIECE, seed=2)
     signed = manifest_for(new, generation=2)
 
     def replace_task(kind: str, *_change: object) -> None:
         if kind == "sync":
             disk.medium.observer = None
-            harness.store.begin(signed, tree_of(new))
+            harness.store.begin(signed, build_digest_tree(new))
             harness.write(new, signed, [0, 1])
             harness.store.accept(TASK)
             if is_lost:
@@ -312,17 +312,17 @@ def test_an_import_that_is_replaced_while_the_disk_syncs_it_changes_no_other(
 
     disk.medium.observer = replace_task
     with pytest.raises(OSError, match="error") if is_lost else nullcontext():
-        harness.import_bytes(content_of(2 * PIECE, seed=1))
+        harness.import_bytes(random_content(2 * PIECE, seed=1))
     task = harness.store.require(TASK)
     assert (task.generation, task.complete, task.settled) == (2, True, False)
     assert harness.content() == new
 
 
 def test_a_later_manifest_with_another_digest_is_checked_anew(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     harness.import_bytes(content)
     harness.store.begin(
-        manifest_for(content, generation=2, digest=f"sha256:{0:064}"), tree_of(content)
+        manifest_for(content, generation=2, digest=f"sha256:{0:064}"), build_digest_tree(content)
     )
     assert not harness.store.require(TASK).complete
     with pytest.raises(IntegrityError, match="incorrect digest"):
@@ -330,9 +330,9 @@ def test_a_later_manifest_with_another_digest_is_checked_anew(harness: StoreHarn
 
 
 def test_a_file_that_was_changed_is_not_accepted(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     signed = manifest_for(content)
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     harness.write(content, signed, [0, 1])
     with closing(harness.disk.open(harness.store.data_path(TASK), "write")) as file:
         file.truncate(1)
@@ -343,46 +343,46 @@ def test_a_file_that_was_changed_is_not_accepted(harness: StoreHarness) -> None:
 
 
 def test_the_same_pieces_under_a_later_header_are_kept(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     harness.import_bytes(content)
     later = manifest_for(content, generation=2)
-    harness.store.begin(later, tree_of(content))
+    harness.store.begin(later, build_digest_tree(content))
     harness.reopen()
     assert harness.store.require(TASK).generation == 2
     assert harness.store.require(TASK).complete
-    harness.store.begin(manifest_for(content), tree_of(content))
+    harness.store.begin(manifest_for(content), build_digest_tree(content))
     assert harness.store.require(TASK).generation == 2
 
 
 def test_a_renewal_is_not_taken_back_by_an_earlier_word_of_the_same_manifest(
     harness: StoreHarness,
 ) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     first = manifest_for(content, expires_at=2000)
-    harness.store.begin(first, tree_of(content))
+    harness.store.begin(first, build_digest_tree(content))
     renewed = renew_manifest(first, 3000, 1, PUBLISHER)
     for signed in (renewed, first):
-        harness.store.begin(signed, tree_of(content))
+        harness.store.begin(signed, build_digest_tree(content))
         assert harness.store.require(TASK).signed == renewed
 
 
 def test_other_content_is_refused_while_the_old_stands(harness: StoreHarness) -> None:
-    harness.import_bytes(content_of(PIECE, seed=1))
+    harness.import_bytes(random_content(PIECE, seed=1))
     with pytest.raises(Conflict):
-        harness.import_bytes(content_of(PIECE, seed=2))
-    other = content_of(PIECE, seed=3)
+        harness.import_bytes(random_content(PIECE, seed=2))
+    other = random_content(PIECE, seed=3)
     harness.store.budget.quota_bytes = 0  # that it has no room would tell the user nothing
     with pytest.raises(Conflict):
-        harness.store.begin(manifest_for(other), tree_of(other))
-    assert harness.content() == content_of(PIECE, seed=1)
+        harness.store.begin(manifest_for(other), build_digest_tree(other))
+    assert harness.content() == random_content(PIECE, seed=1)
 
 
 def test_an_unpublished_task_is_not_shown(harness: StoreHarness) -> None:
-    content = content_of(10)
+    content = random_content(10)
     staging = harness.store.stage()
     with closing(harness.disk.open(staging.data, "create")) as file:
         file.write_at(0, content)
-    harness.store.adopt(staging, manifest_for(content), tree_of(content))
+    harness.store.adopt(staging, manifest_for(content), build_digest_tree(content))
     assert harness.store.tasks() == []
     assert len(harness.store.tasks(unpublished=True)) == 1
     harness.store.mark_published(TASK)
@@ -393,13 +393,13 @@ def test_an_unpublished_task_is_not_shown(harness: StoreHarness) -> None:
 def test_adopted_content_takes_the_header_that_the_replicas_settled_on(
     harness: StoreHarness,
 ) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     staging = harness.store.stage()
     with closing(harness.disk.open(staging.data, "create")) as file:
         file.write_at(0, content)
-    harness.store.adopt(staging, manifest_for(content), tree_of(content), pinned=True)
+    harness.store.adopt(staging, manifest_for(content), build_digest_tree(content), pinned=True)
     settled = manifest_for(content, generation=4)
-    harness.store.adopt(staging, settled, tree_of(content), published=True)
+    harness.store.adopt(staging, settled, build_digest_tree(content), published=True)
     harness.reopen()
     task = harness.store.require(TASK)
     assert (task.signed.hash, task.published, task.pinned) == (settled.hash, True, True)
@@ -412,7 +412,7 @@ def test_a_manifest_that_does_not_fit_is_refused(harness: StoreHarness) -> None:
     with closing(harness.disk.open(staging.data, "create")) as file:
         file.write_at(0, b"short")
     with pytest.raises(IntegrityError):
-        harness.store.adopt(staging, manifest_for(b"longer"), tree_of(b"longer"))
+        harness.store.adopt(staging, manifest_for(b"longer"), build_digest_tree(b"longer"))
     with pytest.raises(IntegrityError):
         harness.store.begin(manifest_for(b"longer"), DigestTree(bytes(32)))
     staging.discard()
@@ -420,7 +420,7 @@ def test_a_manifest_that_does_not_fit_is_refused(harness: StoreHarness) -> None:
 
 
 def test_bit_rot_is_found_and_the_rest_kept(harness: StoreHarness) -> None:
-    content = content_of(3 * PIECE)
+    content = random_content(3 * PIECE)
     harness.import_bytes(content)
     with closing(harness.disk.open(harness.store.data_path(TASK), "write")) as file:
         file.write_at(PIECE + 5, b"rot")
@@ -432,14 +432,14 @@ def test_bit_rot_is_found_and_the_rest_kept(harness: StoreHarness) -> None:
     assert not task.complete
 
     signed = task.signed
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     harness.download(content, signed, [1])
     harness.store.finish(TASK)
     assert harness.content() == content
 
 
 def test_a_task_stays_damaged_until_its_last_piece_is_mended(harness: StoreHarness) -> None:
-    content = content_of(3 * PIECE)
+    content = random_content(3 * PIECE)
     harness.import_bytes(content)
     with closing(harness.disk.open(harness.store.data_path(TASK), "write")) as file:
         file.write_at(0, bytes(2 * PIECE))
@@ -451,7 +451,7 @@ def test_a_task_stays_damaged_until_its_last_piece_is_mended(harness: StoreHarne
 
 def test_only_pieces_that_the_disk_cannot_read_back_are_given_up(disk: SimDisk) -> None:
     harness = StoreHarness(disk, PurePath("/home"))
-    harness.import_bytes(content_of(2 * PIECE))
+    harness.import_bytes(random_content(2 * PIECE))
     disk.fail_next("read", errno.ENOMEM, count=2)
     with pytest.raises(OSError, match="memory"):
         harness.store.verify(TASK)
@@ -464,7 +464,7 @@ def test_a_piece_is_not_given_up_because_memory_runs_out_while_it_is_read(
     disk: SimDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     harness = StoreHarness(disk, PurePath("/home"))
-    harness.import_bytes(content_of(2 * PIECE))
+    harness.import_bytes(random_content(2 * PIECE))
 
     def fail(*_: object) -> bytes:
         raise OSError(errno.ENOMEM, "no memory")
@@ -479,7 +479,7 @@ def test_a_piece_is_not_given_up_because_memory_runs_out_while_it_is_read(
 def test_a_damaged_data_file_is_never_served_and_can_be_mended(
     harness: StoreHarness, damage: str
 ) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     harness.import_bytes(content)
     path = harness.store.data_path(TASK)
     if damage == "gone":
@@ -491,7 +491,7 @@ def test_a_damaged_data_file_is_never_served_and_can_be_mended(
         harness.store.open_data(harness.manifest())
     assert not harness.store.require(TASK).complete
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     harness.download(content, signed, list(harness.store.require(TASK).have.missing()))
     harness.store.finish(TASK)
     assert harness.content() == content
@@ -509,27 +509,27 @@ def test_a_damaged_pack_is_not_read(harness: StoreHarness) -> None:
 
 
 def test_damaged_piece_digests_are_computed_from_good_content(harness: StoreHarness) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     harness.import_bytes(content)
     _damage_digests(harness)
     assert harness.store.verify(TASK) == ()
-    assert harness.store.tree(harness.manifest()).digests == tree_of(content).digests
+    assert harness.store.tree(harness.manifest()).digests == build_digest_tree(content).digests
 
 
 def test_damaged_piece_digests_of_damaged_content_are_replaced_by_a_download(
     harness: StoreHarness,
 ) -> None:
-    content = content_of(2 * PIECE)
+    content = random_content(2 * PIECE)
     harness.import_bytes(content)
     _damage_digests(harness)
     with closing(harness.disk.open(harness.store.data_path(TASK), "write")) as file:
         file.write_at(PIECE, b"rot")
     assert harness.store.verify(TASK) == (0, 1)
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     harness.download(content, signed, [0, 1])
     harness.store.finish(TASK)
-    assert harness.store.tree(harness.manifest()).digests == tree_of(content).digests
+    assert harness.store.tree(harness.manifest()).digests == build_digest_tree(content).digests
 
 
 def _damage_digests(harness: StoreHarness) -> None:
@@ -541,7 +541,7 @@ def _damage_digests(harness: StoreHarness) -> None:
 
 
 def test_a_damaged_index_is_rebuilt_from_the_content(harness: StoreHarness) -> None:
-    content = content_of(3 * PIECE)
+    content = random_content(3 * PIECE)
     harness.import_bytes(content)
     harness.store.close()
     with closing(harness.disk.open(harness.root / "store" / "index", "write")) as file:
@@ -559,7 +559,7 @@ def test_a_damaged_index_is_rebuilt_from_the_content(harness: StoreHarness) -> N
 
 
 def test_a_removed_task_is_gone_but_open_files_stay_readable(harness: StoreHarness) -> None:
-    content = content_of(PIECE)
+    content = random_content(PIECE)
     harness.import_bytes(content)
     signed = harness.manifest()
     with harness.store.using(TASK), closing(harness.store.open_data(signed)) as file:
@@ -575,10 +575,10 @@ def test_a_removed_task_is_gone_but_open_files_stay_readable(harness: StoreHarne
 
 
 def test_a_deleted_generation_never_comes_back(harness: StoreHarness) -> None:
-    content = content_of(PIECE)
+    content = random_content(PIECE)
     harness.import_bytes(content)
     signed = harness.store.require(TASK).signed
-    tombstone = tombstone_of(signed, 50)
+    tombstone = make_signed_tombstone(signed, 50)
     harness.store.remember_tombstone(tombstone)
     assert harness.store.find(TASK) is None
 
@@ -586,7 +586,7 @@ def test_a_deleted_generation_never_comes_back(harness: StoreHarness) -> None:
     assert harness.store.dead_generation(TASK) == 1
     assert harness.store.tombstone(TASK, signed.manifest.cluster_id) == tombstone
     with pytest.raises(TaskNotFound):
-        harness.store.begin(signed, tree_of(content))
+        harness.store.begin(signed, build_digest_tree(content))
     with pytest.raises(TaskNotFound):
         harness.import_bytes(content)
 
@@ -602,12 +602,12 @@ def test_a_deleted_generation_never_comes_back(harness: StoreHarness) -> None:
 
 @pytest.mark.parametrize("published", [False, True])
 def test_a_start_ends_a_deletion_that_was_cut_off(harness: StoreHarness, published: bool) -> None:
-    content = content_of(10)
+    content = random_content(10)
     signed, staging = manifest_for(content), harness.store.stage()
     with closing(harness.disk.open(staging.data, "create")) as file:
         file.write_at(0, content)
-    harness.store.adopt(staging, signed, tree_of(content), published=published)
-    harness.store.remember_deletion(tombstone_of(signed))
+    harness.store.adopt(staging, signed, build_digest_tree(content), published=published)
+    harness.store.remember_deletion(make_signed_tombstone(signed))
     harness.reopen()
     assert harness.store.find(TASK) is None
 
@@ -687,8 +687,8 @@ def test_the_quota_is_kept(harness: StoreHarness) -> None:
     harness.store.budget.check(10 * PIECE)
     with pytest.raises(NoSpace, match="quota"):
         harness.store.budget.check(10 * PIECE + 1)
-    content = content_of(6 * PIECE)
-    harness.store.begin(manifest_for(content), tree_of(content))
+    content = random_content(6 * PIECE)
+    harness.store.begin(manifest_for(content), build_digest_tree(content))
     assert harness.store.used_bytes == 6 * PIECE
     staging = harness.store.stage()
     with pytest.raises(NoSpace):
@@ -704,9 +704,9 @@ def test_the_room_of_unfinished_downloads_is_promised(
 ) -> None:
     harness = StoreHarness(OsDisk(), tmp_path)
     monkeypatch.setattr(harness.disk, "free_bytes", lambda _path: 10 * PIECE)
-    content = content_of(6 * PIECE)
+    content = random_content(6 * PIECE)
     signed = manifest_for(content)
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     for _ in range(2):
         harness.store.budget.check(4 * PIECE)
         with pytest.raises(NoSpace, match="on the disk"):
@@ -722,8 +722,8 @@ def test_the_room_of_unfinished_downloads_is_promised(
 def test_a_download_needs_no_room_for_holes(harness: StoreHarness) -> None:
     harness.config = StoreConfig(quota_bytes=2 * PIECE)
     harness.reopen()
-    content = content_of(PIECE) + bytes(4 * PIECE) + content_of(PIECE)
-    harness.store.begin(manifest_for(content), tree_of(content))
+    content = random_content(PIECE) + bytes(4 * PIECE) + random_content(PIECE)
+    harness.store.begin(manifest_for(content), build_digest_tree(content))
     with pytest.raises(NoSpace):
         harness.store.stage().reserve(1)
 
@@ -734,7 +734,7 @@ def test_the_default_quota_is_set_once(harness: StoreHarness) -> None:
     harness.reopen()
     first = harness.store.quota_bytes
     assert first == pytest.approx(0.8 * harness.disk.free_bytes(harness.root), rel=0.05)
-    harness.import_bytes(content_of(50 * PIECE))
+    harness.import_bytes(random_content(50 * PIECE))
     harness.reopen()
     assert harness.store.quota_bytes == first
 
@@ -771,9 +771,9 @@ def test_a_task_whose_file_is_gone_is_forgotten(harness: StoreHarness) -> None:
 
 
 def test_many_workers_at_once_lose_no_mark(os_harness: StoreHarness) -> None:
-    content = content_of(40 * PIECE)
+    content = random_content(40 * PIECE)
     signed = manifest_for(content)
-    os_harness.store.begin(signed, tree_of(content))
+    os_harness.store.begin(signed, build_digest_tree(content))
 
     def fetch(index: int) -> None:
         os_harness.download(content, signed, [index])
@@ -803,7 +803,7 @@ def names(harness: StoreHarness) -> list[str]:
 
 
 def test_an_import_that_cannot_be_synced_leaves_nothing_and_can_be_repeated(disk: SimDisk) -> None:
-    harness, content = StoreHarness(disk, PurePath("/home")), content_of(2 * PIECE)
+    harness, content = StoreHarness(disk, PurePath("/home")), random_content(2 * PIECE)
     harness.config = StoreConfig(quota_bytes=3 * PIECE)
     harness.reopen()
     for _ in range(3):
@@ -818,7 +818,7 @@ def test_an_import_that_cannot_be_synced_leaves_nothing_and_can_be_repeated(disk
 
 
 def test_a_copy_stays_if_its_replacement_cannot_be_synced(disk: SimDisk) -> None:
-    harness, content = StoreHarness(disk, PurePath("/home")), content_of(2 * PIECE)
+    harness, content = StoreHarness(disk, PurePath("/home")), random_content(2 * PIECE)
     harness.import_bytes(content)
     for _ in range(2):
         disk.fail_next("sync")
@@ -832,13 +832,13 @@ def test_a_copy_stays_if_its_replacement_cannot_be_synced(disk: SimDisk) -> None
 
 def test_a_second_import_keeps_the_pin_of_the_first(harness: StoreHarness) -> None:
     for pinned in (True, False):
-        harness.import_bytes(content_of(PIECE), pinned=pinned)
+        harness.import_bytes(random_content(PIECE), pinned=pinned)
         assert harness.store.require(TASK).pinned
     assert names(harness) == ["2", "2.manifests"]
 
 
 def test_what_the_disk_does_not_remove_is_still_there(disk: SimDisk) -> None:
-    harness, content = StoreHarness(disk, PurePath("/home")), content_of(2 * PIECE)
+    harness, content = StoreHarness(disk, PurePath("/home")), random_content(2 * PIECE)
     harness.import_bytes(content)
     used_bytes = harness.store.used_bytes
     disk.fail_next("remove")
@@ -859,7 +859,7 @@ def test_a_deletion_counts_even_if_the_disk_does_not_remove_the_content(
     harness = StoreHarness(disk, PurePath("/home"))
     harness.import_bytes(b"x")
     disk.fail_next("remove")
-    harness.store.remember_tombstone(tombstone_of(harness.store.require(TASK).signed, 50))
+    harness.store.remember_tombstone(make_signed_tombstone(harness.store.require(TASK).signed, 50))
     assert harness.store.find(TASK) is None
     next_step(harness)
     assert harness.store.find(TASK) is None
@@ -875,7 +875,7 @@ def test_a_user_who_fails_still_leaves(harness: StoreHarness) -> None:
 
 def test_a_download_writes_only_into_a_file_of_the_store(harness: StoreHarness) -> None:
     """A damaged linked task is copied before a download, so the file of the user never changes."""
-    content = content_of(3 * PIECE)
+    content = random_content(3 * PIECE)
     path = harness.write_source("source", content)
     harness.import_linked(path)
     assert harness.store.used_bytes == 0, "the room is the user's"
@@ -885,7 +885,7 @@ def test_a_download_writes_only_into_a_file_of_the_store(harness: StoreHarness) 
     with pytest.raises(IntegrityError):
         harness.store.open_data(harness.manifest())
     signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, tree_of(content))
+    harness.store.begin(signed, build_digest_tree(content))
     assert list(harness.store.require(TASK).have) == [0, 2]
     harness.download(content, signed, [1])
     harness.store.finish(TASK)
@@ -897,7 +897,7 @@ def test_a_download_writes_only_into_a_file_of_the_store(harness: StoreHarness) 
 def test_a_linked_file_that_is_edited_after_its_check_gives_no_bad_piece(
     harness: StoreHarness,
 ) -> None:
-    content = content_of(3 * PIECE)
+    content = random_content(3 * PIECE)
     path = harness.write_source("source", content)
     harness.import_linked(path)
     with closing(harness.disk.open(path, "write")) as file:
@@ -906,15 +906,15 @@ def test_a_linked_file_that_is_edited_after_its_check_gives_no_bad_piece(
             harness.store.open_data(harness.manifest())
         assert harness.store.verify(TASK) == (1,)
         file.write_at(0, bytes(PIECE))
-    harness.store.begin(harness.store.require(TASK).signed, tree_of(content))
+    harness.store.begin(harness.store.require(TASK).signed, build_digest_tree(content))
     assert list(harness.store.require(TASK).have) == [2]
 
 
 def test_a_task_that_is_replaced_while_it_is_copied_stays_replaced(disk: SimDisk) -> None:
     harness, old, new = (
         StoreHarness(disk, PurePath("/home")),
-        content_of(PIECE),
-        content_of(PIECE, seed=2),
+        random_content(PIECE),
+        random_content(PIECE, seed=2),
     )
     harness.import_batch(old, "a cid", "other")
     disk.flip_bit(harness.store.data_path(TASK), 0)
@@ -927,7 +927,7 @@ def test_a_task_that_is_replaced_while_it_is_copied_stays_replaced(disk: SimDisk
 
     disk.medium.observer = replace_task
     with pytest.raises(TaskNotFound, match="was replaced"):
-        harness.store.begin(manifest_for(old), tree_of(old))
+        harness.store.begin(manifest_for(old), build_digest_tree(old))
     assert harness.content() == new
 
 
@@ -935,7 +935,7 @@ def test_a_task_that_is_replaced_while_it_is_copied_stays_replaced(disk: SimDisk
 def test_a_linked_file_can_be_read_by_those_whom_the_umask_allows(
     harness: StoreHarness, umask: int, mode: int
 ) -> None:
-    harness.import_bytes(content_of(PIECE))
+    harness.import_bytes(random_content(PIECE))
     harness.open_for_link(TASK, umask).close()
     stamp = harness.disk.stat(harness.store.data_path(TASK))
     assert stamp is not None
@@ -945,7 +945,7 @@ def test_a_linked_file_can_be_read_by_those_whom_the_umask_allows(
 
 
 def test_a_program_can_be_linked_again_and_stays_one(harness: StoreHarness) -> None:
-    harness.import_bytes(content_of(PIECE), executable=True)
+    harness.import_bytes(random_content(PIECE), executable=True)
     for _ in range(2):
         harness.open_for_link(TASK, 0o022).close()
     stamp = harness.disk.stat(harness.store.data_path(TASK))
@@ -955,7 +955,7 @@ def test_a_program_can_be_linked_again_and_stays_one(harness: StoreHarness) -> N
 
 def test_a_linked_file_that_was_edited_is_not_trusted(disk: SimDisk) -> None:
     harness = StoreHarness(disk, PurePath("/home"))
-    harness.import_bytes(content_of(PIECE))
+    harness.import_bytes(random_content(PIECE))
 
     harness.open_for_link(TASK).close()
     assert harness.store.verify(TASK) == ()
@@ -967,7 +967,7 @@ def test_a_linked_file_that_was_edited_is_not_trusted(disk: SimDisk) -> None:
     assert harness.store.verify(TASK) == (0,)
 
 
-@pytest.mark.parametrize("content", [content_of(2 * PIECE + 1), b""])
+@pytest.mark.parametrize("content", [random_content(2 * PIECE + 1), b""])
 def test_a_linked_file_that_has_grown_still_gives_its_content(
     harness: StoreHarness, content: bytes
 ) -> None:
@@ -986,28 +986,28 @@ def test_a_linked_file_that_has_grown_still_gives_its_content(
 
 def test_a_link_that_failed_does_not_stand_in_the_way_of_a_repair(disk: SimDisk) -> None:
     """A node without root's rights cannot write to a file that is read-only."""
-    harness, content = StoreHarness(disk, PurePath("/home")), content_of(PIECE)
+    harness, content = StoreHarness(disk, PurePath("/home")), random_content(PIECE)
     harness.import_bytes(content)
     disk.fail_next("write")
     with pytest.raises(OSError, match="error"):
         harness.open_for_link(TASK)
     disk.flip_bit(harness.store.data_path(TASK), 0)
     assert harness.store.verify(TASK) == (0,)
-    harness.store.begin(manifest_for(content), tree_of(content))
+    harness.store.begin(manifest_for(content), build_digest_tree(content))
     stamp = disk.stat(harness.store.data_path(TASK))
     assert stamp is not None
     assert stamp.mode & 0o200
 
 
 def test_a_task_that_was_removed_during_its_import_is_not_claimed(harness: StoreHarness) -> None:
-    content = content_of(PIECE)
+    content = random_content(PIECE)
     staging = harness.store.stage()
     with closing(harness.disk.open(staging.data, "create")) as file:
         file.write_at(0, content)
-    harness.store.adopt(staging, manifest_for(content), tree_of(content))
+    harness.store.adopt(staging, manifest_for(content), build_digest_tree(content))
     harness.store.remove(TASK, "deleted")
     with pytest.raises(TaskNotFound, match="during its import"):
-        harness.store.adopt(staging, manifest_for(content), tree_of(content))
+        harness.store.adopt(staging, manifest_for(content), build_digest_tree(content))
     staging.discard()
     assert names(harness) == []
 
@@ -1016,7 +1016,7 @@ def test_the_task_that_was_not_verified_for_longest_is_next(harness: StoreHarnes
     tasks = {}
     for now, cid in ((1000.0, "first"), (1001.0, "second"), (1002.0, "third")):
         harness.now = now
-        tasks[cid] = harness.import_bytes(content_of(PIECE), cid=cid)
+        tasks[cid] = harness.import_bytes(random_content(PIECE), cid=cid)
     assert harness.store.next_to_verify(1000.0) is None
     assert harness.store.next_to_verify(1000.1) == tasks["first"]
     assert harness.store.next_to_verify(2000.0, skip=[tasks["first"]]) == tasks["second"]
@@ -1032,7 +1032,7 @@ def test_the_task_that_was_not_verified_for_longest_is_next(harness: StoreHarnes
 
 @pytest.mark.parametrize("way", ["download", "import", "pack"])
 def test_durable_copy_survives_power_loss(disk: SimDisk, way: str) -> None:
-    harness, content = StoreHarness(disk, PurePath("/")), content_of(3 * PIECE)
+    harness, content = StoreHarness(disk, PurePath("/")), random_content(3 * PIECE)
     if way == "download":
         accepted(harness, content)
         harness.store.settle(TASK)

@@ -42,33 +42,33 @@ from gossipcache.transfer.upload.server import DISK_ERROR_COOLDOWN_S, OPEN_TASK_
 from gossipcache.transfer.upload.slots import TARGET_CONCURRENT_UPLOADS
 from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 from sim.storage.disk import SimDisk
-from tests.fakes.channels import FakeChannel, PieceArrived, Wire, channel_pair
-from tests.fakes.links import Switchboard
+from tests.fakes.channels import FakeChannel, LinkFaults, PieceArrived, channel_pair
+from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import (
     PIECE,
     PUBLISHER,
     TASK,
-    content_of,
+    build_digest_tree,
     manifest_for,
-    manifest_of,
-    tree_of,
+    manifest_for_ingest,
+    random_content,
 )
 from tests.transfer.swarm_nodes import SwarmNode
 
-CONTENT = content_of(10 * PIECE + 1)
+CONTENT = random_content(10 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
 CHILD = NodeId(b"c" * 16)
-WIRE = Wire(piece_s=20.0)
+WIRE = LinkFaults(piece_s=20.0)
 
 
 @pytest.fixture
 def parent(nursery: trio.Nursery) -> SwarmNode:
-    return SwarmNode(Switchboard(nursery), "p")
+    return SwarmNode(FakeRpcNetwork(nursery), "p")
 
 
 @asynccontextmanager
 async def open_channel(
-    parent: SwarmNode, wire: Wire | None = None, *, child: NodeId = CHILD
+    parent: SwarmNode, wire: LinkFaults | None = None, *, child: NodeId = CHILD
 ) -> AsyncIterator[FakeChannel]:
     """Open a channel to `parent` and yield the child's end."""
     child_end, parent_end = channel_pair(child, parent.node_id, wire)
@@ -130,7 +130,7 @@ async def test_server_sends_digest_pages(parent: SwarmNode) -> None:
     async with open_channel(parent) as channel:
         await send_open_task(channel)
         await channel.send(DigestPageRequest(level=0, first=0, count=1))
-        page = tree_of(CONTENT).page(0, 0)
+        page = build_digest_tree(CONTENT).page(0, 0)
         assert await channel.receive() == DigestPageResponse(level=0, index=0, data=page)
 
 
@@ -139,7 +139,7 @@ async def test_server_allows_sixteen_outstanding_digest_pages(
 ) -> None:
     tree = DigestTree(bytes(MAX_PAGES_PER_REQUEST * MAX_PAGE_BYTES))
     ingested = IngestResult(tree.piece_count * PIECE, PIECE, tree, blake3="0" * 64)
-    signed = manifest_of(ingested)
+    signed = manifest_for_ingest(ingested)
     parent.store.begin(signed, tree)
     request = DigestPageRequest(level=0, first=0, count=MAX_PAGES_PER_REQUEST)
     async with open_channel(parent) as channel:
@@ -171,7 +171,7 @@ async def test_server_refuses_unknown_task_or_manifest(
 async def test_partial_holder_announces_and_serves_new_pieces_immediately(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, tree_of(CONTENT))
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
     parent.harness.download(CONTENT, SIGNED, [0, 9])
     stored = parent.store.find(TASK)
     assert stored is not None
@@ -193,7 +193,7 @@ async def test_partial_holder_announces_and_serves_new_pieces_immediately(
 async def test_idle_child_is_notified_of_each_piece_immediately(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, tree_of(CONTENT))
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
     stored = parent.store.find(TASK)
     assert stored is not None
     live_pieces = parent.downloader.live_pieces
@@ -211,7 +211,7 @@ async def test_idle_child_is_notified_of_each_piece_immediately(
 async def test_have_messages_are_batched_while_request_is_pending(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, tree_of(CONTENT))
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
     live_pieces = parent.downloader.live_pieces
     live_pieces.register(TASK, parent.store.require(TASK).have)
     parent.limits.slots.capacity = 0  # Keeps the request pending.
@@ -231,7 +231,7 @@ async def test_have_messages_are_batched_while_request_is_pending(
 async def test_have_messages_are_flushed_after_last_response(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, tree_of(CONTENT))
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
     live_pieces = parent.downloader.live_pieces
     live_pieces.register(TASK, parent.store.require(TASK).have)
     parent.limits.update(LimitsChange(max_uploads=0))
@@ -252,7 +252,7 @@ async def test_have_messages_are_flushed_after_last_response(
 
 async def test_server_refuses_missing_piece(parent: SwarmNode) -> None:
     """A channel opened without `follow` receives no `Have` messages."""
-    parent.store.begin(SIGNED, tree_of(CONTENT))
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
     parent.harness.download(CONTENT, SIGNED, [0])
     async with open_channel(parent) as channel:
         await send_open_task(channel)
@@ -263,7 +263,7 @@ async def test_server_refuses_missing_piece(parent: SwarmNode) -> None:
 async def test_queued_request_is_served_after_parent_download_stops(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, tree_of(CONTENT))
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
     live_pieces = parent.downloader.live_pieces
     live_pieces.register(TASK, parent.store.require(TASK).have)
     live_pieces.add(TASK, 4)
@@ -307,7 +307,7 @@ async def test_task_replaced_during_open_is_refused(
         if is_kept:
             earlier = manifest_for(CONTENT, cid="earlier:a")
             parent.store.set_aside(parent.store.require(TASK), earlier)
-        parent.harness.import_bytes(content_of(11 * PIECE, seed=1), generation=2)
+        parent.harness.import_bytes(random_content(11 * PIECE, seed=1), generation=2)
         return method(signed)
 
     monkeypatch.setattr(parent.store, name, replaced)
@@ -329,7 +329,7 @@ async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) 
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
         await send_open_task(channel)
-        parent.harness.import_bytes(content_of(5 * PIECE, seed=1), generation=2)
+        parent.harness.import_bytes(random_content(5 * PIECE, seed=1), generation=2)
         parent.downloader.live_pieces.register(
             TASK, PieceSet.empty(5)
         )  # An even newer version is being downloaded.
@@ -345,7 +345,7 @@ async def test_superseded_linked_file_is_not_served(parent: SwarmNode) -> None:
     parent.harness.import_linked(parent.harness.write_source("mine", CONTENT))
     async with open_channel(parent) as channel:
         await send_open_manifest(channel, parent.store.require(TASK).signed)
-        parent.harness.import_bytes(content_of(5 * PIECE, seed=1), generation=2)
+        parent.harness.import_bytes(random_content(5 * PIECE, seed=1), generation=2)
         await channel.send(request(1, 4))
         assert await channel.receive() == TaskRefused(code="not_found")
 
@@ -403,7 +403,7 @@ async def test_cancelled_request_is_not_served(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
-    async with open_channel(parent, Wire(piece_s=1.0)) as channel:
+    async with open_channel(parent, LinkFaults(piece_s=1.0)) as channel:
         await send_open_task(channel)
         buffers = {request_id: bytearray(PIECE) for request_id in (1, 2, 3)}
         for request_id, buffer in buffers.items():
@@ -465,7 +465,7 @@ async def test_too_many_outstanding_requests_is_protocol_error(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
-    async with open_channel(parent, Wire(piece_s=1.0)) as channel:
+    async with open_channel(parent, LinkFaults(piece_s=1.0)) as channel:
         await send_open_task(channel)
         await channel.send(request(1, 0))
         await wait_all_tasks_blocked()
@@ -543,7 +543,9 @@ async def test_channel_is_not_idle_during_slow_upload(
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     count = 20
-    async with open_channel(parent, Wire(piece_s=CHANNEL_IDLE_TIMEOUT_S / (count - 1))) as channel:
+    async with open_channel(
+        parent, LinkFaults(piece_s=CHANNEL_IDLE_TIMEOUT_S / (count - 1))
+    ) as channel:
         await send_open_task(channel)
         for request_id in range(1, count + 1):
             channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
@@ -556,7 +558,7 @@ async def test_channel_is_closed_when_child_stops_reading(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
-    wire = Wire()
+    wire = LinkFaults()
     async with open_channel(parent, wire) as channel:
         await send_open_task(channel)
         wire.frozen = True
@@ -569,8 +571,8 @@ async def test_channel_is_closed_when_child_stops_reading(
 async def test_unread_response_releases_slot_and_channel(
     parent: SwarmNode, question: Message, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, tree_of(CONTENT))
-    wire = Wire()
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    wire = LinkFaults()
     async with open_channel(parent, wire) as channel:
         await send_open_task(channel)
         wire.frozen = True
@@ -615,9 +617,9 @@ async def test_raising_rate_limit_applies_to_upload_in_progress(
 async def test_uploads_queue_beyond_limit_or_target_concurrency(
     nursery: trio.Nursery, autojump_clock: MockClock, limit: int, at_once: int
 ) -> None:
-    parent = SwarmNode(Switchboard(nursery), "p")
+    parent = SwarmNode(FakeRpcNetwork(nursery), "p")
     parent.harness.import_bytes(CONTENT)
-    wire = Wire(piece_s=1.0)
+    wire = LinkFaults(piece_s=1.0)
     parent.limits.update(LimitsChange(max_uploads=limit))
     done = []
 
@@ -642,7 +644,7 @@ async def test_small_responses_do_not_skew_slow_upload_threshold(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
-    wire, done = Wire(piece_s=1.0), list[float]()
+    wire, done = LinkFaults(piece_s=1.0), list[float]()
 
     async def fetch() -> None:
         async with open_channel(parent, wire) as channel:
@@ -667,13 +669,13 @@ async def test_small_responses_do_not_skew_slow_upload_threshold(
 async def test_upload_slots_are_fair_per_child_not_per_channel(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    parent = SwarmNode(Switchboard(nursery), "p")
+    parent = SwarmNode(FakeRpcNetwork(nursery), "p")
     parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=1))
     done: list[NodeId] = []
 
     async def fetch(child: NodeId) -> None:
-        child_end, parent_end = channel_pair(child, parent.node_id, Wire(piece_s=1.0))
+        child_end, parent_end = channel_pair(child, parent.node_id, LinkFaults(piece_s=1.0))
         nursery.start_soon(parent.server.serve, parent_end)
         await send_open_task(child_end)
         child_end.expect_piece(1, memoryview(bytearray(PIECE)))
@@ -697,7 +699,7 @@ async def test_queue_notice_is_sent_every_two_seconds(
     parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=1))
     told_after: dict[str, list[tuple[float, bool]]] = {}
-    wire = Wire(piece_s=4.5)
+    wire = LinkFaults(piece_s=4.5)
 
     async def fetch(name: str) -> None:
         child_end, parent_end = channel_pair(NodeId(name.encode() * 16), parent.node_id, wire)
@@ -843,7 +845,7 @@ async def test_super_seeding_offers_disjoint_pieces_to_children(parent: SwarmNod
 async def test_piece_lost_with_channel_is_offered_to_other_child(
     nursery: trio.Nursery, is_on_its_way: bool, autojump_clock: MockClock
 ) -> None:
-    publisher = SwarmNode(Switchboard(nursery), "p", identity=PUBLISHER)
+    publisher = SwarmNode(FakeRpcNetwork(nursery), "p", identity=PUBLISHER)
     publisher.harness.import_bytes(CONTENT)
     publisher.limits.update(LimitsChange(max_uploads=int(is_on_its_way)))
     async with open_channel(publisher) as first, open_channel(publisher, WIRE) as broken:
@@ -862,7 +864,7 @@ async def test_piece_lost_with_channel_is_offered_to_other_child(
 async def test_offers_of_departed_child_go_to_next_child(
     nursery: trio.Nursery,
 ) -> None:
-    publisher = SwarmNode(Switchboard(nursery), "p", identity=PUBLISHER)
+    publisher = SwarmNode(FakeRpcNetwork(nursery), "p", identity=PUBLISHER)
     publisher.harness.import_bytes(CONTENT)
     async with open_channel(publisher) as first:
         await send_open_task(first, follow=True)
@@ -875,9 +877,9 @@ async def test_offers_of_departed_child_go_to_next_child(
 
 @pytest.mark.parametrize("pieces", [OFFER_BATCH_PIECES, OFFER_BATCH_PIECES + 1])
 async def test_small_task_is_not_super_seeded(parent: SwarmNode, pieces: int) -> None:
-    parent.harness.import_bytes(content_of(pieces * PIECE))
+    parent.harness.import_bytes(random_content(pieces * PIECE))
     async with open_channel(parent) as channel:
-        await channel.send(open_task(manifest_for(content_of(pieces * PIECE)), follow=True))
+        await channel.send(open_task(manifest_for(random_content(pieces * PIECE)), follow=True))
         is_small = pieces == OFFER_BATCH_PIECES
         assert await channel.receive() == OpenTaskResponse(
             complete=True, super_seeding=not is_small
@@ -974,7 +976,7 @@ async def test_broken_channel_releases_all_resources(parent: SwarmNode) -> None:
 async def test_only_publisher_starts_offers_at_first_piece(
     nursery: trio.Nursery, identity: Identity | None
 ) -> None:
-    node = SwarmNode(Switchboard(nursery), "p", identity=identity)
+    node = SwarmNode(FakeRpcNetwork(nursery), "p", identity=identity)
     node.harness.import_bytes(CONTENT)
     async with open_channel(node) as channel:
         await send_open_task(channel, follow=True)
@@ -990,7 +992,7 @@ def _decode_have(message: Message | PieceArrived) -> int:
 async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
     parent: SwarmNode,
 ) -> None:
-    parent.store.begin(SIGNED, tree_of(CONTENT))
+    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
     async with open_channel(parent) as channel:
         await send_open_task(channel)
         await wait_all_tasks_blocked()
