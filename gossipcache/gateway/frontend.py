@@ -30,8 +30,8 @@ import trio
 
 from gossipcache.errors import (
     GossipcacheError,
+    NotFound,
     PreconditionFailed,
-    TaskNotFound,
     Unauthenticated,
     UsageError,
 )
@@ -94,7 +94,7 @@ class Frontend:
 
     async def result(self, exchange: Exchange) -> None:
         """Handle an authorized request; the default responds with 404."""
-        raise TaskNotFound(f"no such path: /{exchange.request.path[0]}", PATHS_HINT)
+        raise NotFound(f"no such path: /{exchange.request.path[0]}", PATHS_HINT)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response, before any other part of the response has been sent."""

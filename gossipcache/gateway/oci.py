@@ -17,9 +17,9 @@ import msgspec
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
+    NotFound,
     NotPermitted,
     PreconditionFailed,
-    TaskNotFound,
     Unauthenticated,
 )
 from gossipcache.gateway.frontend import Frontend, build_challenge_headers
@@ -110,7 +110,7 @@ class RegistryFrontend(Frontend):
             case (*parts, "tags", "list") if parts:
                 await self._list_tags(exchange, _parse_repository(request, parts))
             case _:
-                raise TaskNotFound("no such registry endpoint")
+                raise NotFound("no such registry endpoint")
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error in the specification's JSON format."""
@@ -199,7 +199,7 @@ class RegistryFrontend(Frontend):
         missing = [digest for digest in digests if digest not in found]
         try:
             await self.collector.note_need([*found], derive_task_id(manifest, ""))
-        except TaskNotFound as error:
+        except NotFound as error:
             missing.append(error.message.partition(" ")[0])
         if missing:
             raise RegistryError(
@@ -234,7 +234,7 @@ class RegistryFrontend(Frontend):
         """
         try:
             is_deleted = await self.collector.release(_parse_digest(text)) or had_tags
-        except TaskNotFound as error:
+        except NotFound as error:
             raise RegistryError(404, unknown, error.message) from error
         if not is_deleted:
             message = "cannot delete the blob: other images use it"
@@ -335,7 +335,7 @@ class RegistryFrontend(Frontend):
         method, query = exchange.request.method, exchange.request.query
         try:
             upload = self.blobs.upload(upload_id)
-        except TaskNotFound as error:
+        except NotFound as error:
             raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", error.message, error.hint) from error
         match method:
             case "GET":

@@ -10,7 +10,7 @@ from email.utils import formatdate
 from html import escape
 from urllib.parse import quote
 
-from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
+from gossipcache.errors import GossipcacheError, NotFound, UsageError
 from gossipcache.gateway.frontend import Frontend, matches_etag
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.objects.refs import OCTETS, Entry, Value
@@ -62,7 +62,7 @@ class WebDavFrontend(Frontend):
     async def _send_content(self, exchange: Exchange, digest: str) -> None:
         content = await self.blobs.find(digest)
         if content is None:
-            raise TaskNotFound(f"no such blob: {digest}")
+            raise NotFound(f"no such blob: {digest}")
         kind = [("content-type", OCTETS)]
         await self.blobs.send(exchange, [content], f'"{digest}"', kind)
 
@@ -160,4 +160,4 @@ def _format_http_date(value: Value) -> str:
 
 
 def _file_not_found_error(cid: str) -> GossipcacheError:
-    return TaskNotFound(f"no such file: /{cid}", "check the path")
+    return NotFound(f"no such file: /{cid}", "check the path")

@@ -14,3 +14,6 @@ LOOKUP_TIMEOUT_S = 30.0
 
 LONG_POLL_TIMEOUT_S = 30.0
 """How long a watch request is held open if nothing changes."""
+
+PIECE_TIMEOUT_S = 30.0
+"""The time allowed for one piece, on top of the time that its bytes take."""

@@ -17,8 +17,6 @@ from gossipcache.requests import LimitsChange, TaskLimitsChange
 from gossipcache.system.rate_limit import BandwidthLimits, RateLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
-PIECE_TIMEOUT_S = 30.0
-"""The time allowed for one piece, on top of the time that its bytes take."""
 QUEUED_NOTICE_INTERVAL_S = 2.0
 """Interval between notices to a child that its request is still queued.
 

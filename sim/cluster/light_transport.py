@@ -69,14 +69,14 @@ class MessageStream(WebSocketStream):
         stream: ByteStream,
         metrics: Metrics,
         *,
-        dialled: bool,
-        pieces: bool = False,
+        is_client: bool,
+        allow_pieces: bool = False,
         limits: FrameLimits | None = None,
     ) -> None:
         assert isinstance(stream, SimStream)
         self.failure: ProtocolError | None = None
         self.ended = trio.Event()
-        self.is_client = dialled
+        self.is_client = is_client
         self.closed: CloseFrame | None = None
         """The peer's close frame, if it closed the connection gracefully."""
         self._metrics = metrics

@@ -266,7 +266,7 @@ def test_output_path_is_resolved_in_caller_mount_namespace(
         pytest.skip(done.stderr)
     shown = "alone\nin a tree\nalone\nf\nfile\nmounted\nsource\n"
     assert done.stdout.endswith(shown), done.stdout + done.stderr
-    assert "f exists (conflict)" in done.stderr
+    assert "f already exists" in done.stderr
     assert os.listdir(tmp_path / "out") == []
 
 

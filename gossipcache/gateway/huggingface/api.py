@@ -35,9 +35,9 @@ from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     IntegrityError,
+    NotFound,
     NotPermitted,
     PreconditionFailed,
-    TaskNotFound,
     UsageError,
 )
 from gossipcache.gateway.auth import Permission
@@ -130,7 +130,7 @@ class HubFrontend(Frontend):
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
         """Treat `paths-info` as a read although it is a POST."""
-        with suppress(TaskNotFound):  # The path may not name a repository.
+        with suppress(NotFound):  # The path may not name a repository.
             if request.method == "POST" and _parse_repo_path(request)[1] == "paths-info":
                 return "read"
         return super().get_required_permission(request)
@@ -209,9 +209,7 @@ class HubFrontend(Frontend):
                 link = "/set-HF_HUB_DISABLE_XET=1-to-upload-files-of-this-size"
                 await exchange.respond(307, b"", [("location", link)])
             case method, _:
-                raise TaskNotFound(
-                    f"no such endpoint: {method} {exchange.request.target}", PATHS_HINT
-                )
+                raise NotFound(f"no such endpoint: {method} {exchange.request.target}", PATHS_HINT)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error, with the headers by which Hub clients classify it."""
@@ -800,7 +798,7 @@ def _parse_repo_path(request: HttpRequest) -> tuple[Repository, str, Sequence[st
     owner, name, action, *rest = *parts, *("", "", "revision")[len(parts) :]
     name = name.removesuffix(".git")
     if kind not in _REPO_KINDS or not _NAME.fullmatch(owner) or not _NAME.fullmatch(name):
-        raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", PATHS_HINT)
+        raise NotFound(f"no such path: /{'/'.join(request.path)}", PATHS_HINT)
     return Repository(kind, f"{owner}/{name}"), action, rest
 
 

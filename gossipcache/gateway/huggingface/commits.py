@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from gossipcache.errors import TaskNotFound, UsageError
+from gossipcache.errors import NotFound, UsageError
 from gossipcache.httpd.exchange import decode_json
 
 DEFAULT_OWNER = "gossipcache"
@@ -22,7 +22,7 @@ _FORBIDDEN_SEGMENTS = frozenset(("", ".", "..", ".git"))
 HubErrorCode = Literal["RepoNotFound", "RevisionNotFound", "EntryNotFound"]
 
 
-class HubNotFound(TaskNotFound):
+class HubNotFound(NotFound):
     """A repository, revision or file does not exist."""
 
     def __init__(self, missing: HubErrorCode, message: str, hint: str | None = None) -> None:

@@ -24,9 +24,9 @@ from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     IntegrityError,
+    NotFound,
     NotPermitted,
     PreconditionFailed,
-    TaskNotFound,
     UsageError,
 )
 from gossipcache.gateway.auth import Permission
@@ -353,7 +353,7 @@ class S3Frontend(Frontend):
     async def _get_object(self, bucket: str, key: str) -> Value:
         found = await self.refs.find(_build_cid(bucket, key))
         if found is None:
-            raise TaskNotFound(f"no such key in {bucket}: {key!r}", "check the key")
+            raise NotFound(f"no such key in {bucket}: {key!r}", "check the key")
         return found.value
 
     async def _send_object(self, exchange: Exchange, value: Value) -> None:
@@ -551,7 +551,7 @@ def _describe_error(error: GossipcacheError) -> tuple[int, str]:
             status, name = 403, "AccessDenied"
         case PreconditionFailed():
             name = "PreconditionFailed"
-        case TaskNotFound():
+        case NotFound():
             name = "NoSuchKey"
         case IntegrityError():
             status, name = 400, "BadDigest"

@@ -235,7 +235,7 @@ def build_stat_result(
     names = {node: services.name_of(node) for node in (signed.publisher, *replicas)}
     ambiguous = {name for name, count in Counter(names.values()).items() if count > 1}
     complete = [holder for holder in holders if holder.complete]
-    warnings = ("only one node holds all of it",) if len(complete) == 1 else ()
+    warnings = ("only one node has a complete copy",) if len(complete) == 1 else ()
     return StatResult(
         cid=manifest.cid,
         tag=manifest.tag,

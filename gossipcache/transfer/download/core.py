@@ -23,6 +23,7 @@ from operator import attrgetter, itemgetter
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
+from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.system.rate_limit import RateLimiter
 from gossipcache.transfer.download.events import (
@@ -54,7 +55,6 @@ from gossipcache.transfer.download.events import (
 )
 from gossipcache.transfer.download.picker import PiecePicker
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
-from gossipcache.transfer.limits import PIECE_TIMEOUT_S
 from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 
 PIPELINE_DEPTH = 4

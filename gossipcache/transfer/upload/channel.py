@@ -11,6 +11,7 @@ import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TaskNotFound
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.bitmap import decode_have, make_have_messages
 from gossipcache.protocol.codec import Message
@@ -32,7 +33,7 @@ from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import LivePieces
-from gossipcache.transfer.limits import PIECE_TIMEOUT_S, TransferLimits
+from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.merkle import DigestTree, page_count
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store

@@ -64,7 +64,7 @@ def test_half_open_connection_is_replaced() -> None:
 def test_send_fails_when_connection_is_closed() -> None:
     async def body(pair: test_network.HostPair) -> None:
         stream, _ = await pair.connect()
-        connection = MessageStream(stream, Metrics(), dialled=True)
+        connection = MessageStream(stream, Metrics(), is_client=True)
         await connection.aclose()
         assert not connection.send_nowait((b"late",), ())
         with pytest.raises(trio.ClosedResourceError):

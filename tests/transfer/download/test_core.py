@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
+from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.system.rate_limit import RateLimiter, TokenBucket
 from gossipcache.transfer.download.core import (
@@ -49,7 +50,6 @@ from gossipcache.transfer.download.events import (
     StoreReady,
     SuperSeedingAnnounced,
 )
-from gossipcache.transfer.limits import PIECE_TIMEOUT_S
 from tests.fakes.manifests import PIECE
 from tests.transfer.swarms import BUDGET, FakeParent, SwarmSimulation
 

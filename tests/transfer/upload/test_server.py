@@ -12,6 +12,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import NodeUnreachable
 from gossipcache.model.ids import NodeId
+from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.protocol.bitmap import PieceSet, decode_bitfield, make_have_messages
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
@@ -34,7 +35,6 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.requests import LimitsChange
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.ingest import IngestResult
-from gossipcache.transfer.limits import PIECE_TIMEOUT_S
 from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
 from gossipcache.transfer.upload import server
 from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S
