@@ -1,4 +1,4 @@
-"""Failures that runs once showed are kept as files, and do not come back."""
+"""Regression tests that replay the recorded failures in `sim/examples`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run that failed is a file, and the file is the run."""
+"""Tests for recording and replaying runs."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_replay_honors_omitted_and_delayed_faults(report: RunReport) -> None:
 
 def test_printed_replay_command_reproduces_failure(tmp_path: Path) -> None:
     plans = [[Kill(node=f"n{number}")] for number in range(5)]
-    # One of them is the only holder, without whom nobody can have the task.
+    # Killing the only holder makes the task unavailable, so one of these plans must fail.
     runs = (run_scenario(find_scenario("owner-death"), seed=3, plan=plan) for plan in plans)
     failing = next(run for run in runs if run.violations)
     path = record_run(failing, tmp_path)

@@ -1,4 +1,4 @@
-"""The page of a run shows what happened in it, by itself."""
+"""Tests for the HTML report."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def html() -> str:
 
 @pytest.fixture(scope="module")
 def shapes(html: str) -> dict[str, list[ET.Element]]:
-    """The shapes by the first word of their class."""
+    """Return the SVG elements grouped by their first CSS class."""
     svg = ET.fromstring(html[html.index("<svg") : html.index("</svg>") + len("</svg>")])
     found: dict[str, list[ET.Element]] = {}
     for shape in svg:
@@ -92,7 +92,7 @@ def test_diagram_draws_every_event_type(
     ]  # fmt: skip
     assert [title(mark) for mark in shapes["mark"]] == ["1.200 s: kill n2"]
     (band,) = shapes["band"]
-    assert (band.attrib["x"], band.attrib["width"]) == ("2000", "2000")  # to the end of the run
+    assert (band.attrib["x"], band.attrib["width"]) == ("2000", "2000")  # Clipped to the run.
     assert title(band) == "2.000 s: partition n0, for_s=9.0"
     assert [title(view) for view in shapes["view"]] == ["1.500 s: n1 sees n2 suspect"]
     assert [title(verb) for verb in shapes["verb"]] == [

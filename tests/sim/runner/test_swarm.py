@@ -1,4 +1,4 @@
-"""Many runs: each is the run that it is alone."""
+"""Tests for running many seeds in parallel."""
 
 from __future__ import annotations
 

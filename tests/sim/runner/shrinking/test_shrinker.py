@@ -66,7 +66,7 @@ def test_shrinker_result_is_one_minimal(
     assert fails(best)
     for index in best.fault_indexes:
         assert not fails(best.keep_only(other for other in best.fault_indexes if other != index))
-    assert runs <= 8**2 + 3 * 8  # ddmin's bound
+    assert runs <= 8**2 + 3 * 8  # The worst case for ddmin.
 
 
 def test_shrinker_drops_faults_after_violation() -> None:
