@@ -43,7 +43,7 @@ class RingBalance:
         bound = MAX_PEAK_TO_MEAN.get(self.schedulers, float("inf"))
         found = {
             f"peak/mean {self.peak_over_mean:.3f} > {bound}": self.peak_over_mean > bound,
-            f"{self.strayed} moved between nodes that stayed": self.strayed > 0,
+            f"{self.strayed} moves between unaffected nodes": self.strayed > 0,
             f"lookup {self.lookup_us:.1f} µs > {MAX_LOOKUP_US}": self.lookup_us > MAX_LOOKUP_US,
             f"change {self.change_ms:.1f} ms > {MAX_CHANGE_MS}": self.change_ms > MAX_CHANGE_MS,
         }

@@ -157,11 +157,11 @@ def bench_piece_transfer(nodes: int) -> Iterator[SpeedSample]:
 
 
 CASES: tuple[tuple[str, int, Callable[[int], Iterator[SpeedSample]]], ...] = (
-    ("members only, quiet", 1000, bench_membership_only),
-    ("members only, churn", 1000, bench_churn),
-    ("light nodes, quiet", 100, bench_light_nodes),
-    ("whole nodes, quiet", 100, bench_full_nodes),
-    ("whole nodes, pieces", 5, bench_piece_transfer),
+    ("membership only, idle", 1000, bench_membership_only),
+    ("membership only, churn", 1000, bench_churn),
+    ("light nodes, idle", 100, bench_light_nodes),
+    ("full nodes, idle", 100, bench_full_nodes),
+    ("full nodes, transfer", 5, bench_piece_transfer),
 )
 
 

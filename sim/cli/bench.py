@@ -13,7 +13,7 @@ from sim.cli.options import json_option
 
 @click.command()
 @json_option
-@click.option("--case", "case_filter", help="Only the cases in whose name this is.")
+@click.option("--case", "case_filter", help="Run only cases whose name contains TEXT.")
 def bench(as_json: bool, case_filter: str | None) -> None:
     """Measure simulator speed in virtual seconds per CPU second."""
     speeds: list[SpeedResult] = []

@@ -50,17 +50,17 @@ def find_first_difference(left: Iterable[str], right: Iterable[str]) -> str | No
     for number, (line, opposite) in enumerate(zip_longest(left, right), start=1):
         if line != opposite:
             event = _format_event(line)
-            return f"  event {number} is\n    {event}\n  or\n    {_format_event(opposite)}"
+            return f"  event {number} differs:\n    {event}\n    {_format_event(opposite)}"
     return None
 
 
 def _format_event(line: str | None) -> str:
     if line is None:
-        return "none: the run is over"
+        return "(end of trace)"
     event = json.loads(line)
     return (
         f"{event['t']:.9f} s: {event['kind']} {event['where']}, {event['size']} bytes "
-        f"with the digest {event['bytes']}"
+        f"(digest {event['bytes']})"
     )
 
 
@@ -72,7 +72,7 @@ def _explain_divergence(run: RunSpec, directory: Path) -> str:
         args += ["--failures", str(directory), *_nodes_args(run.nodes)]
         _start_sim("run", *args, hash_seed=hash_seed).communicate()
     with traces[0].open() as left, traces[1].open() as right:
-        return find_first_difference(left, right) or "  played again, the runs are equal"
+        return find_first_difference(left, right) or "  the divergence did not reproduce"
 
 
 def _start_swarm(

@@ -20,30 +20,32 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 MAX_NODES = 10_000
 
 nodes_option = click.option(
-    "--nodes", type=click.IntRange(3, MAX_NODES), help="Default: the scenario's own number."
+    "--nodes", type=click.IntRange(3, MAX_NODES), help="Cluster size. Defaults to the scenario's."
 )
-json_option = click.option(
-    "--json", "as_json", is_flag=True, help="End with one JSON object on stdout."
-)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 scenarios_option = click.option(
-    "--scenario", "names", multiple=True, help="Which, again for more; default: all."
+    "--scenario", "names", multiple=True, help="Scenario to run (repeatable). Default: all."
 )
 jobs_option = click.option(
-    "--jobs", type=click.IntRange(1), default=2, show_default=True, help="Processes."
+    "--jobs",
+    type=click.IntRange(1),
+    default=2,
+    show_default=True,
+    help="Number of worker processes.",
 )
 failures_option = click.option(
     "--failures",
     type=click.Path(file_okay=False, path_type=Path),
     default=DEFAULT_FAILURES_DIR,
     show_default=True,
-    help="Where a failing run is recorded.",
+    help="Directory in which to save failing runs.",
 )
 
 
 def seeds_option(default: str) -> Callable[[Command], Command]:
     """Return a `--seeds A..B` option with the given default."""
     return click.option(
-        "--seeds", default=default, show_default=True, help="A..B, both included; or one."
+        "--seeds", default=default, show_default=True, help="A seed or an inclusive range A..B."
     )
 
 
@@ -70,4 +72,4 @@ def parse_seed_range(text: str) -> range:
     try:
         return range(int(first), int(last if separator else first) + 1)
     except ValueError:
-        raise UsageError(f"{text!r} is not a range of seeds", "--seeds 1..10") from None
+        raise UsageError(f"invalid seed range: {text!r}", "use '--seeds 1..10'") from None

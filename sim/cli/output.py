@@ -16,9 +16,9 @@ def save_failure(report: RunReport, directory: Path) -> None:
     """Record a failing run, and print the commands to replay, shrink and render it."""
     if report.violations:
         path = record_run(report, directory)
-        click.echo(f"run it again: {replay_command(path)}", err=True)
-        click.echo(f"make it smaller: {shrink_command(path)}", err=True)
-        click.echo(f"look at it: {report_command(path)}", err=True)
+        click.echo(f"to replay: {replay_command(path)}", err=True)
+        click.echo(f"to minimize: {shrink_command(path)}", err=True)
+        click.echo(f"to visualize: {report_command(path)}", err=True)
 
 
 def print_report(report: RunReport, as_json: bool) -> None:
@@ -28,13 +28,13 @@ def print_report(report: RunReport, as_json: bool) -> None:
         return
     click.echo(f"{report.scenario}, seed {report.seed}, {report.nodes} nodes")
     click.echo(f"  digest   {report.digest} over {report.events} events")
-    click.echo(f"  time     {report.virtual_s:.3f} s virtual, {report.wall_s:.3f} s real")
+    click.echo(f"  time     {report.virtual_s:.3f} s virtual, {report.wall_s:.3f} s wall clock")
     for kind, count in report.faults.items():
-        click.echo(f"  fault    {kind}: {count['armed']} armed, {count['bit']} bit")
+        click.echo(f"  fault    {kind}: {count['armed']} injected, {count['bit']} took effect")
     for key, value in report.metrics.items():
         click.echo(f"  metric   {key}: {value:g}")
     for violation in report.violations:
-        click.echo(f"  WRONG    {violation}")
+        click.echo(f"  FAILED   {violation}")
     if report.vacuous:
-        click.echo("  vacuous  a fault never took effect: this run proves nothing about it")
-    click.echo("  violated" if report.violations else "  all invariants held")
+        click.echo("  vacuous  at least one injected fault had no effect")
+    click.echo("  invariants violated" if report.violations else "  all invariants held")

@@ -48,7 +48,7 @@ def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
     if matching:
         click.echo("Run one: python -m sim run --scenario NAME --seed N", err=True)
     else:
-        click.echo(f"no scenario has {' and '.join(words)}; try another word", err=True)
+        click.echo(f"no scenarios match {' '.join(words)!r}", err=True)
 
 
 def _matches_words(scenario: Scenario, words: tuple[str, ...]) -> bool:
@@ -57,13 +57,13 @@ def _matches_words(scenario: Scenario, words: tuple[str, ...]) -> bool:
 
 
 @click.command()
-@click.option("--scenario", "name", required=True, help="Which; see `list`.")
-@click.option("--seed", default=1, show_default=True, help="What all chance is drawn from.")
+@click.option("--scenario", "name", required=True, help="Scenario to run (see 'list').")
+@click.option("--seed", default=1, show_default=True, help="Random seed.")
 @nodes_option
 @json_option
 @failures_option
-@click.option("--trace", type=click.File("w"), help="Write every event here, a JSON line each.")
-@click.option("--verbose", is_flag=True, help="Let the nodes log to stderr.")
+@click.option("--trace", type=click.File("w"), help="Write a JSON Lines event trace to this file.")
+@click.option("--verbose", is_flag=True, help="Print node logs to stderr.")
 def run(
     name: str,
     seed: int,
@@ -100,5 +100,5 @@ def replay(file: Path, as_json: bool) -> None:
     print_report(report, as_json)
     if recording.digest:
         same = report.digest == recording.digest
-        click.echo("the recorded run" if same else "another run than the recorded one", err=True)
+        click.echo(f"digest {'matches' if same else 'differs from'} the recording", err=True)
     sys.exit(1 if report.violations else 0)

@@ -26,16 +26,26 @@ from sim.runner.shrinking.search import ShrinkBudget, ShrinkResult, shrink_recor
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option(
-    "--seconds", type=click.FloatRange(0), default=60.0, show_default=True, help="Real time."
+    "--seconds",
+    type=click.FloatRange(0),
+    default=60.0,
+    show_default=True,
+    help="Wall-clock time limit.",
 )
-@click.option("--runs", type=click.IntRange(1), default=10_000, show_default=True, help="At most.")
+@click.option(
+    "--runs",
+    type=click.IntRange(1),
+    default=10_000,
+    show_default=True,
+    help="Maximum number of runs.",
+)
 @click.option(
     "--any-of",
     type=click.IntRange(1),
     default=1,
     show_default=True,
     metavar="K",
-    help="A schedule fails if it does with one of K seeds.",
+    help="Try each schedule with K seeds, and keep it if any of them fails.",
 )
 @json_option
 def shrink(file: Path, seconds: float, runs: int, any_of: int, as_json: bool) -> None:
@@ -53,7 +63,7 @@ def shrink(file: Path, seconds: float, runs: int, any_of: int, as_json: bool) ->
             recording, ShrinkBudget(seconds, runs), any_of, lambda line: click.echo(line, err=True)
         )
     if result is None:
-        click.echo(f"{file} does not fail any more: no invariant is violated", err=True)
+        click.echo(f"{file} no longer violates any invariant", err=True)
         sys.exit(1)
     path = file.with_name(f"{file.stem.removesuffix('-shrunk')}-shrunk.json")
     write_recording(result.recording, path)
@@ -69,7 +79,7 @@ def shrink(file: Path, seconds: float, runs: int, any_of: int, as_json: bool) ->
     "-o",
     "--output",
     type=click.Path(dir_okay=False, writable=True, path_type=Path),
-    help="Default: FILE with .html at its end.",
+    help="Output path. Defaults to FILE with an .html extension.",
 )
 def report(file: Path, output: Path | None) -> None:
     """Replay the run recorded in FILE and render it as an HTML timeline."""
@@ -81,7 +91,7 @@ def report(file: Path, output: Path | None) -> None:
     path = output or file.with_suffix(".html")
     path.write_text(render_report(run_report, event_log, file))
     if not run_report.violations:
-        click.echo("no invariant is violated in this run", err=True)
+        click.echo("all invariants held", err=True)
     click.echo(f"{path}: {path.stat().st_size / 1e6:.1f} MB")
 
 
@@ -89,14 +99,14 @@ def _print_result(result: ShrinkResult, path: Path) -> None:
     for fault in result.recording.faults or []:
         if fault is not None:
             click.echo(f"  {msgspec.json.encode(fault).decode()}")
-    click.echo(f"  WRONG    {result.recording.violations[0]}")
-    ending = "nothing smaller fails" if result.is_finished else "the search was cut short"
+    click.echo(f"  FAILED   {result.recording.violations[0]}")
+    ending = "search complete" if result.is_finished else "budget exhausted"
     click.echo(
         f"{result.before} faults → {result.after}, {result.recording.nodes} nodes, "
         f"in {result.runs} runs and {result.seconds:.1f} s; {ending}"
     )
-    click.echo(f"look at it: {report_command(path)}")
-    click.echo(f"run it again: {replay_command(path)}")
+    click.echo(f"to visualize: {report_command(path)}")
+    click.echo(f"to replay: {replay_command(path)}")
 
 
 def _to_builtins(result: ShrinkResult) -> dict[str, object]:

@@ -114,7 +114,7 @@ class ProgressLine:
 
 
 def _print_summary(summary: ScenarioSummary) -> None:
-    verdict = f"{len(summary.failed)} FAILED" if summary.failed else "all held"
+    verdict = f"{len(summary.failed)} FAILED" if summary.failed else "passed"
     click.echo(
         f"{summary.scenario:27} {summary.runs:4} runs  {verdict:10} "
         f"{len(summary.vacuous):3} vacuous  "

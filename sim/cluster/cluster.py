@@ -53,7 +53,7 @@ class SimCluster(Fleet):
         await self.start_all(self.machines)
         await self.wait_converged(count)
         await self.expect_eventually(
-            "all keep records",
+            "all schedulers on the ring",
             lambda: all(self._count_schedulers(name) == count for name in self.running_names()),
             within_s=60.0,
         )
@@ -214,12 +214,10 @@ class SimCluster(Fleet):
                 )
             except GossipcacheError:
                 if self.oracle.verify_output(output, machine.disk):
-                    self.report_violation(
-                        f"the export of {cid} on {name} failed and left its output"
-                    )
+                    self.report_violation(f"failed export of {cid} on {name} left output behind")
                 raise
             if not self.oracle.verify_output(output, machine.disk):
-                self.report_violation(f"the export of {cid} on {name} left no output")
+                self.report_violation(f"successful export of {cid} on {name} produced no output")
         with machine.disk.suspend_faults():
             machine.disk.remove(path)
         return result
@@ -268,10 +266,10 @@ class SimCluster(Fleet):
 
             def on_outcome(number: int, outcome: BatchItemResult) -> None:
                 outcomes[cids[number]] = outcome
-                is_whole = self.oracle.verify_output(outputs[number], machine.disk)
-                if is_whole == isinstance(outcome, GossipcacheError):
+                has_output = self.oracle.verify_output(outputs[number], machine.disk)
+                if has_output == isinstance(outcome, GossipcacheError):
                     self.report_violation(
-                        f"the export of {cids[number]} on {name} and its output differ"
+                        f"export result for {cids[number]} on {name} contradicts its output"
                     )
 
             description = f"{len(cids)} tasks"
@@ -305,7 +303,7 @@ class SimCluster(Fleet):
         async def query_ring(node: SimNode) -> tuple[str, list[str], list[str]]:
             found = node.ring(TaskQuery(cid))
             if found.owner is None:
-                raise NotReady("this node knows no scheduler")
+                raise NotReady("no schedulers are known")
             owner, *replicas = map(self.name_of, (found.owner, *found.replicas))
             others = [other for other in self.running_names() if other not in (owner, *replicas)]
             return owner, replicas, others
@@ -360,7 +358,9 @@ class SimCluster(Fleet):
         """
         started = self.clock.now
         while not predicate():
-            assert self.clock.now - started <= within_s, f"not within {within_s:g} s: {description}"
+            assert self.clock.now - started <= within_s, (
+                f"timed out after {within_s:g} s: {description}"
+            )
             await trio.sleep(poll_interval_s)
         return round(self.clock.now - started, 3)
 
@@ -387,9 +387,9 @@ class SimCluster(Fleet):
 
     async def wait_converged(self, count: int, within_s: float = 60.0) -> bool:
         """Wait until every running node considers exactly the running nodes alive."""
-        assert len(self.running_names()) == count, f"{self.running_names()} run, not {count}"
+        assert len(self.running_names()) == count, f"expected {count} running nodes"
         return await self.expect_eventually(
-            "all views agree",
+            "membership converged",
             lambda: all(
                 self.alive_members(name) == set(self.running_names())
                 for name in self.running_names()

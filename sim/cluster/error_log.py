@@ -15,9 +15,9 @@ from sim.kernel.process import CURRENT_PROCESS
 
 LOGGER = "gossipcache"
 EXPECTED_ERRORS: tuple[tuple[str, str], ...] = (
-    (r"OSError: \[Errno (5|30|28)\]", "a disk that fails, is read-only or full"),
-    (r"NoSpace", "a disk that is full"),
-    (r"DiskCrashed", "a process that dies in the midst of its work"),
+    (r"OSError: \[Errno (5|30|28)\]", "failing, read-only or full disk"),
+    (r"NoSpace", "full disk"),
+    (r"DiskCrashed", "process killed during a disk operation"),
 )
 """Patterns for the exceptions that injected faults can cause, each with its cause."""
 

@@ -264,7 +264,7 @@ class Fleet:
         for name, machine in self.machines.items():
             if node in (name, machine.ip):
                 return name
-        raise KeyError(f"no machine has the node {node}")
+        raise KeyError(f"unknown node: {node}")
 
     async def run_on(self, name: str, work: Callable[[SimNode], Awaitable[R]]) -> R:
         """Run `work` as a task inside the named node's process."""

@@ -122,7 +122,7 @@ class NodeInstance:
         finally:
             self._calls.pop(call, None)
         if isinstance(call.result, outcome.Error) and self._is_cancelled:
-            raise NodeKilled(f"{self.process.name} ended") from call.result.error
+            raise NodeKilled(f"{self.process.name} exited") from call.result.error
         result: R = call.result.unwrap()
         return result
 
@@ -172,7 +172,7 @@ class _PendingCall:
     def __init__(self) -> None:
         self.done = trio.Event()
         self.scope = trio.CancelScope()
-        self.result: outcome.Outcome[Any] = outcome.Error(NodeKilled("unanswered"))
+        self.result: outcome.Outcome[Any] = outcome.Error(NodeKilled("call never completed"))
 
     async def perform(self, work: Callable[[SimNode], Awaitable[Any]], node: SimNode) -> None:
         with self.scope:

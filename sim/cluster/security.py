@@ -119,7 +119,9 @@ class PlainSecurity:
         try:
             admitted = self._trust.verify_claims(derive_node_id(hello.key), hello.admission)
         except NotPermitted as error:
-            raise ClusterMismatch(f"{raw.remote} shows no certificate of this cluster") from error
+            raise ClusterMismatch(
+                f"{raw.remote} has no valid certificate for this cluster"
+            ) from error
         return SecureSession(raw, hello.purpose, hello.key, admitted)
 
     def update_credentials(self, credentials: Credentials) -> None:
@@ -133,7 +135,7 @@ class PlainSecurity:
     def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
         """Return the sender's key and the payload. Raises `IntegrityError` if misaddressed."""
         if datagram[32:64] != self._key:
-            raise IntegrityError("a datagram for another node")
+            raise IntegrityError("datagram is addressed to another node")
         return datagram[:32], datagram[DATAGRAM_OVERHEAD_BYTES:]
 
 
@@ -142,7 +144,7 @@ async def _receive_hello(raw: ByteStream) -> _Hello:
     while len(data) < expected_bytes:
         chunk = await raw.receive_some(expected_bytes - len(data))
         if not chunk:
-            raise trio.BrokenResourceError("the other side closed the connection")
+            raise trio.BrokenResourceError("connection closed by peer")
         data += chunk
         if len(data) == 2:
             expected_bytes += int.from_bytes(data)

@@ -86,7 +86,8 @@ def describe_gossip(message: Gossip, name_of: Callable[[NodeId], str]) -> tuple[
     kind = _format_kind(message)
     updates = [_describe_record(record) for record in message.records]
     updates += [
-        f"{name_of(NodeId(accusation.subject))} {accusation.verdict}, says {name_of(NodeId(accusation.accuser))}"
+        f"{name_of(NodeId(accusation.subject))} {accusation.verdict}, "
+        f"reported by {name_of(NodeId(accusation.accuser))}"
         for accusation in message.accusations
     ]
     about = [f"of {name_of(NodeId(message.target))}"] if isinstance(message, IndirectPing) else []
@@ -103,8 +104,8 @@ def _describe_record(record: Signed) -> str:
     try:
         member = decode(record.payload, MemberRecord)
     except ProtocolError:
-        return "an unreadable record"
-    return f"{member.name} {member.phase} at {member.incarnation & 0xFFFFFFFF}"
+        return "unreadable record"
+    return f"{member.name} {member.phase} at incarnation {member.incarnation & 0xFFFFFFFF}"
 
 
 class _FrameParser:
@@ -121,7 +122,7 @@ class _FrameParser:
             end = self._buffer.find(_HTTP_HEAD_END)
             if end < 0:
                 return
-            yield "websocket opening", end + len(_HTTP_HEAD_END), "", False
+            yield "websocket handshake", end + len(_HTTP_HEAD_END), "", False
             del self._buffer[: end + len(_HTTP_HEAD_END)]
             self._is_open = True
         while (frame := self._next_frame()) is not None:
@@ -153,7 +154,7 @@ def _describe_segment(segment: bytes) -> tuple[str, int, str, bool]:
     if isinstance(segment, ControlFrame):
         return segment.decode(), len(segment), "", True
     if segment[:1] in (b"\0", b""):  # No message starts with 0, but a hello's length does.
-        return "greeting", len(segment), "", True
+        return "hello", len(segment), "", True
     return _describe_message(segment)
 
 

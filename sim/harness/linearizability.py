@@ -48,7 +48,7 @@ def check_linearizable(history: list[HistoryEntry], *, may_be_deleted: bool = Fa
         if writes.setdefault(entry.version, entry.write) != entry.write:
             return f"two writes have version {entry.version}"
         if versions.setdefault(entry.write, entry.version) != entry.version:
-            return f"the write {entry.write.hex()} took effect twice"
+            return f"write {entry.write.hex()} took effect twice"
         if (
             entry.previous_write
             and successors.setdefault(entry.previous_write, entry.write) != entry.write
@@ -57,7 +57,7 @@ def check_linearizable(history: list[HistoryEntry], *, may_be_deleted: bool = Fa
         if entry.version < floor + entry.is_write:
             kind = "write" if entry.is_write else "read"
             return (
-                f"the {kind} of {entry.client} from {entry.begin:.2f} to {entry.end:.2f} gave version "
-                f"{entry.version}, but {floor} was known before"
+                f"stale {kind} by {entry.client} from {entry.begin:.2f} to {entry.end:.2f}: "
+                f"returned version {entry.version} after {floor} had been observed"
             )
     return None

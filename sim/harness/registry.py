@@ -41,8 +41,10 @@ class RunReport:
 
 
 FaultPlan = Sequence[AnyFault | None]
-"""Faults to substitute, by position, for those that the scenario injects. Injections that map to
-None or lie past the end of the plan are skipped."""
+"""Faults to substitute, by position, for those that the scenario injects.
+
+Injections that map to None or lie past the end of the plan are skipped.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +101,7 @@ def register(
     frame. Raises `ValueError` if the name is already registered.
     """
     if name in SCENARIOS:
-        raise ValueError(f"two scenarios are called {name!r}")
+        raise ValueError(f"duplicate scenario name: {name!r}")
     summary = (docstring or "").strip().splitlines()[0]
     module = sys._getframe(2).f_globals  # The module that applies the decorator.
     topic = " ".join((module["__doc__"] or "").split()).partition(". ")[0].removesuffix(".")
@@ -128,8 +130,8 @@ def run_scenario(
     except UsageError:
         raise
     except Exception as error:
-        _log.exception("the run of %s from seed %d broke off", scenario.name, seed)
-        report.violations.append(f"the run broke off: {format_error(error)}")
+        _log.exception("scenario %s crashed with seed %d", scenario.name, seed)
+        report.violations.append(f"run crashed: {format_error(error)}")
     finally:
         gc.collect()  # Leftover reference cycles would slow down later runs.
     report.wall_s = round(time.perf_counter() - started, 3)

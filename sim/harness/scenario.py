@@ -127,7 +127,7 @@ async def _run_and_check(body: ScenarioBody, ctx: ScenarioContext, stop: StopCon
             await final_checks.check_final_state(ctx.cluster)
             nursery.cancel_scope.cancel()
     except* (AssertionError, GossipcacheError, NodeKilled) as stopped:
-        ctx.cluster.report_violation(f"the scenario stopped: {format_error(stopped)}")
+        ctx.cluster.report_violation(f"scenario aborted: {format_error(stopped)}")
 
 
 def _fill_report(

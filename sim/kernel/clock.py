@@ -108,7 +108,7 @@ class SimClock(trio.abc.Clock):
 
     def _stop(self, reason: str) -> None:
         if self._root is None or self._root.cancel_called:
-            raise RuntimeError(f"the simulated world does not end ({self.stopped_by or reason})")
+            raise RuntimeError(f"simulation failed to shut down ({self.stopped_by or reason})")
         self.stopped_by = reason
         self._on_stop()
         self._root.cancel()

@@ -63,8 +63,10 @@ class Impairment:
     bytes_per_s: float = 0.0
     """Rate limit shared by all matching links, or 0 for none."""
     queue_s: float | None = None
-    """Maximum queueing delay before a datagram is dropped. If set, datagrams and streams have
-    separate queues. If None, they share one unbounded queue."""
+    """Maximum queueing delay before a datagram is dropped.
+
+    If set, datagrams and streams have separate queues. Otherwise they share one unbounded queue.
+    """
     mtu_bytes: int = 0
     """Larger packets are silently dropped. 0 means no limit."""
     full_backlog: bool = False

@@ -215,7 +215,7 @@ class SimStream(ByteStream):
     def _check_sendable(self) -> None:
         self._check_open()
         if self._ended:
-            raise trio.ClosedResourceError("this stream's end was sent already")
+            raise trio.ClosedResourceError("cannot send after EOF")
         if self._outbound.is_reset:
             raise trio.BrokenResourceError("the simulated connection was reset")
         self._host.check_alive()

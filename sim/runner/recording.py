@@ -65,10 +65,10 @@ def read_recording(path: Path) -> Recording:
     try:
         return msgspec.json.decode(path.read_bytes(), type=Recording)
     except OSError as error:
-        raise UsageError(f"cannot read {path} ({error.strerror})", "name a recorded run") from error
+        raise UsageError(f"cannot read {path}: {error.strerror}", "check the path") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UsageError(
-            f"{path} is not a recorded run ({error})", "see docs/how-to/simulator.md for the format"
+            f"invalid recording {path}: {error}", "see docs/how-to/simulator.md for the format"
         ) from error
 
 

@@ -445,7 +445,7 @@ class SimDisk(DiskFaultState):
                 defect.hits += 1
                 self.record_hit(f"{kind}_error")
                 if defect.code == errno.ENOSPC:
-                    raise NoSpace("the simulated disk says that it is full")
+                    raise NoSpace("no space left on simulated disk")
                 raise OSError(defect.code, os.strerror(defect.code))
 
     def _hit_defects(self, predicate: Callable[[Defect], bool]) -> bool:

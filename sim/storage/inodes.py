@@ -222,8 +222,10 @@ class Defect:
     """Extra latency added to each sync."""
     read_only: bool = False
     failing_operation: str = ""
-    """The operation (such as "read" or "sync") whose next `count` calls fail with `code`. As on a
-    real `Disk`, ENOSPC is raised as `NoSpace`."""
+    """The operation, such as "read" or "sync", whose next `count` calls fail with `code`.
+
+    As on a real `Disk`, ENOSPC is raised as `NoSpace`.
+    """
     code: int = errno.EIO
     count: int = 0
     hits: int = 0

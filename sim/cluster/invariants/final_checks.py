@@ -47,18 +47,16 @@ async def check_store(cluster: SimCluster, name: str) -> None:
     for task in await cluster.run_on(name, _list_complete_tasks):
         expected = cluster.contents.get((task.cid, task.tag))
         if expected is None:
-            cluster.report_violation(f"{name} shows a task {task.cid!r} that nobody imported")
+            cluster.report_violation(f"{name} lists task {task.cid!r}, which was never imported")
             continue
         try:
             found = await cluster.run_on(name, partial(_read_content, task))
         except GossipcacheError as error:
             if disk.is_intact:
-                cluster.report_violation(
-                    f"{name} cannot read {task.cid!r}, which is complete: {error}"
-                )
+                cluster.report_violation(f"{name} cannot read complete task {task.cid!r}: {error}")
             continue
         if found != expected:
-            cluster.report_violation(f"{name} holds wrong bytes for {task.cid!r}")
+            cluster.report_violation(f"{name} stores corrupt data for {task.cid!r}")
 
 
 def _check_pieces(cluster: SimCluster, name: str) -> None:
@@ -77,7 +75,7 @@ def _check_pieces(cluster: SimCluster, name: str) -> None:
             offset = stored.start + start
             if file.read_at(offset, size) != expected_piece and not file.is_corrupt(offset, size):
                 cluster.report_violation(
-                    f"{name} says that it has piece {index} of {manifest.cid!r}: wrong"
+                    f"{name} marks corrupt piece {index} of {manifest.cid!r} as present"
                 )
         file.close()
 
@@ -100,7 +98,7 @@ async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
         await cluster.export(name, cid, timeout_s=FINAL_EXPORT_TIMEOUT_S)
     except (GossipcacheError, NodeKilled) as error:
         cluster.report_violation(
-            f"{cid!r} was acknowledged and all of it is there, but on {name}: {error}"
+            f"acknowledged task {cid!r} has all its pieces, but export on {name} failed: {error}"
         )
 
 
@@ -109,7 +107,7 @@ async def _check_not_found(cluster: SimCluster, name: str, task: TaskQuery) -> N
         await cluster.stat(name, task.cid)
     except TaskNotFound:
         return
-    cluster.report_violation(f"{name} still finds {task.cid!r}, which was deleted")
+    cluster.report_violation(f"{name} still finds deleted task {task.cid!r}")
 
 
 def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: int) -> None:
@@ -117,7 +115,7 @@ def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: in
     fetched = sum(result.bytes_by_source.values())
     if fetched + result.resumed_bytes != size:
         cluster.report_violation(
-            f"an export of {size} bytes fetched {fetched} and resumed {result.resumed_bytes}"
+            f"export of {size} bytes fetched {fetched} and resumed {result.resumed_bytes}"
         )
 
 
@@ -125,7 +123,9 @@ def check_sources(cluster: SimCluster, result: ExportResult, allowed: Iterable[s
     """Check that an export downloaded only from the `allowed` machines."""
     sources = {cluster.name_of(node) for node in result.bytes_by_source}
     if not sources <= set(allowed):
-        cluster.report_violation(f"bytes came from {sorted(sources)}, not from {sorted(allowed)}")
+        cluster.report_violation(
+            f"downloaded from {sorted(sources)}, expected only {sorted(allowed)}"
+        )
 
 
 async def _list_complete_tasks(node: SimNode) -> list[TaskQuery]:

@@ -23,8 +23,7 @@ LARGE_CLUSTER_CHECK_INTERVAL_S = 1.0
 SAMPLE_TASK_IDS = tuple(derive_task_id(f"sample {number}", "") for number in range(64))
 """Task IDs used to compare replica placement between nodes."""
 MAX_STREAMS_BASE, MAX_STREAMS_PER_MACHINE = 128, 16
-"""The base allows for unauthenticated connections. The per-machine allowance covers control
-connections and the piece channels of a few downloads."""
+"""Allowances for unauthenticated connections, and for each peer's control and piece channels."""
 MAX_QUEUED_DATAGRAMS = 512
 _STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 """Within one incarnation, a member's state may only advance in this order."""
@@ -113,7 +112,7 @@ def _check_view_change(
         previous = old.get(member.node_id)
         if previous is not None and _precedence(member) < _precedence(previous):
             what = "incarnation" if member.incarnation < previous.incarnation else "state"
-            cluster.report_violation(f"on {viewer} the {what} of {name} went back")
+            cluster.report_violation(f"{what} of {name} regressed on {viewer}")
         if previous is None or member.incarnation > previous.incarnation:
             _check_incarnation_was_claimed(cluster, viewer, name, member)
         if cluster.event_log is not None:
@@ -138,7 +137,7 @@ def _check_incarnation_was_claimed(
     if all(monitored.started.is_set() and not monitored.is_stopping for monitored in instances):
         own_incarnation = max((_own_incarnation(monitored) for monitored in instances), default=0)
         if member.incarnation > oracle.record_incarnation(node_id, own_incarnation):
-            cluster.report_violation(f"on {viewer} {name} has an incarnation it never claimed")
+            cluster.report_violation(f"{viewer} sees an incarnation that {name} never announced")
 
 
 def _instances_with_id(cluster: SimCluster, node_id: str) -> list[NodeInstance]:
@@ -166,7 +165,7 @@ def _check_deleted(cluster: SimCluster) -> None:
         shown = {(task.cid, task.tag) for task in instance.node.list_tasks()} if confirmed else ()
         for task in confirmed:
             if task in shown:
-                cluster.report_violation(f"{name} shows {task[0]!r} again, which it had dropped")
+                cluster.report_violation(f"deleted task {task[0]!r} reappeared on {name}")
                 deleted[task].discard(name)
 
 
@@ -207,13 +206,13 @@ def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> No
         "open streams": (len(host.streams), MAX_STREAMS_BASE + MAX_STREAMS_PER_MACHINE * machines),
         "members": (len(node.services.membership.members()), machines),
         "unread datagrams": (port.inbox.queued if port is not None else 0, MAX_QUEUED_DATAGRAMS),
-        "gossip bytes a second": (_measure_gossip_rate(cluster, monitored), MAX_GOSSIP_BYTES_PER_S),
+        "gossip bytes/s": (_measure_gossip_rate(cluster, monitored), MAX_GOSSIP_BYTES_PER_S),
     }
     for what, (found, bound) in bounds.items():
         if found > bound and what not in monitored.reported:
             monitored.reported.add(what)
             cluster.report_violation(
-                f"{monitored.instance.process.name} has {found:.0f} {what}, more than {bound}"
+                f"{monitored.instance.process.name} has {found:.0f} {what}, limit is {bound}"
             )
 
 
@@ -224,7 +223,7 @@ def _measure_gossip_rate(cluster: SimCluster, monitored: _MonitoredNode) -> floa
         sent = int(monitored.instance.node.metrics.value("datagram_sent_bytes"))
         monitored.gossip_bytes_per_s = (sent - monitored.gossip_bytes) / elapsed_s
         monitored.gossip_bytes, monitored.gossip_since = sent, cluster.clock.now
-        peak = "most gossip bytes/s"
+        peak = "peak gossip bytes/s"
         cluster.metrics[peak] = max(
             cluster.metrics.get(peak, 0.0), round(monitored.gossip_bytes_per_s)
         )

@@ -22,8 +22,11 @@ from sim.storage.disk import SimDisk, SimFile
 TaskKey = tuple[str, str]
 """A (cid, tag) pair."""
 Tree = dict[str, bytes | str | None]
-"""A directory tree, keyed by relative path. Values are file contents (bytes), symlink targets (str)
-or None for an empty directory. Files ending in `.sh` are executable."""
+"""A directory tree, keyed by relative path.
+
+Values are file contents (bytes), symlink targets (str) or None for an empty directory. Files ending
+in `.sh` are executable.
+"""
 Content = bytes | Tree
 Replicas = tuple[tuple[bytes, ...], ...]
 """The replica set of each sampled task, owner first."""
@@ -86,7 +89,7 @@ class Oracle:
     def record_tree_import(self, task: TaskKey, tree: Tree, tar: bytes, stored: bytes) -> None:
         """Record a directory import and check that the importer's `tar` matches `tree`."""
         if _tar_to_tree(tar) != tree:
-            self._report(f"the tree {task[0]!r} does not read as what was imported")
+            self._report(f"directory {task[0]!r} differs from what was imported")
         self.model.trees[task] = tree
         self.model.contents[task] = tar
         self.model.stored[derive_task_id(*task).hex()] = stored
@@ -129,7 +132,7 @@ class Oracle:
                     stored = None  # The node serves the old version until the new import commits.
         matches = stored is None or data == stored[offset : offset + len(data)]
         if not matches and not file.is_corrupt(start + offset, len(data)):
-            self._report(f"{name} serves wrong bytes at {offset} of {file.path}")
+            self._report(f"{name} served corrupt data at offset {offset} of {file.path}")
 
     def check_outputs(self, name: str, disk: SimDisk) -> None:
         """Check that no partial export is visible after a disk mutation."""
@@ -143,7 +146,7 @@ class Oracle:
     def check_ring_agreement(self, viewer: str, epoch: str, replicas: Replicas) -> None:
         """Check that all nodes with the same ring epoch compute the same replicas."""
         if self._replicas.setdefault(epoch, replicas) != replicas:
-            self._report(f"{viewer} names other replicas than another node on the same ring")
+            self._report(f"{viewer} disagrees on replica placement within one ring epoch")
 
     def record_incarnation(self, member: str, incarnation: int) -> int:
         """Record an incarnation announced by `member` and return its highest so far."""
@@ -177,7 +180,7 @@ class Oracle:
         if found != expected and not output.is_reported and not may_be_wrong:
             output.is_reported = True
             self._report(
-                f"the export of {output.task[0]!r} on {output.machine} has wrong or missing bytes"
+                f"export of {output.task[0]!r} on {output.machine} is corrupt or incomplete"
             )
         return True
 
@@ -216,7 +219,7 @@ def read_content(disk: SimDisk, path: PurePath) -> Content:
             found[name] = disk.read_symlink(path / name)
             continue
         if inner.kind == "file" and name.endswith(".sh") is not bool(inner.mode & 0o100):
-            found[f"{name} has a wrong mode"] = None
+            found[f"{name} (wrong mode)"] = None
         part = read_content(disk, path / name)
         if isinstance(part, bytes):
             found[name] = part

@@ -50,9 +50,11 @@ async def run_chaos(
         await trio.sleep(cooldown_s)
         workload.stop()
         await heal_cluster(ctx)
-    cluster.metrics["verbs done"] = workload.succeeded
-    cluster.metrics["verbs failed"] = workload.failed
-    cluster.metrics["faults at once on a machine"] = _max_concurrent_faults(ctx.faults.schedule())
+    cluster.metrics["operations succeeded"] = workload.succeeded
+    cluster.metrics["operations failed"] = workload.failed
+    cluster.metrics["max concurrent faults per node"] = _max_concurrent_faults(
+        ctx.faults.schedule()
+    )
     await check_liveness(cluster)
 
 
@@ -88,19 +90,19 @@ async def check_liveness(cluster: SimCluster) -> None:
     permanent = [name for name, machine in cluster.machines.items() if not machine.is_temporary]
     if cluster.running_names() != permanent:
         cluster.report_violation(
-            f"{sorted(set(permanent) - set(cluster.running_names()))} do not run after the healing"
+            f"{sorted(set(permanent) - set(cluster.running_names()))} still down after healing"
         )
         return
     await cluster.wait_converged(len(permanent), CONVERGENCE_TIMEOUT_S)
     await cluster.expect_eventually(
-        "all records are on all their replicas",
+        "records fully replicated",
         lambda: all(
             _is_fully_replicated(cluster, cid) for cid, _ in cluster.oracle.model.acknowledged
         ),
         REPLICATION_TIMEOUT_S,
     )
     await cluster.expect_eventually(
-        "what was deleted is nowhere",
+        "deletions propagated",
         lambda: (
             not any(_is_stored_anywhere(cluster, cid) for cid, _ in cluster.oracle.model.deleted)
         ),

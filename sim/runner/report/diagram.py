@@ -150,7 +150,8 @@ class Diagram:
     def _operation_shapes(self) -> Iterator[str]:
         for operation in self._event_log.operations:
             if operation.node in self._rows:
-                title = f"{operation.started_s:.3f}–{operation.ended_s:.3f} s {format_outcome(operation)}"
+                span = f"{operation.started_s:.3f}–{operation.ended_s:.3f} s"
+                title = f"{span} {format_outcome(operation)}"
                 kind = "verb failed" if operation.failure else "verb"
                 y_px, height = self._rows[operation.node] + self.row_px * 0.1, self.row_px * 0.1
                 yield _svg_rect(kind, operation.started_s, operation.ended_s, y_px, height, title)

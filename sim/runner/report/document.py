@@ -27,10 +27,10 @@ _LEAD_S = 6.0
 _LAST_EVENT_COUNT = 30
 _LEGEND = (
     ("g", "gossip", "gossip"),
-    ("q", "gossip", "probes without news"),
-    ("c", "control", "requests and answers"),
+    ("q", "gossip", "routine probes"),
+    ("c", "control", "RPCs"),
     ("p", "piece", "pieces"),
-    ("view", "suspect", "changes of views"),
+    ("view", "suspect", "membership changes"),
 )
 
 
@@ -93,7 +93,7 @@ def _render_header(report: RunReport, title: str, file: Path) -> Iterator[str]:
 def _render_plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: float) -> Iterator[str]:
     width_s = max(0.05, (focus_s - start_s) * 1.08)
     yield '<div class="bar">'
-    yield '<button data-span="0">whole run</button><span class="soft">up to the end:</span>'
+    yield '<button data-span="0">full run</button><span class="soft">last:</span>'
     yield from (f'<button data-span="{span}">{text}</button>' for text, span in _ZOOM_PRESETS)
     yield '<button data-by="0.5">+</button><button data-by="2">−</button>'
     for kind, colour, text in _LEGEND:
@@ -120,11 +120,11 @@ def _render_plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: floa
     yield '<div class="axis"></div></div></div>'
     yield '<p class="word"></p>'
     yield (
-        '<p class="soft">Each line is a node, time goes to the right; a slanted line is a message, '
-        "from the instant when it was sent to that when it arrived. Ticks above a node's line: it "
-        "sees another alive (green), suspect (amber), dead (red). Bars below it: what a user asked "
-        "of it. Point at anything to read it; drag to move, Ctrl or Shift and the wheel to zoom, "
-        "double-click to look closer.</p>"
+        '<p class="soft">Horizontal lines are nodes, with time running left to right. Diagonal '
+        "lines are messages, drawn from send to delivery. Ticks above a node show it marking a "
+        "member alive (green), suspect (amber) or dead (red). Bars below it are client operations. "
+        "Hover for details, drag to pan, and zoom with Ctrl+scroll, Shift+scroll or a "
+        "double-click.</p>"
     )
 
 
@@ -132,9 +132,10 @@ def _render_omissions(selection: DiagramSelection) -> Iterator[str]:
     messages = sum(selection.omitted_messages.values())
     if messages or selection.omitted_views or selection.omitted_nodes:
         yield (
-            f'<p class="soft">Left out of the drawing: {selection.omitted_nodes} nodes, '
-            f"{selection.omitted_views} changes of views, {messages} messages: those of nodes that "
-            "are left out, that say nothing new, or far from the end (counted below).</p>"
+            f'<p class="soft">Not shown: {selection.omitted_nodes} nodes, '
+            f"{selection.omitted_views} membership changes and {messages} messages. Omitted "
+            "messages involve hidden nodes, are routine, or are far from the violation. They are "
+            "counted in the table below.</p>"
         )
 
 
@@ -149,14 +150,14 @@ def _render_last_events(
         for at_s, text in last_events(event_log, faults, focus_s, _LAST_EVENT_COUNT)
     ]
     end = "violation" if violations else "end"
-    yield from _render_table(f"The last {len(rows)} events before the {end}", ["at", "event"], rows)
+    yield from _render_table(f"Last {len(rows)} events before the {end}", ["time", "event"], rows)
 
 
 def _render_fault_tables(report: RunReport, faults: list[AnyFault]) -> Iterator[str]:
     listed = [(f"{fault.at_s:.3f} s", format_fault(fault)) for fault in faults]
-    yield from _render_table("Faults", ["struck at", "fault"], listed)
+    yield from _render_table("Faults", ["injected at", "fault"], listed)
     counts = [(kind, item["armed"], item["bit"]) for kind, item in report.faults.items()]
-    yield from _render_table("Faults by kind", ["kind", "armed", "bit"], counts)
+    yield from _render_table("Faults by kind", ["kind", "injected", "took effect"], counts)
 
 
 def _render_message_table(event_log: EventLog, selection: DiagramSelection) -> Iterator[str]:
@@ -168,7 +169,7 @@ def _render_message_table(event_log: EventLog, selection: DiagramSelection) -> I
         (kind, count, selection.omitted_messages.get(kind, 0), sizes[kind])
         for kind, count in counts.most_common()
     ]
-    yield from _render_table("Messages", ["kind", "arrived", "not drawn", "bytes"], rows)
+    yield from _render_table("Messages", ["kind", "delivered", "omitted", "bytes"], rows)
 
 
 def _render_table(

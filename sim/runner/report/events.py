@@ -20,16 +20,18 @@ def last_events(
     """Return the last `count` events up to `until_s` as (time, text), minus routine messages."""
     events = [(fault.at_s, f"fault: {format_fault(fault)}") for fault in faults]
     events += [
-        (event.at_s, f"{event.node} {'starts' if event.is_up else 'ends'}")
+        (event.at_s, f"{event.node} {'started' if event.is_up else 'exited'}")
         for event in event_log.processes
     ]
     events += [
-        (each.started_s, f"{format_operation(each)} begins") for each in event_log.operations
+        (event.started_s, f"{format_operation(event)} started") for event in event_log.operations
     ]
-    events += [(each.ended_s, format_outcome(each)) for each in event_log.operations]
-    events += [(each.at_s, format_view_change(each)) for each in event_log.views]
+    events += [(event.ended_s, format_outcome(event)) for event in event_log.operations]
+    events += [(event.at_s, format_view_change(event)) for event in event_log.views]
     events += [
-        (each.arrived_s, format_message(each)) for each in event_log.messages if not each.is_routine
+        (event.arrived_s, format_message(event))
+        for event in event_log.messages
+        if not event.is_routine
     ]
     before = [event for event in events if event[0] <= until_s + TIMESTAMP_TOLERANCE_S]
     return sorted(before, key=lambda event: event[0])[-count:]
@@ -62,7 +64,7 @@ def format_operation(operation: OperationEvent) -> str:
 
 def format_outcome(operation: OperationEvent) -> str:
     """Format a client operation together with its result."""
-    return f"{format_operation(operation)}: {operation.failure or 'done'}"
+    return f"{format_operation(operation)}: {operation.failure or 'ok'}"
 
 
 def _format_parameter(name: str, value: Any) -> str:

@@ -157,4 +157,6 @@ def shrink_recording(
 
 def _format_progress(case: ShrinkCase, runs: int, elapsed_s: float) -> str:
     kinds = [fault_kind(fault) for fault in case.faults if fault is not None]
-    return f"run {runs:3}, {elapsed_s:5.1f} s: {case.nodes} nodes, {', '.join(kinds) or 'no fault'}"
+    return (
+        f"run {runs:3}, {elapsed_s:5.1f} s: {case.nodes} nodes, {', '.join(kinds) or 'no faults'}"
+    )

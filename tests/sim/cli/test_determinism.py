@@ -21,7 +21,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 
 @scenario("set-order", nodes=3)
 async def set_order(ctx: ScenarioContext) -> None:
-    """Records the names of the nodes in the order of a set, which is that of their hashes."""
+    """Record node names in set order, which depends on the hash seed."""
     ctx.cluster.trace.record("begin", "first")
     for name in {f"n{number}" for number in range(50)}:
         ctx.cluster.trace.record("name", name, b"x")
@@ -29,17 +29,17 @@ async def set_order(ctx: ScenarioContext) -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "told"),
+    ("left", "right", "expected"),
     [
-        ([EVENT, OTHER_EVENT], [EVENT, EVENT], "event 2 is"),
-        ([EVENT], [EVENT, EVENT], "none: the run is over"),
-        ([OTHER_EVENT], [EVENT], "0.500000000 s: datagram a>b, 3 bytes with the digest 0304"),
+        ([EVENT, OTHER_EVENT], [EVENT, EVENT], "event 2 differs"),
+        ([EVENT], [EVENT, EVENT], "end of trace"),
+        ([OTHER_EVENT], [EVENT], "0.500000000 s: datagram a>b, 3 bytes (digest 0304)"),
     ],
 )
 def test_find_first_difference_describes_diverging_event(
-    one: list[str], other: list[str], told: str
+    left: list[str], right: list[str], expected: str
 ) -> None:
-    assert told in (find_first_difference(one, other) or "")
+    assert expected in (find_first_difference(left, right) or "")
 
 
 def test_find_first_difference_returns_none_for_equal_traces() -> None:
@@ -68,5 +68,5 @@ def test_check_determinism_detects_dependence_on_set_order(tmp_path: Path) -> No
     assert result.returncode == 1, result.stderr
     assert "set-order seed 1: " in result.stdout
     assert " != " in result.stdout
-    assert "event 2 is" in result.stdout
+    assert "event 2 differs" in result.stdout
     assert "0.000000000 s: name n" in result.stdout

@@ -32,7 +32,7 @@ def test_wiretap_decodes_every_message(logged_run: tuple[RunReport, EventLog]) -
 def test_wiretap_describes_accusations(logged_run: tuple[RunReport, EventLog]) -> None:
     killed = logged_run[0].schedule[0]["node"]
     details = [message.detail for message in logged_run[1].messages if not message.is_routine]
-    assert any(f"{killed} suspect, says" in detail for detail in details)
+    assert any(f"{killed} suspect, reported by" in detail for detail in details)
 
 
 def test_event_log_records_processes_views_and_operations(
@@ -69,4 +69,6 @@ def test_event_log_works_with_light_transport() -> None:
     assert ProcessEvent(kill["at_s"], kill["node"], False) in event_log.processes
     seen = {view.state for view in event_log.views if view.member == kill["node"]}
     assert {"alive", "suspect", "dead"} <= seen
-    assert any(f"{kill['node']} suspect, says" in message.detail for message in event_log.messages)
+    assert any(
+        f"{kill['node']} suspect, reported by" in message.detail for message in event_log.messages
+    )

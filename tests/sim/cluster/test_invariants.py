@@ -35,14 +35,14 @@ def test_failed_export_aborts_scenario() -> None:
 
     report = run_test_scenario(body)
     assert len(report.violations) == 1
-    assert "the scenario stopped" in report.violations[0]
+    assert "scenario aborted" in report.violations[0]
 
 
 def test_node_crash_is_reported() -> None:
     async def body(ctx: ScenarioContext) -> None:
         machine = ctx.cluster.add_machine()
         file = machine.disk.open(HOME / "store", "create")
-        file.write_at(0, b"not a folder")
+        file.write_at(0, b"not a directory")
         await ctx.cluster.start(machine.name)
 
     report = run_test_scenario(body)
@@ -57,7 +57,7 @@ def test_wrong_content_is_reported() -> None:
         await ctx.cluster.export("n1", "a")
 
     report = run_test_scenario(body)
-    assert any("wrong bytes" in violation for violation in report.violations)
+    assert any("corrupt data" in violation for violation in report.violations)
 
 
 def test_partial_export_output_is_reported() -> None:
@@ -68,7 +68,7 @@ def test_partial_export_output_is_reported() -> None:
         with cluster.oracle.track_output(machine.name, DATA_DIR / "out", ("a", "")):
             machine.put_file("out", b"all of")
 
-    assert any("missing bytes" in violation for violation in run_test_scenario(body).violations)
+    assert any("incomplete" in violation for violation in run_test_scenario(body).violations)
 
 
 def test_serving_corrupt_data_is_reported() -> None:
@@ -83,7 +83,7 @@ def test_serving_corrupt_data_is_reported() -> None:
             await cluster.export("n1", "a", timeout_s=20)
 
     assert any(
-        "n0 serves wrong bytes" in violation for violation in run_test_scenario(body).violations
+        "n0 served corrupt data" in violation for violation in run_test_scenario(body).violations
     )
 
 
@@ -93,16 +93,15 @@ def test_unretrievable_acknowledged_task_is_reported() -> None:
         await cluster.start_cluster(ctx.nodes)
         # Large enough that record replicas don't store it inline.
         await cluster.import_content("n0", "a", 70_000)
-        cluster.node("n0").services.announcer.withdraw(
-            derive_task_id("a", "")
-        )  # Stop announcing the only copy.
+        # Stop announcing the only copy.
+        cluster.node("n0").services.announcer.withdraw(derive_task_id("a", ""))
         for name in ("n1", "n2"):
             await ctx.faults.inject(Kill(node=name))
             cluster.wipe_disk(name)
             await ctx.faults.inject(Restart(node=name))
         await cluster.wait_converged(ctx.nodes)
 
-    assert any("was acknowledged" in violation for violation in run_test_scenario(body).violations)
+    assert any("acknowledged task" in violation for violation in run_test_scenario(body).violations)
 
 
 def test_resurrected_task_is_reported() -> None:
@@ -115,8 +114,8 @@ def test_resurrected_task_is_reported() -> None:
         await trio.sleep(1)
 
     violations = run_test_scenario(body).violations
-    assert any("n0 shows 'a' again" in violation for violation in violations)
-    assert any("still finds 'a'" in violation for violation in violations)
+    assert any("'a' reappeared on n0" in violation for violation in violations)
+    assert any("still finds deleted task 'a'" in violation for violation in violations)
 
 
 def test_wrong_directory_content_is_reported() -> None:
@@ -130,7 +129,7 @@ def test_wrong_directory_content_is_reported() -> None:
 
     violations = run_test_scenario(body).violations
     assert len(violations) == 2  # The second comes from the final check's export.
-    assert all("wrong or missing bytes" in violation for violation in violations)
+    assert all("corrupt or incomplete" in violation for violation in violations)
 
 
 def test_hung_scenario_hits_time_limit() -> None:
@@ -166,7 +165,7 @@ def test_member_state_regression_is_reported() -> None:
             await trio.sleep(0.01)
 
     assert any(
-        "state of n1 went back" in violation for violation in run_test_scenario(body).violations
+        "state of n1 regressed" in violation for violation in run_test_scenario(body).violations
     )
 
 
@@ -194,9 +193,7 @@ def test_corrupt_stored_piece_is_reported() -> None:
         stored = cluster.oracle.model.stored
         stored.update({task: bytes(1000) for task in stored})
 
-    assert any(
-        "says that it has piece 0" in violation for violation in run_test_scenario(body).violations
-    )
+    assert any("corrupt piece 0" in violation for violation in run_test_scenario(body).violations)
 
 
 def test_logged_error_is_reported() -> None:
@@ -236,9 +233,7 @@ def test_stream_leak_is_reported() -> None:
             await instance.host.dial(listen)
         await trio.sleep(0.2)
 
-    assert any(
-        "open streams, more than" in violation for violation in run_test_scenario(body).violations
-    )
+    assert any("open streams" in violation for violation in run_test_scenario(body).violations)
 
 
 def test_excessive_gossip_is_reported() -> None:
@@ -247,9 +242,7 @@ def test_excessive_gossip_is_reported() -> None:
         ctx.cluster.node("n0").metrics.count("datagram_sent_bytes", 10_000_000)
         await trio.sleep(11)
 
-    assert any(
-        "gossip bytes a second" in violation for violation in run_test_scenario(body).violations
-    )
+    assert any("gossip bytes/s" in violation for violation in run_test_scenario(body).violations)
 
 
 def test_liveness_check_reports_missing_record_replica(
@@ -262,7 +255,7 @@ def test_liveness_check_reports_missing_record_replica(
         await check_liveness(ctx.cluster)
 
     assert any(
-        "all records are on all" in violation for violation in run_test_scenario(body).violations
+        "records fully replicated" in violation for violation in run_test_scenario(body).violations
     )
 
 
@@ -272,15 +265,12 @@ def test_liveness_check_reports_stopped_node() -> None:
         await ctx.faults.inject(Kill(node="n1"))
         await check_liveness(ctx.cluster)
 
-    assert any(
-        "do not run after the healing" in violation
-        for violation in run_test_scenario(body).violations
-    )
+    assert any("still down" in violation for violation in run_test_scenario(body).violations)
 
 
 def test_unexpected_exception_is_reported() -> None:
     def execute(_run: RunContext) -> None:
-        raise ZeroDivisionError("a mistake of the scenario")
+        raise ZeroDivisionError("bug in scenario")
 
     report = run_scenario(Scenario("broken", "", 3, execute), seed=1)
-    assert report.violations == ["the run broke off: ZeroDivisionError: a mistake of the scenario"]
+    assert report.violations == ["run crashed: ZeroDivisionError: bug in scenario"]

@@ -21,7 +21,7 @@ def test_extreme_values_cover_boundaries() -> None:
         value for value in found if type(value) is int
     }
     assert {"", "\0"} <= {str(choose_extreme_value("name", rng)) for _ in range(100)}
-    assert any(value != value for value in found if isinstance(value, float)), "not a number"
+    assert any(value != value for value in found if isinstance(value, float)), "expected a NaN"
 
 
 def test_fuzz_message_resigns_modified_statements() -> None:

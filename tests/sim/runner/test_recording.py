@@ -59,7 +59,7 @@ def test_printed_replay_command_reproduces_failure(tmp_path: Path) -> None:
     assert result.exit_code == 1
     assert failing.digest in result.output
     assert failing.violations[0] in result.output
-    assert "the recorded run" in result.output
+    assert "digest matches" in result.output
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_printed_replay_command_reproduces_failure(tmp_path: Path) -> None:
 def test_invalid_recording_is_rejected(tmp_path: Path, text: str) -> None:
     path = tmp_path / "run.json"
     path.write_text(text)
-    with pytest.raises(UsageError, match="not a recorded run"):
+    with pytest.raises(UsageError, match="invalid recording"):
         read_recording(path)
     result = CliRunner().invoke(main, ["replay", str(path)])
     assert result.exit_code == 2

@@ -106,10 +106,10 @@ def test_initial_view_starts_at_first_fault(html: str) -> None:
 
 
 def test_report_lists_events_before_violation(html: str) -> None:
-    table = html[html.index("The last 10 events before the violation") :].partition("</table>")[0]
+    table = html[html.index("Last 10 events before the violation") :].partition("</table>")[0]
     assert re.findall(r"<td>(.+?)</td><td>(.+?)</td>", table)[-6:] == [
         ("1.2000 s", "fault: kill n2"),
-        ("1.2000 s", "n2 ends"),
+        ("1.2000 s", "n2 exited"),
         ("1.2500 s", "n0 → n1 gossip, 120 B: n2 suspect, says &lt;n0&gt;"),
         ("1.5000 s", "n1 sees n2 suspect"),
         ("2.0000 s", "fault: partition n0, for_s=9.0"),

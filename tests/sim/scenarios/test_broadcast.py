@@ -1,4 +1,4 @@
-"""The broadcasts, at sizes that take some seconds; `make soak` plays larger ones."""
+"""Tests for the broadcast scenarios at small sizes. `make soak` runs larger ones."""
 
 from __future__ import annotations
 

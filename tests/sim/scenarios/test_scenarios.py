@@ -1,4 +1,4 @@
-"""Every scenario holds its invariants, takes effect, and is its seed's."""
+"""Tests that every scenario holds its invariants and that its faults take effect."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from sim.__main__ import main
 from sim.harness.registry import run_scenario
 from sim.runner.discovery import find_scenario, load_scenarios
 
-MOST_NODES = 8
-"""Larger clusters are played by `make soak`."""
-NODES = {
-    # They would take long even so.
+MAX_NODES = 8
+"""Default cap on cluster size. `make soak` runs larger clusters."""
+NODE_COUNT_OVERRIDES = {
+    # Too slow even at MAX_NODES.
     "bad-links": 5, "foca-31-phantom-members": 6, "heavy-loss": 4, "idle-traffic": 5,
     "long-partition": 5, "one-to-many": 5,
-    # Fewer nodes do not show what these are about.
+    # These need more nodes to exercise the behavior under test.
     "consul-5928-gossip-storm": 16, "foca-25-refutation-flood": 16,
     "ringpop-143-perpetual-full-sync": 16,
 }  # fmt: skip
@@ -25,7 +25,7 @@ NODES = {
 SEPARATELY_TESTED = {"chaos", "broadcast"}
 """Name prefixes of the scenarios that have their own tests."""
 
-# `make test` runs these, at least one for each promise and subsystem; `make soak` runs the rest.
+# `make test` runs these, at least one for each guarantee and subsystem; `make soak` runs the rest.
 QUICK_SCENARIOS = {
     # Integrity
     "bit-rot", "forged-announcements", "lying-parent", "malicious-member",
@@ -57,7 +57,7 @@ def test_quick_scenarios_exist() -> None:
 )
 def test_scenario_holds_invariants(name: str) -> None:
     scenario = find_scenario(name)
-    nodes = NODES.get(name, min(scenario.nodes, MOST_NODES))
+    nodes = NODE_COUNT_OVERRIDES.get(name, min(scenario.nodes, MAX_NODES))
     report = run_scenario(scenario, seed=1, nodes=nodes)
     assert report.violations == []
     assert not report.vacuous
@@ -66,12 +66,12 @@ def test_scenario_holds_invariants(name: str) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["chaos", "chaos-one-machine"])
 def test_chaos_scenario_holds_invariants(name: str) -> None:
-    """`make soak` plays storms of one theme too. Above, each of their faults strikes alone."""
+    """Run the mixed chaos scenarios. `make soak` also runs those for one fault category."""
     report = run_scenario(find_scenario(name), seed=1, nodes=4)
     assert report.violations == []
     armed = sum(count["armed"] for count in report.faults.values())
     bit = sum(count["bit"] for count in report.faults.values())
-    assert bit >= armed / 2, "what is drawn by chance may meet nobody, but not most of it"
+    assert bit >= armed / 2, "most random faults should take effect"
 
 
 def test_unknown_scenario_is_usage_error() -> None:
@@ -82,7 +82,7 @@ def test_unknown_scenario_is_usage_error() -> None:
 
 def test_list_filters_by_keywords() -> None:
     result = CliRunner().invoke(main, ["list", "Owner", "export", "--json"])
-    found = {each["name"]: each for each in json.loads(result.stdout)["scenarios"]}
+    found = {entry["name"]: each for entry in json.loads(result.stdout)["scenarios"]}
     assert "owner-death-during-export" in found
     assert "parent-death" not in found
     assert found["owner-death-during-export"]["theme"].startswith("Kill replicas")
@@ -92,7 +92,7 @@ def test_list_filters_by_keywords() -> None:
 def test_list_prints_every_summary() -> None:
     result = CliRunner().invoke(main, ["list"])
     assert result.exit_code == 0
-    for name, each in load_scenarios().items():
-        assert len(each.summary) > 30
+    for name, entry in load_scenarios().items():
+        assert len(entry.summary) > 30
         assert f"{name} " in result.output
-        assert each.summary in result.output
+        assert entry.summary in result.output

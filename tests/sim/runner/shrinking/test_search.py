@@ -62,7 +62,7 @@ def test_shrink_stops_when_budget_is_exhausted(failing_scenario: Scenario) -> No
     found = shrink_recording(recording, ShrinkBudget(runs=2), on_progress=lines.append)
     assert found is not None
     assert (found.before, found.after, found.is_finished) == (7, 7, False)
-    assert lines[0].startswith("violated: the scenario stopped: TimedOut: the export of …")
+    assert lines[0].startswith("violated: scenario aborted: TimedOut:")
 
 
 def test_shrink_tries_multiple_seeds(failing_scenario: Scenario) -> None:
@@ -80,7 +80,7 @@ def test_shrink_exits_1_when_run_no_longer_fails(
     path.write_text('{"scenario": "lost-holder", "seed": 1, "nodes": 3, "faults": []}')
     result = CliRunner().invoke(main, ["shrink", str(path)])
     assert result.exit_code == 1
-    assert "does not fail any more" in result.output
+    assert "no longer violates" in result.output
     assert list(tmp_path.iterdir()) == [path]
 
 

@@ -139,14 +139,14 @@ def test_repeated_simplification_terminates(fault: AnyFault) -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "second"),
     [
         ("1.250 s: n1 shows 'a' again", "70.000 s: n12 shows 'b c' again"),
-        ("9.0 s: not within 60 s: views agree", "12.0 s: not within 30.5 s: views agree"),
+        ("9.0 s: timed out after 60 s: views agree", "12.0 s: timed out after 30.5 s: views agree"),
         ("bytes came from ['n1', 'n2'], not from ['n0']", "bytes came from [], not from ['n3']"),
         (
-            "3.000 s: the scenario stopped: TaskNotFound: no task 'a' (asked n1 (dead), n2)",
-            "4.000 s: the scenario stopped: TaskNotFound: no task 'b' (asked nobody)",
+            "3.000 s: scenario aborted: TaskNotFound: no task 'a' (asked n1 (dead), n2)",
+            "4.000 s: scenario aborted: TaskNotFound: no task 'b' (asked nobody)",
         ),
         (
             "deadlock at 3.100 virtual seconds; waiting: - main:3; n0 run:4",
@@ -155,8 +155,8 @@ def test_repeated_simplification_terminates(fault: AnyFault) -> None:
         ("no node 0123456789abcdef", "no node 88888888deadbeef"),
     ],
 )
-def test_signature_ignores_times_names_and_numbers(one: str, other: str) -> None:
-    assert violation_signature(one) == violation_signature(other)
+def test_signature_ignores_times_names_and_numbers(first: str, second: str) -> None:
+    assert violation_signature(first) == violation_signature(second)
 
 
 def test_signature_distinguishes_invariants() -> None:
