@@ -134,8 +134,8 @@ def _check_incarnation_was_claimed(
         return
     instances = _instances_with_id(cluster, node_id)
     # A dead process may have reached an incarnation that we never observed.
-    if all(monitored.started.is_set() and not monitored.is_stopping for monitored in instances):
-        own_incarnation = max((_own_incarnation(monitored) for monitored in instances), default=0)
+    if all(instance.started.is_set() and not instance.is_stopping for instance in instances):
+        own_incarnation = max((_own_incarnation(instance) for instance in instances), default=0)
         if member.incarnation > oracle.record_incarnation(node_id, own_incarnation):
             cluster.report_violation(f"{viewer} sees an incarnation that {name} never announced")
 
@@ -190,9 +190,7 @@ def _check_last_copy_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) 
 
 def _complete_tasks(node: SimNode) -> dict[TaskKey, None]:
     tasks = [stored for stored in node.services.store.tasks() if stored.complete]
-    return {
-        (monitored.signed.manifest.cid, monitored.signed.manifest.tag): None for monitored in tasks
-    }
+    return {(task.signed.manifest.cid, task.signed.manifest.tag): None for task in tasks}
 
 
 # Resource bounds

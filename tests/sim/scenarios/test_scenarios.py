@@ -82,7 +82,7 @@ def test_unknown_scenario_is_usage_error() -> None:
 
 def test_list_filters_by_keywords() -> None:
     result = CliRunner().invoke(main, ["list", "Owner", "export", "--json"])
-    found = {entry["name"]: each for entry in json.loads(result.stdout)["scenarios"]}
+    found = {entry["name"]: entry for entry in json.loads(result.stdout)["scenarios"]}
     assert "owner-death-during-export" in found
     assert "parent-death" not in found
     assert found["owner-death-during-export"]["theme"].startswith("Kill replicas")
