@@ -83,7 +83,7 @@ def mutants(
 def _select_mutants(names: tuple[str, ...]) -> list[Mutant]:
     for name in names:
         if name not in MUTANTS:
-            raise UsageError(f"no mutant {name!r}", f"one of: {', '.join(MUTANTS)}")
+            raise UsageError(f"unknown mutant: {name!r}", f"choose from: {', '.join(MUTANTS)}")
     return [MUTANTS[name] for name in names or MUTANTS]
 
 
