@@ -40,7 +40,7 @@ from tests.security.attacker import (
     open_udp_socket,
     send_datagrams,
 )
-from tests.security.tap import RecordingProxy, recording_proxy
+from tests.security.recording_proxy import RecordingProxy, recording_proxy
 
 OUTSIDER = Identity(b"stranger".ljust(32, b"."))
 MARKER_CID = "a-cid-that-stands-out"

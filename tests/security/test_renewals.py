@@ -15,7 +15,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from tests.node.harness import SimCluster, run_in_cluster
-from tests.security.governed import CID, SIZE, AttackScenario, run_scenario
+from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
 TASK_ID = derive_task_id(CID, "")
 

@@ -24,8 +24,8 @@ from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import build_digest_tree, manifest_for
 from tests.node.harness import PIECE_BYTES
-from tests.security.governed import AttackScenario, run_scenario
-from tests.security.test_bad_members import start_with_attacker
+from tests.security.scenario import AttackScenario, run_scenario
+from tests.security.test_malicious_members import start_with_attacker
 
 CONTENT = b"the true content" * 20_000
 FALSE = bytes(len(CONTENT))

@@ -15,7 +15,7 @@ from gossipcache.node.content.replication import bring
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
 from tests.node.harness import PIECE_BYTES, query
-from tests.security.governed import AttackScenario, run_scenario
+from tests.security.scenario import AttackScenario, run_scenario
 
 SIZE = 2 * PIECE_BYTES
 QUOTA = StoreConfig(quota_bytes=16 * SIZE)

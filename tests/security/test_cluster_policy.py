@@ -27,7 +27,7 @@ from gossipcache.protocol.messages.records import (
 from gossipcache.protocol.policy import amend_policy, initial_policy, sign_policy
 from sim.cluster.machine import SimMachine
 from tests.node.harness import make_delete_request
-from tests.security.governed import CID, SIZE, AttackScenario, run_scenario
+from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
 
 async def start_with_untrusted_scheduler(cluster: AttackScenario) -> SimMachine:

@@ -29,7 +29,7 @@ from gossipcache.system.rate_limit import (
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PORT
 from sim.cluster.machine import SimMachine
-from tests.security.governed import CID, SIZE, AttackScenario, run_scenario
+from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
 INVALID_SIGNATURE_LIMIT = SIGNATURE_CHECK_BURST // INVALID_SIGNATURE_COST
 """Number of invalid signatures that exhaust a member's verification budget."""

@@ -14,8 +14,8 @@ from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest
 from tests.node.harness import SimCluster, run_in_cluster
 from tests.schedule.fixtures import SchedulerHarness, make_entry
-from tests.security.governed import AttackScenario, run_scenario
-from tests.security.test_bad_members import get_member, make_accusation
+from tests.security.scenario import AttackScenario, run_scenario
+from tests.security.test_malicious_members import get_member, make_accusation
 
 
 def test_sybil_accusations_do_not_kill_node() -> None:

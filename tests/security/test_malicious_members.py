@@ -34,7 +34,7 @@ from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteC
 from gossipcache.protocol.signing import Identity, Signed
 from sim.cluster.machine import SimMachine
 from tests.node.harness import make_delete_request
-from tests.security.governed import CID, SIZE, AttackScenario, run_scenario
+from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
 SCHEDULER: tuple[Role, ...] = ("peer", "scheduler")
 
