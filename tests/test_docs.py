@@ -1,4 +1,4 @@
-"""The documents that are made from the code say what the code says."""
+"""Check that the documentation and the deployment files match the code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_every_metric_is_described_and_every_described_one_is_measured() -> None
 
 
 def commands() -> Iterator[tuple[str, list[str]]]:
-    """Each command in the documents, with the file that it stands in."""
+    """Yield the file name and arguments of each example command in the documentation."""
     for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
         text = path.read_text().replace("\\\n", " ")
         for line in re.findall(r"^\S*\$ gossipcache (?:--home \S+ )?(.+)$", text, re.MULTILINE):
@@ -75,11 +75,11 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
 
 
 KINDS = {"count": "counter", "set": "gauge", "observe": "histogram"}
-"""The methods of `Metrics`."""
+"""The metric kind that each `Metrics` method records."""
 
 
 def measured(path: Path) -> Iterator[tuple[str, str, tuple[str, ...]]]:
-    """The kind, name and labels of each metric that `path` changes."""
+    """Yield the kind, name and labels of each metric that the module at `path` records."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             owner, kind = ast.unparse(node.func.value), KINDS.get(node.func.attr)

@@ -103,7 +103,7 @@ async def running_node(
                 _log.warning("cannot save the port for the next start: %s", error)
         nursery.start_soon(_measure_event_loop_lag, node)
         prune = partial(_prune_checkouts, home, node)
-        nursery.start_soon(supervise, node.metrics, "pruning the outputs of get", prune)
+        nursery.start_soon(supervise, node.metrics, "pruning checkouts", prune)
         try:
             yield node
         finally:

@@ -186,7 +186,7 @@ async def _serve(
             _log.info("ready", extra={"fields": fields})
             report_ready = partial(_report_ready, node, ready, on_ready)
             nursery.start_soon(
-                run_and_log_errors, node.metrics, "telling that the node is ready", report_ready
+                run_and_log_errors, node.metrics, "reporting readiness", report_ready
             )
             if mode == "auto" and not settings.has_listeners:
                 nursery.start_soon(_stop_when_idle, control, settings["idle_timeout_s"], stopping)

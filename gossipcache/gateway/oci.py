@@ -346,7 +346,7 @@ class RegistryFrontend(Frontend):
             case "PATCH" | "PUT":
                 start = exchange.request.headers.get("content-range", "").partition("-")[0]
                 if method == "PUT" and "digest" not in query:
-                    raise RegistryError(400, "DIGEST_INVALID", "the digest is missing")
+                    raise RegistryError(400, "DIGEST_INVALID", "missing digest parameter")
                 try:
                     async with aclosing(exchange.iter_body()) as body:
                         await upload.write(body, start)

@@ -83,7 +83,9 @@ class WebDavFrontend(Frontend):
     async def _put(self, exchange: Exchange, cid: str) -> None:
         if "content-range" in exchange.request.headers:
             # We would replace the file with this fragment (RFC 9110, 14.5).
-            raise UsageError("cannot write part of a file", "send all of it, without Content-Range")
+            raise UsageError(
+                "cannot write part of a file", "send the entire file without Content-Range"
+            )
         instead_of = await self.check_preconditions(exchange.request.headers, cid)
         content = await self.blobs.receive(exchange, needed_by=(derive_task_id(cid, ""),))
         kind = exchange.request.headers.get("content-type", OCTETS)

@@ -433,7 +433,7 @@ class Node:
         changes = {"write": write, "encryption": encryption, "admission": admission}
         await self.services.policy.amend_policy(**changes)
         changed = {key: value for key, value in changes.items() if value is not None}
-        audit.log_event(self.services, "change settings of the cluster", **changed)
+        audit.log_event(self.services, "change cluster settings", **changed)
         return self.cluster_policy()
 
     async def invite(
@@ -475,7 +475,7 @@ class Node:
     def problems(self) -> tuple[JoinFailure, ...]:
         """Return warnings about join failures, duplicate node keys and recently renamed tasks."""
         problems = self.services.membership.list_problems()
-        names = [f"{old} is {new!r} now" for old, new in self.services.renamed_cids.items()]
+        names = [f"{old} is now {new!r}" for old, new in self.services.renamed_cids.items()]
         if not names or trio.current_time() >= self._started_at + RENAME_NOTICE_DURATION_S:
             return problems
         listed = ", ".join(names[:MAX_NAMES_IN_MESSAGE])

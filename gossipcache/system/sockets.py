@@ -322,7 +322,7 @@ class TrioNetwork:
             except OSError:
                 if address.port or attempt == _MAX_BIND_ATTEMPTS:
                     raise
-        raise AssertionError("the last attempt returns or raises")
+        raise AssertionError("unreachable")
 
     async def dial(self, address: Address) -> TcpStream:
         """Connect to `address`, trying each of its IP addresses in turn.

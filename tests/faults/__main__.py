@@ -1,4 +1,4 @@
-"""The command line of the fault checker."""
+"""Command-line interface of the fault checker."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _report(history: History) -> bool:
 @click.option("--seed", type=int, help="Random by default.")
 @click.option("--nodes", type=click.IntRange(3, 200), default=5)
 @click.option("--rate", type=click.FloatRange(1), default=30.0, help="Client actions per second.")
-@click.option("--loopback", is_flag=True, help="Use no network namespaces, which require root.")
+@click.option("--loopback", is_flag=True, help="Run without network namespaces, which need root.")
 @click.option("--check-leaks", is_flag=True, help="Spare every third node, and watch it for leaks.")
 @click.option(
     "--check",

@@ -1,4 +1,4 @@
-"""Find broken promises in a history. Nothing here reads a clock or talks to a node.
+"""Find consistency violations in a history, without reading a clock or contacting a node.
 
 Each name must behave like one atomic register. Because every write has a unique value, we know
 which write a read saw, and can check the order of operations without searching for one. A write
@@ -30,9 +30,9 @@ REFUSALS: dict[OperationKind, dict[str, int]] = {
     "export-digest": {"not_found": 3},
     "export-local": {"not_found": 3},
 }
-"""The error codes that promise that an operation had no effect, with their exit codes."""
+"""The error codes that guarantee that an operation had no effect, with their exit codes."""
 CURRENT_READS = ("export", "get", "read")
-"""The reads that promise the current version. `--digest` and `--local` may return an older one."""
+"""Reads that must return the current version. `--digest` and `--local` may return an older one."""
 
 MIN_SUCCESSES = 100
 MAX_GROWTH = 1.15
@@ -42,7 +42,7 @@ MAX_LOG_BYTES = 88 * 2**20
 
 @dataclass(frozen=True)
 class Violation:
-    """A broken promise, and the operations that prove it."""
+    """A violated guarantee and the operations that prove it."""
 
     kind: str
     operations: tuple[Operation, ...] = ()
@@ -64,7 +64,7 @@ def check_history(history: History) -> list[Violation]:
 
 
 def check_coverage(operations: list[Operation]) -> list[Violation]:
-    """Return violations if too few operations succeeded for a clean history to mean anything."""
+    """Return violations if too few operations succeeded for the run to be conclusive."""
     succeeded = [operation.kind for operation in operations if operation.is_acknowledged]
     gaps = [f"no {kind} succeeded" for kind in get_args(OperationKind) if kind not in succeeded]
     if len(succeeded) < MIN_SUCCESSES:
@@ -159,7 +159,7 @@ class _Register:
             yield Violation("refused-write-visible", (write, read))
 
     def _check_current(self, op: Operation, value: str | None, kind: str) -> Iterator[Violation]:
-        """Check that `value` can have been current at some time during `op`."""
+        """Check that `value` could have been current at some point during `op`."""
         write = self._imports.get(value)
         if write is None:
             return
@@ -169,7 +169,7 @@ class _Register:
             self._evidence.append((max(op.start_s, write.start_s), op))
 
     def _check_absent(self, op: Operation, kind: str) -> Iterator[Violation]:
-        """Check that the name can have been without content at some time during `op`."""
+        """Check that the name could have been absent at some point during `op`."""
         causes = [*self._deletes, *(w for w in self._imports.values() if self._may_be_lost(w, op))]
         causes = [cause for cause in causes if cause.start_s < op.returned_s]
         if any(self._find_superseding(cause, op) is None for cause in reversed(causes)):

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.faults.history import CORRUPT
 
 MAX_RANDOM_BYTES = 1_200_000
-"""The rest of a larger file is a hole, which takes long to verify but nothing to transfer."""
+"""The rest of a larger file is a hole, which is slow to verify but free to transfer."""
 _LABEL = re.compile(rb"(\w+:\d{1,8})\n")
 
 

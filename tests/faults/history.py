@@ -81,7 +81,7 @@ class ResourceSample(Struct):
 
 
 class History(Struct):
-    """Everything that the checker needs to judge a run."""
+    """The operations, faults and resource samples recorded during a run."""
 
     seed: int = 0
     operations: list[Operation] = []

@@ -1,4 +1,4 @@
-"""The kinds of fault, and their schedule."""
+"""Fault injectors and the fault schedule."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from tests.faults.workload import Workload
 CLIENTS_PER_NODE = 2
 SUCCESSES_BETWEEN_FAULTS = 40
 SMALL_PIECES = {"GOSSIPCACHE_TRANSFER_PIECE_SIZE_BYTES": str(256 * 1024)}
-"""Makes a megabyte enough for a download from several parents."""
+"""Small enough that a 1 MB file is downloaded from several parents."""
 
 
 @dataclass(frozen=True)
@@ -32,13 +32,13 @@ class RunConfig:
     """No fault starts after this time, unless its kind has not been injected yet."""
     nodes: int
     actions_per_s: float
-    """The rate of all clients together, if the nodes responded instantly."""
+    """The combined rate of all clients, assuming that nodes respond instantly."""
     use_namespaces: bool
     max_fault_s: float = float("inf")
     check_leaks: bool = False
     """Whether to spare every third node from faults, and sample its resources."""
     environment: Mapping[str, str] = field(default_factory=dict)
-    """Settings of the nodes."""
+    """Environment variables for the node processes."""
 
 
 def run_faults(config: RunConfig, directory: Path, log: Callable[[str], None] = print) -> History:

@@ -1,4 +1,4 @@
-"""The text that ends a run."""
+"""Format the summary that is printed at the end of a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker finds each kind of violation, and accepts what concurrency and faults allow."""
+"""Tests for the history checker, using hand-written valid and invalid histories."""
 
 from __future__ import annotations
 

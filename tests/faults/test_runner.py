@@ -1,4 +1,4 @@
-"""The short run of the fault checker, and its schedule."""
+"""A short fault-injection run, and tests for the fault schedule."""
 
 from __future__ import annotations
 

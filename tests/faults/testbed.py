@@ -23,12 +23,12 @@ from tests.faults.history import ResourceSample
 MAX_SCHEDULERS = 5
 PORT = 7101
 TIMEOUT_S = 180.0
-"""How long we wait for anything before we report that it hangs."""
+"""The time after which any wait is reported as a hang."""
 POLL_INTERVAL_S = 0.1
 
 
 def wait_for(condition: Callable[[], object], description: str) -> None:
-    """Poll until `condition` is true, ignoring errors of the library. Raise `TimeoutError`."""
+    """Poll until `condition` is true, ignoring `GossipcacheError`, or raise `TimeoutError`."""
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(GossipcacheError):
@@ -48,8 +48,8 @@ class Host:
         self.machine = machine
         self.home = node.home.path
         self.cache = Cache(self.home, start=False)
-        # setsid(1) keeps Ctrl-C from the nodes. Their namespace kills them if we die. They keep our
-        # host name, because the library runs in this process and refuses another host's home.
+        # setsid(1) shields the nodes from Ctrl-C; their namespace kills them if we die. They share
+        # our host name, because the library runs in this process and rejects another host's home.
         enter = [word for word in machine.enter if word != "--uts"] if machine else []
         self.prefix = ["setsid", *enter] if machine else []
         # On loopback we never reuse a port, because another test may have taken it meanwhile.

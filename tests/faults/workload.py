@@ -1,4 +1,4 @@
-"""What the clients do during a run, and the final reads after it."""
+"""The client workload, and the final reads that check convergence."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ENTRY_COUNT = 200
 SIZE_WEIGHTS = {100: 5, 200_000: 4, 1_200_000: 1}
 """Content that is sent inline, in one piece, and in many pieces."""
 FOLLOWED_SIZE_BYTES = 24_000_000
-"""Mostly a hole. It widens the time in which a replace can overtake an export."""
+"""Mostly a hole. The size widens the window in which a replace can race with an export."""
 ACTION_WEIGHTS = {
     "create": 10,
     "delete": 5,

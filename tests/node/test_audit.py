@@ -44,9 +44,9 @@ def test_audit_log_records_each_mutating_command(
         ("import", "n0"),
         ("replace", "n0"),
         ("push", "n1"),
-        ("delete this copy", "n2"),
+        ("delete local copy", "n2"),
         ("delete", "n1"),
-        ("change settings of the cluster", "n0"),
+        ("change cluster settings", "n0"),
     ]
     assert [each["size"] for each in fields[:-1]] == [3, 3, 5, 5, 5, 5]
     assert fields[0]["digest"] == fields[1]["digest"] != fields[2]["digest"]

@@ -459,7 +459,9 @@ class HubFrontend(Frontend):
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         if "create_pr" in exchange.request.query or _COMMIT_ID.fullmatch(revision):
-            raise UsageError("cannot commit: the target must be a branch", "use a branch like main")
+            raise UsageError(
+                "cannot commit: the target must be a branch", "use a branch name such as 'main'"
+            )
         await self._mirror.check_upload(repository)
         changes = _CommitChanges()
         async with aclosing(exchange.iter_body()) as body, aclosing(_iter_lines(body)) as lines:

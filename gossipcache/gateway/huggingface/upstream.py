@@ -256,7 +256,7 @@ class UpstreamHub:
         if status == 429:
             return Busy(message)
         if code == "GatedRepo" or status == 403:
-            return NotPermitted(message, "download it with your own token, and upload it")
+            return NotPermitted(message, "download it with your own token, then upload it")
         if status in (401, 404):
             known = {str(each): each for each in get_args(HubErrorCode)}
             return HubNotFound(known.get(code, "RepoNotFound"), message, "check the name")

@@ -152,7 +152,7 @@ class Checksums:
         """Raise `IntegrityError` on a mismatch, or `UsageError` on unexpected `trailers`."""
         if trailers.keys() != self._trailers:
             raise UsageError(
-                "invalid trailers: they differ from x-amz-trailer", "announce the one that you send"
+                "invalid trailers: they differ from x-amz-trailer", "list it in x-amz-trailer"
             )
         for name, expected in (*self._expected, *trailers.items()):
             if b64encode(self._hashes[name].digest()).decode() != expected:

@@ -118,7 +118,7 @@ def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
         fields = {name.removeprefix("X-Amz-"): text for name, text in query.items()}
         time, valid_s = fields.get("Date", ""), int(fields.get("Expires", ""))
         if not 0 < valid_s <= MAX_URL_LIFETIME_S:
-            raise ValueError("a signed URL is valid for seven days at most")
+            raise ValueError("a presigned URL must expire within seven days")
         content = headers.get("x-amz-content-sha256", UNSIGNED)
     elif headers.get("authorization", "").startswith(ALGORITHM):
         words = headers["authorization"].removeprefix(ALGORITHM).split(",")

@@ -269,7 +269,7 @@ async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> D
         )
     await drop_here(services, stored, "deleted")
     await drop_earlier(services, stored.task_id, "deleted")
-    log_task_event(services, "delete this copy", stored.signed.manifest)
+    log_task_event(services, "delete local copy", stored.signed.manifest)
     with suppress(TimedOut):
         await services.announcer.flush(stored.signed.task_id, RPC_TIMEOUT_S)
     return _build_result((_describe_copy(services, services.node_id),), record_copies=0)

@@ -116,7 +116,7 @@ class TaskFollower:
         async with self._lock:
             if task_id not in self._subscriptions:
                 hint = "run 'gossipcache follow --list' to list the followed files"
-                raise not_found_error(task, "this node does not follow it", hint)
+                raise not_found_error(task, "this node is not following it", hint)
             await self._write_state(
                 entry for key, entry in self._subscriptions.items() if key != task_id
             )

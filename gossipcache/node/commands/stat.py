@@ -457,7 +457,7 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
             copy.node_id.hex(),
             copy.name,
             copy.address,
-            f"it is offline since {format_time(now - copy.offline_ms / 1000, now)}",
+            f"offline since {format_time(now - copy.offline_ms / 1000, now)}",
         )
         for copy in known.offline
         if not services.membership.is_alive(NodeId(copy.node_id))

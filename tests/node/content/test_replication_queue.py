@@ -1,4 +1,4 @@
-"""A peer publishes a false manifest under a cid that names its content. The content wins."""
+"""Tests for recovery from a forged manifest under a content-addressed cid."""
 
 from __future__ import annotations
 
