@@ -33,7 +33,7 @@ from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
 from gossipcache.model.ids import Address
 from sim.cluster.client import SimNode
-from tests.node.content.test_replication_queue import hold, lie_of, publish
+from tests.node.content.test_forged_manifests import hold, lie_of, publish
 from tests.security.scenario import AttackScenario, run_scenario
 
 SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"
