@@ -33,5 +33,5 @@ def test_request_fails_fast_when_only_holder_is_dead() -> None:
         response = two("GET", "/cache/file")
         assert time.monotonic() - started < 15.0
         assert response.status == 503
-        assert b"no copy of" in response.body
+        assert b"is unavailable" in response.body
         assert two("GET", "/cache/").status == 503, "a list without the file would be wrong"

@@ -106,7 +106,7 @@ async def test_a_name_that_moves_just_when_it_is_read_is_read_again() -> None:
             )
         )
 
-        def reader(self, _task: TaskQuery) -> None:
+        def open_reader(self, _task: TaskQuery) -> None:
             raise TaskNotFound("'cache/name' has other content now")
 
     node, small = cast("Node", Moving()), cast("Small", Reads())
