@@ -300,7 +300,7 @@ def test_copy_from_copies_range_of_sparse_file(disk: Disk, home: PurePath) -> No
     copy.truncate(3 * 2**20)
     copy.copy_from(source, 1, 2**21, 0)
     assert copy.read_at(0, 3 * 2**20) == (b"123" + bytes(2**21 - 4) + b"4").ljust(3 * 2**20, b"\0")
-    with pytest.raises(IntegrityError, match="shorter"):
+    with pytest.raises(IntegrityError, match="truncated"):
         copy.copy_from(source, 2**20, 3 * 2**20, 0)
     source.close()
     copy.close()

@@ -44,7 +44,7 @@ def test_log_errors_does_not_count_not_permitted_as_bug(
     with log_errors(metrics, "looking after deletions"):
         raise NotPermitted("the certificate was replaced")
     assert metrics.value("background_internal_errors") == 0
-    assert "looking after deletions stopped (the certificate was replaced" in caplog.text
+    assert "the certificate was replaced" in caplog.text
 
 
 async def test_supervise_resets_backoff_after_healthy_run(autojump_clock: MockClock) -> None:

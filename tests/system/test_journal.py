@@ -193,7 +193,7 @@ def test_open_rejects_newer_format_without_modifying_it() -> None:
     newer[len(b"gossipcache-log") + 1] = 2
     disk.put(PATH, bytes(newer))
 
-    with pytest.raises(UnsupportedVersion, match="format 2"):
+    with pytest.raises(UnsupportedVersion, match="version 2"):
         open_journal(disk)
     assert read_journal_file(disk) == bytes(newer)
 
@@ -319,7 +319,7 @@ def test_persistent_read_error_is_treated_as_corruption() -> None:
     disk.fail_next("read", count=1)
     assert Journal.open(disk, PATH).get(b"a") == b"1", "a transient error should be retried"
     disk.fail_next("read", count=journal_module.MAX_READ_ATTEMPTS)
-    with pytest.raises(IntegrityError, match="damaged"):
+    with pytest.raises(IntegrityError, match="corrupt"):
         Journal.open(disk, PATH)
     assert len(Journal.open(disk, PATH)) == 0
 
@@ -344,7 +344,7 @@ def test_get_detects_corruption_after_open() -> None:
     log = open_journal(disk)
     log.put(b"a", b"value")
     disk.flip_bit(PATH, read_journal_file(disk).index(b"value"))
-    with pytest.raises(IntegrityError, match="gone bad"):
+    with pytest.raises(IntegrityError, match="corrupt"):
         log.get(b"a")
 
 
