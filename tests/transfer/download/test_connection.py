@@ -73,10 +73,10 @@ class BreakingChannel:
     async def send(self, _message: object) -> None:
         pass
 
-    def post(self, _message: object) -> bool:
+    def send_nowait(self, _message: object) -> bool:
         return False
 
-    def forget(self, _request_id: int) -> None:
+    def cancel_piece(self, _request_id: int) -> None:
         pass
 
     async def flush(self) -> None:
