@@ -1,6 +1,6 @@
 """An in-memory `RpcTransport` for tests with several nodes.
 
-    network = Switchboard()
+    network = FakeRpcNetwork()
     client, server = network.join(identity(1)), network.join(identity(2))
     server.register_handler(EchoRequest, handle_echo)
     await client.request(node_id(2), EchoRequest(text="hi"), EchoResponse, timeout_s=5.0)
