@@ -433,7 +433,7 @@ class Node:
         changes = {"write": write, "encryption": encryption, "admission": admission}
         await self.services.policy.amend_policy(**changes)
         changed = {key: value for key, value in changes.items() if value is not None}
-        audit.log_event(self.services, "change cluster settings", **changed)
+        audit.log_event(self.services, "cluster settings changed", **changed)
         return self.cluster_policy()
 
     async def invite(

@@ -155,7 +155,7 @@ def test_join_renames_local_file_when_name_is_taken(
         joined = two.gossipcache(
             "join", extract_invite_token(one.gossipcache("cluster", "init").stdout)
         )
-        (renamed,) = re.findall(r"'report' is '(report-\w{8})' now", joined.stderr)
+        (renamed,) = re.findall(r"'report' is now '(report-\w{8})'", joined.stderr)
         for machine in (one, two):
             machine.gossipcache("export", "report", "theirs")
             machine.gossipcache("export", renamed, "own")

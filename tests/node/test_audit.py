@@ -46,7 +46,7 @@ def test_audit_log_records_each_mutating_command(
         ("push", "n1"),
         ("delete local copy", "n2"),
         ("delete", "n1"),
-        ("change cluster settings", "n0"),
+        ("cluster settings changed", "n0"),
     ]
     assert [each["size"] for each in fields[:-1]] == [3, 3, 5, 5, 5, 5]
     assert fields[0]["digest"] == fields[1]["digest"] != fields[2]["digest"]
