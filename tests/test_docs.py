@@ -21,18 +21,22 @@ from gossipcache.system.metrics import METRICS
 ROOT = Path(__file__).resolve().parent.parent
 
 
-def test_protocol_and_metrics_are_up_to_date() -> None:
+def test_generated_docs_are_up_to_date() -> None:
     check = [sys.executable, "docs/generate.py", "--check"]
-    done = subprocess.run(check, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    result = subprocess.run(check, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
-def test_every_metric_is_described_and_every_described_one_is_measured() -> None:
-    found = {one for path in (ROOT / "gossipcache").rglob("*.py") for one in measured(path)}
+def test_recorded_metrics_match_definitions() -> None:
+    found = {
+        metric
+        for path in (ROOT / "gossipcache").rglob("*.py")
+        for metric in iter_recorded_metrics(path)
+    }
     assert found == {(metric.kind, metric.name, metric.labels) for metric in METRICS}
 
 
-def commands() -> Iterator[tuple[str, list[str]]]:
+def iter_example_commands() -> Iterator[tuple[str, list[str]]]:
     """Yield the file name and arguments of each example command in the documentation."""
     for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
         text = path.read_text().replace("\\\n", " ")
@@ -40,49 +44,49 @@ def commands() -> Iterator[tuple[str, list[str]]]:
             yield path.name, shlex.split(re.split(r" [|&#>] | 2>", line)[0])
 
 
-def test_the_commands_in_the_documents_exist_with_their_options() -> None:
-    for file, words in commands():
+def test_example_commands_and_options_exist() -> None:
+    for file, words in iter_example_commands():
         context = click.Context(cli)
         command: click.Command = cli
         while isinstance(command, click.Group) and words:
             found = command.get_command(context, words.pop(0))
             assert found is not None, (file, words)
             command = found
-        known = {name for each in command.params for name in each.opts}
+        known = {name for param in command.params for name in param.opts}
         used = {word.partition("=")[0] for word in words if re.match("--?[a-zA-Z]", word)}
         assert used <= known, (file, command.name)
 
 
-def test_the_limits_named_are_settings() -> None:
+def test_documented_limits_are_valid_settings() -> None:
     text = (ROOT / "docs/how-to/limit-resources.md").read_text()
-    named = set(re.findall(r"^\| `(.+?)` \|", text, re.MULTILINE))
+    documented = set(re.findall(r"^\| `(.+?)` \|", text, re.MULTILINE))
     known = {setting.key for setting in load_settings({}, {}, "", "")}
-    assert named
-    assert named <= known
+    assert documented
+    assert documented <= known
     (example,) = re.findall(r"```toml\n(.+?)```", text, re.DOTALL)
     assert load_settings({}, {}, example, "config.toml")["transfer.upload_rate"] == 100 * 2**20
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
-def test_systemd_understands_the_unit(tmp_path: Path) -> None:
+def test_systemd_unit_passes_verification(tmp_path: Path) -> None:
     text = (ROOT / "deploy/systemd/gossipcache.service").read_text()
     unit = tmp_path / "gossipcache.service"
     unit.write_text(text.replace("/usr/local/bin/gossipcache", "/bin/true"))
-    done = subprocess.run(
+    result = subprocess.run(
         ["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-KINDS = {"count": "counter", "set": "gauge", "observe": "histogram"}
+METRIC_KIND_BY_METHOD = {"count": "counter", "set": "gauge", "observe": "histogram"}
 """The metric kind that each `Metrics` method records."""
 
 
-def measured(path: Path) -> Iterator[tuple[str, str, tuple[str, ...]]]:
+def iter_recorded_metrics(path: Path) -> Iterator[tuple[str, str, tuple[str, ...]]]:
     """Yield the kind, name and labels of each metric that the module at `path` records."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
-            owner, kind = ast.unparse(node.func.value), KINDS.get(node.func.attr)
+            owner, kind = ast.unparse(node.func.value), METRIC_KIND_BY_METHOD.get(node.func.attr)
             if owner.endswith("metrics") and kind is not None:
                 labels = tuple(str(keyword.arg) for keyword in node.keywords)
                 yield kind, ast.literal_eval(node.args[0]), labels

@@ -84,7 +84,7 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
         if not is_busy or time.monotonic() > deadline:
             break
         time.sleep(random.uniform(0.5, 2.0))
-    mismatches = [each for each in failures.values() if isinstance(each, ClusterMismatch)]
+    mismatches = [failure for failure in failures.values() if isinstance(failure, ClusterMismatch)]
     if mismatches and len(mismatches) == len(failures):
         raise mismatches[0]
     reasons = [f"{address}: {_describe_failure(error)}" for address, error in failures.items()]

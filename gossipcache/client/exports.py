@@ -101,7 +101,11 @@ def _export_to_path(
         fd = None
     from gossipcache.system.disk import OsDisk, OsFile
     from gossipcache.transfer.files.atomic_write import OutputOptions
-    from gossipcache.transfer.files.materialize import ContentFile, open_scratch_output, place
+    from gossipcache.transfer.files.materialize import (
+        ContentFile,
+        materialize_content,
+        open_scratch_output,
+    )
 
     disk, target, token = OsDisk(), PurePath(path), os.urandom(8).hex()
     with ExitStack() as stack:
@@ -127,7 +131,7 @@ def _export_to_path(
         # If another user owned the linked file, they could modify the output later.
         is_owned = fd is None or os.fstat(fd).st_uid == os.geteuid()
         link, options = result["may_link"] and is_owned, OutputOptions.from_request(request)
-        method = place(disk, content, target, options, token=token, link=link)
+        method = materialize_content(disk, content, target, options, token=token, link=link)
     if request.times and not content.times:
         result["warnings"] = [*result["warnings"], NO_TIMES_WARNING]
     return result, method

@@ -179,7 +179,7 @@ async def _serve(
             try:
                 home.write_running_node(running)
             except OSError:  # The disk may be full, so keep retrying.
-                write = partial(_write_running, home, running)
+                write = partial(_write_running_node, home, running)
                 nursery.start_soon(supervise, node.metrics, "writing node.json", write)
             serving.set()
             fields = {"node": node.node_id, "listen": node.address}
@@ -206,7 +206,7 @@ async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
     on_ready(ready)
 
 
-async def _write_running(home: Home, running: RunningNode) -> None:
+async def _write_running_node(home: Home, running: RunningNode) -> None:
     home.write_running_node(running)
 
 

@@ -44,7 +44,7 @@ from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.atomic_write import OutputOptions, staging_dir_name
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.files.listing import Listing, decode_listing
-from gossipcache.transfer.files.materialize import ContentFile, place, reserve_tree
+from gossipcache.transfer.files.materialize import ContentFile, materialize_content, reserve_tree
 from gossipcache.transfer.merkle import piece_digest
 
 _CONTENT_FILE = "staged-content"
@@ -245,7 +245,7 @@ async def run_receiver(
 
 
 def _write_output(content: ContentFile, target: PurePath, options: OutputOptions) -> None:
-    place(
+    materialize_content(
         OsDisk(),
         content,
         target,
@@ -429,9 +429,12 @@ def _resolve_output_path(
     else:
         path = absolute_path(output)
     if os.path.lexists(path) and os.path.isdir(path) != (offer.listing_size > 0):
-        ours, theirs = ("directory", "file") if os.path.isdir(path) else ("file", "directory")
+        existing_kind, offered_kind = (
+            ("directory", "file") if os.path.isdir(path) else ("file", "directory")
+        )
         raise Conflict(
-            f"cannot write a {theirs} to {path}: it is a {ours}", "choose another path with -O"
+            f"cannot write a {offered_kind} to {path}: it is a {existing_kind}",
+            "choose another path with -O",
         )
     check_destination(path, overwrite=overwrite)
     return path

@@ -89,7 +89,7 @@ class SendSource:
             self.listing, self.skipped = encode_listing(found.draft_listing), found.skipped
             times = found.packed_mtimes
             entries = [found.entries[entry.path] for entry in found.draft_listing.files()]
-            files = [(entry.path, entry.stamp) for entry in entries]
+            files = [(entry.path, entry.file_stat) for entry in entries]
         else:
             real_path = PurePath(os.path.realpath(path))
             stamp = disk.stat(real_path)

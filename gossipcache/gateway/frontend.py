@@ -151,8 +151,8 @@ def matches_etag(header: str | None, etag: str | None) -> bool:
 
     The result is False if either is None. Quotes are optional because some clients omit them.
     """
-    named = [one.strip().removeprefix("W/").strip('"') for one in (header or "").split(",")]
-    return etag is not None and ("*" in named or etag.strip('"') in named)
+    etags = [item.strip().removeprefix("W/").strip('"') for item in (header or "").split(",")]
+    return etag is not None and ("*" in etags or etag.strip('"') in etags)
 
 
 def is_modified_since(header: str | None, value: Value) -> bool | None:

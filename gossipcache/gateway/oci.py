@@ -250,7 +250,7 @@ class RegistryFrontend(Frontend):
         await self.put_ref(cid, content, content.digest, kind=manifest.type, metadata=about)
 
     async def _list_referrers(self, exchange: Exchange, repository: str, subject: str) -> None:
-        wanted = exchange.request.query.get("artifactType")
+        artifact_type = exchange.request.query.get("artifactType")
         found: list[dict[str, object]] = []
         async for entry in self.refs.entries(
             _build_referrers_cid(repository, _parse_digest(subject))
@@ -259,7 +259,7 @@ class RegistryFrontend(Frontend):
                 continue
             annotations = dict(entry.value.metadata)
             kind = annotations.pop(ARTIFACT_TYPE, "")
-            if wanted in (None, kind):
+            if artifact_type in (None, kind):
                 about = {
                     "mediaType": entry.value.type,
                     "digest": entry.value.digest,
@@ -270,7 +270,7 @@ class RegistryFrontend(Frontend):
                 found.append({name: body for name, body in about.items() if body})
         index = {"schemaVersion": 2, "mediaType": _INDEX_MEDIA_TYPE, "manifests": found}
         headers = [("content-type", _INDEX_MEDIA_TYPE)]
-        if wanted is not None:
+        if artifact_type is not None:
             headers.append(("oci-filters-applied", "artifactType"))
         await exchange.respond(200, msgspec.json.encode(index), headers)
 

@@ -121,7 +121,7 @@ class NodeContext:
 
     def unexpired_tasks(self) -> list[StoredTask]:
         """Return the stored tasks that have not expired according to the schedulers' clock."""
-        now = self.records.clock.confirmed()
+        now = self.records.clock.confirmed_time()
         return [stored for stored in self.store.tasks() if not stored.is_expired(now)]
 
     def other_alive_members(self) -> list[NodeId]:

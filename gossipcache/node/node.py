@@ -392,7 +392,7 @@ class Node:
             task_upload_rate=limits.upload.task_rate,
             task_download_rate=limits.download.task_rate,
             max_uploads=limits.slots.capacity,
-            uploads_running=limits.slots.running,
+            uploads_running=limits.slots.running_count,
             uploads_waiting=limits.slots.waiting,
             tasks=tuple(self._task_limits(task_id) for task_id in task_ids),
         )
@@ -407,9 +407,9 @@ class Node:
             download_rate=limits.download.get_task_rate(task_id),
         )
 
-    def change_limits(self, wanted: LimitsChange) -> LimitsInfo:
+    def change_limits(self, change: LimitsChange) -> LimitsInfo:
         """Change the transfer limits until the next restart, and return the new limits."""
-        self.services.limits.update(wanted)
+        self.services.limits.update(change)
         return self.limits()
 
     def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
@@ -562,7 +562,7 @@ class Node:
             metrics.set("members", members[state], state=state)
         metrics.set("records", services.records.record_count)
         metrics.set("downloads", services.downloads.count)
-        metrics.set("uploads", services.limits.slots.running)
+        metrics.set("uploads", services.limits.slots.running_count)
         metrics.set("uploads_waiting", services.limits.slots.waiting)
         try:
             disk, home = services.env.disk, config.home

@@ -225,7 +225,7 @@ class NodeServices:
             metrics,
             downloader.live_pieces,
             limits,
-            self._records.clock.confirmed,
+            self._records.clock.confirmed_time,
         )
         transport.register_channel_handler(server.serve)
         self.services = NodeContext(

@@ -127,7 +127,7 @@ class Announcer:
         delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
         for replica, queue in list(self._queues.items()):
             if not self._is_alive(replica):
-                self._queues[replica] = queue.fresh_copy()
+                self._queues[replica] = queue.copy_unannounced()
             else:
                 queue.retry_at = min(queue.retry_at, now + delay)
 
@@ -371,7 +371,7 @@ class AnnounceQueue:
         self.announced = AnnouncedSet()
         self.ready = dict(self.assigned)
 
-    def fresh_copy(self) -> AnnounceQueue:
+    def copy_unannounced(self) -> AnnounceQueue:
         """Return a queue for the same tasks with nothing announced yet."""
         return AnnounceQueue(assigned=self.assigned, ready=dict(self.assigned))
 

@@ -299,9 +299,9 @@ class SchedulerClient:
         finally:
             del self._sessions[session_id]
             scope.cancel()
-            if session.deletion is not None:
+            if session.deletion_proof is not None:
                 with trio.CancelScope(shield=True):
-                    await self._drop_deleted(session.deletion)
+                    await self._drop_deleted(session.deletion_proof)
 
     def _replicas_of(self, task_id: TaskId) -> tuple[NodeId, ...]:
         return self._ring().replicas(task_id)
@@ -398,14 +398,14 @@ class SchedulerSession:
         self._assignment_changed = trio.Event()
 
     @property
-    def deletion(self) -> DeletionProof | None:
+    def deletion_proof(self) -> DeletionProof | None:
         """Proof that the task was deleted, if a replica has sent one."""
         return self._state.deletion
 
     async def next_parents(self) -> tuple[NodeId, ...]:
-        while self._assignment == self._last_returned and self.deletion is None:
+        while self._assignment == self._last_returned and self.deletion_proof is None:
             await self._assignment_changed.wait()
-        if self.deletion is not None:
+        if self.deletion_proof is not None:
             raise TaskNotFound(f"{self._cid!r} was deleted", "import it again to restore it")
         self._last_returned = self._assignment
         return self._state.parents or ()
@@ -434,7 +434,7 @@ class SchedulerSession:
 
     async def run(self) -> None:
         """Register and send reports until cancelled or until the task is deleted."""
-        while self.deletion is None:
+        while self.deletion_proof is None:
             query_replica = self._state.next_request(trio.current_time())
             if query_replica is not None:
                 await self._send_request(query_replica)
@@ -471,10 +471,10 @@ class SchedulerSession:
 
     def _notify_waiters(self) -> None:
         """Wake callers of `next_parents` if the assignment changed or the task was deleted."""
-        if self._assignment != self._last_returned or self.deletion is not None:
+        if self._assignment != self._last_returned or self.deletion_proof is not None:
             self._assignment_changed.set()
             self._assignment_changed = trio.Event()
-        if self.deletion is not None:
+        if self.deletion_proof is not None:
             self._wakeup.notify()
 
 

@@ -25,7 +25,7 @@ from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.batch import SmallFile, write_small_files
 from gossipcache.transfer.files.ingest import open_source, resolve_and_stat
 from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
-from gossipcache.transfer.files.materialize import open_scratch_output, place
+from gossipcache.transfer.files.materialize import materialize_content, open_scratch_output
 from gossipcache.transfer.files.mtimes import pack_mtimes
 
 OutcomeCallback = Callable[[int, BatchItemResult], None]
@@ -122,7 +122,7 @@ class SimNode(Node):
 
         def work(progress: Callable[[int], None]) -> str:
             with closing(content.file):
-                return place(
+                return materialize_content(
                     self.services.env.disk,
                     content,
                     request.path,

@@ -33,7 +33,7 @@ TRANSFER = (
         name="stalled-parent-waited-for",
         breaks="an export stalls for seconds when one of its parents hangs",
         module="gossipcache.transfer.download.core",
-        old="        if self._picker.untried or not self._is_store_ready:",
+        old="        if self._picker.untried_pieces or not self._is_store_ready:",
         new="        if True:",
         scenarios=("stalled-parent",),
     ),

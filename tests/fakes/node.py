@@ -403,8 +403,8 @@ class FakeNode(Node):
     def limits(self) -> LimitsInfo:
         return self.limits_view
 
-    def change_limits(self, wanted: LimitsChange) -> LimitsInfo:
-        self.requests.append(wanted)
+    def change_limits(self, change: LimitsChange) -> LimitsInfo:
+        self.requests.append(change)
         return self.limits_view
 
     def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:

@@ -19,7 +19,7 @@ from tests.faults.history import Fault, History, Operation, OperationKind, Resou
 
 TRANSIENT_ERRORS = {"busy": 1, "not_ready": 1, "unreachable": 4, "timeout": 5, "interrupted": 130}
 """The error codes that a fault may cause in any operation, with their exit codes."""
-REFUSALS: dict[OperationKind, dict[str, int]] = {
+DEFINITE_ERRORS: dict[OperationKind, dict[str, int]] = {
     "create": {"conflict": 8},
     "replace": {},
     "swap": {"conflict": 8, "condition": 8},
@@ -35,7 +35,7 @@ CURRENT_READS = ("export", "get", "read")
 """Reads that must return the current version. `--digest` and `--local` may return an older one."""
 
 MIN_SUCCESSES = 100
-MAX_GROWTH = 1.15
+MAX_RESOURCE_GROWTH_FACTOR = 1.15
 MAX_LOG_BYTES = 88 * 2**20
 """Five rotated files of 16 MiB, and a margin."""
 
@@ -73,7 +73,7 @@ def check_coverage(operations: list[Operation]) -> list[Violation]:
 
 
 def _check_outcome(operation: Operation) -> Iterator[Violation]:
-    exit_codes = {"ok": 0} | TRANSIENT_ERRORS | REFUSALS[operation.kind]
+    exit_codes = {"ok": 0} | TRANSIENT_ERRORS | DEFINITE_ERRORS[operation.kind]
     if operation.kind == "delete":
         exit_codes["partial"] = 7
     if operation.end_s is None:
@@ -97,12 +97,12 @@ def _check_resources(samples: list[ResourceSample]) -> Iterator[Violation]:
         # The baseline is the second quarter, because the nodes warm up during the first.
         baseline = statistics.median(levels[quarter : 2 * quarter])
         growth = statistics.median(levels[-quarter:]) / baseline
-        if growth > MAX_GROWTH:
+        if growth > MAX_RESOURCE_GROWTH_FACTOR:
             yield Violation("leak", detail=f"{resource} grew by a factor of {growth:.2f}")
 
 
 def _is_refused(operation: Operation) -> bool:
-    return operation.outcome in REFUSALS[operation.kind]
+    return operation.outcome in DEFINITE_ERRORS[operation.kind]
 
 
 def _has_quorum_warning(operation: Operation) -> bool:

@@ -19,7 +19,7 @@ from tests.faults.testbed import Host
 COPIES = 2
 DIRECTORY_NAME = "directory"
 """The name that holds a directory. All other names hold files."""
-LIBRARY_ONLY = ("get", "read")
+LIBRARY_ONLY_KINDS = ("get", "read")
 
 
 class RecordingClient:
@@ -53,7 +53,11 @@ class RecordingClient:
         op = Operation(kind, name, self.host.name, start_s, value=label, expected=expected)
         self._history.operations.append(op)
         try:
-            call = self._run_command if use_cli and kind not in LIBRARY_ONLY else self._call_library
+            call = (
+                self._run_command
+                if use_cli and kind not in LIBRARY_ONLY_KINDS
+                else self._call_library
+            )
             result = call(op, path, digest)
         except GossipcacheError as error:
             result = {"error": {"code": error.code, "message": error.message}}

@@ -34,7 +34,7 @@ FAILED_B = op("replace", 2, 3, "b", "timeout")
 DELETE = op("delete", 2, 3)
 
 # Each of these histories follows WRITE_A.
-VIOLATIONS = {
+INVALID_HISTORIES = {
     "corrupt": ("wrong-bytes", [op("get", 2, 3, CORRUPT)]),
     "never-written": ("wrong-bytes", [op("export-local", 2, 3, "z")]),
     "written-later": ("wrong-bytes", [op("export", 1.1, 1.2, "b"), WRITE_B]),
@@ -105,7 +105,7 @@ VIOLATIONS = {
     "integrity-error": ("unexpected-error", [op("export", 2, 3, None, "integrity")]),
     "error-with-exit-0": ("wrong-exit-code", [op("export", 2, 3, None, "timeout", exit_code=0)]),
 }
-VALID = {
+VALID_HISTORIES = {
     "reads-overlap-replace": [WRITE_B, op("get", 2, 4, "b"), op("get", 2.5, 5, "a")],
     "concurrent-replaces": [WRITE_B, op("replace", 1.5, 2.5, "c"), op("get", 4, 5, "c")],
     "failed-write-applies-late": [FAILED_B, op("replace", 4, 5, "c"), op("get", 6, 7, "b")],
@@ -131,12 +131,12 @@ VALID = {
 }
 
 
-@pytest.mark.parametrize(("kind", "operations"), VIOLATIONS.values(), ids=VIOLATIONS)
+@pytest.mark.parametrize(("kind", "operations"), INVALID_HISTORIES.values(), ids=INVALID_HISTORIES)
 def test_checker_reports_violation(kind: str, operations: list[Operation]) -> None:
     assert find_violations(History(operations=[WRITE_A, *operations])) == [kind]
 
 
-@pytest.mark.parametrize("operations", VALID.values(), ids=VALID)
+@pytest.mark.parametrize("operations", VALID_HISTORIES.values(), ids=VALID_HISTORIES)
 def test_checker_accepts_valid_history(operations: list[Operation]) -> None:
     assert find_violations(History(operations=[WRITE_A, *operations])) == []
 

@@ -27,7 +27,7 @@ SHORT_RUN = RunConfig(
 )
 
 
-def test_cluster_keeps_promises_when_nodes_crash(tmp_path: Path) -> None:
+def test_cluster_stays_consistent_when_nodes_crash(tmp_path: Path) -> None:
     history = run_faults(SHORT_RUN, tmp_path)
     violations = check_history(history)
     print(format_summary(history, violations))

@@ -40,7 +40,7 @@ ACTION_WEIGHTS = {
     "export-local": 3,
     "swap": 12,
 }
-CLI_SHARE = 0.06
+CLI_FRACTION = 0.06
 """A command costs far more CPU time than a library call."""
 
 
@@ -147,7 +147,7 @@ class Workload:
                 self._run_action(client, rng)
 
     def _run_action(self, client: RecordingClient, rng: random.Random) -> None:
-        use_cli = rng.random() < CLI_SHARE
+        use_cli = rng.random() < CLI_FRACTION
         entry = f"entry-{rng.randrange(min(self._created + 1, ENTRY_COUNT))}"
         match rng.choices(list(ACTION_WEIGHTS), list(ACTION_WEIGHTS.values()))[0]:
             case "create":

@@ -11,7 +11,7 @@ from gossipcache import open_node
 from gossipcache.system.disk import OsFile
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.materialize import ContentFile, place
+from gossipcache.transfer.files.materialize import ContentFile, materialize_content
 from sim.storage.disk import SimDisk
 from tests.node.harness import (
     DATA_DIR,
@@ -81,7 +81,7 @@ def test_linked_output_is_durable_when_its_source_was_not(sync: bool) -> None:
         file.write_at(0, b"new")
         content = ContentFile(file, 3, is_temporary=not sync)
         options = OutputOptions(overwrite=True, sync=sync)
-        place(disk, content, DATA_DIR / "out", options, token="t", link=sync)
+        materialize_content(disk, content, DATA_DIR / "out", options, token="t", link=sync)
     disk.sync_dir(DATA_DIR)
     assert disk.crash().get(DATA_DIR / "out") == b"new"
 
@@ -89,7 +89,7 @@ def test_linked_output_is_durable_when_its_source_was_not(sync: bool) -> None:
 def test_overwrite_syncs_when_target_appears_during_export() -> None:
     disk = SimDisk()
     disk.put(DATA_DIR / "other", b"")
-    place(
+    materialize_content(
         disk,
         ContentFile(BytesFile(b"new"), 3),
         DATA_DIR / "out",

@@ -16,7 +16,7 @@ from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.chunks import OnBytesDone, ignore_progress, inline_worker
 from gossipcache.transfer.files.ingest import IngestResult, StreamIngester, ingest_file
 from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
-from gossipcache.transfer.files.materialize import ContentFile, CopyMethod, place
+from gossipcache.transfer.files.materialize import ContentFile, CopyMethod, materialize_content
 from gossipcache.transfer.store.blobs import Staging
 from gossipcache.transfer.store.recovery import open_store
 from gossipcache.transfer.store.scrub import check_pieces
@@ -198,6 +198,6 @@ def export_task(
         is_tree = manifest.kind == "tree"
         content = ContentFile(file, manifest.size, manifest.listing_size, is_tree=is_tree)
         options = OutputOptions(umask, overwrite)
-        return place(
+        return materialize_content(
             harness.disk, content, target, options, token="t", link=link, progress=progress
         )

@@ -181,7 +181,7 @@ class MembershipService:
         identity: Identity,
         trust: TrustStore,
         security: TransportSecurity,
-        links: RpcTransport,
+        rpc: RpcTransport,
         metrics: Metrics,
         admission: bytes = b"",
         on_policy_number: Callable[[NodeId, int], Awaitable[None]] | None = None,
@@ -193,7 +193,7 @@ class MembershipService:
         self._env = env
         self._config = config
         self._identity = identity
-        self._links = links
+        self._rpc = rpc
         self._metrics = metrics
         self._core: SwimCore | None = None
         self._nursery: trio.Nursery | None = None
@@ -210,7 +210,7 @@ class MembershipService:
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
         self._push_pull = PushPull(
-            trust, links, metrics, on_policy_number, self._apply_effects, env.network
+            trust, rpc, metrics, on_policy_number, self._apply_effects, env.network
         )
         self.version = 0
         """Incremented whenever the member list changes."""
@@ -218,8 +218,8 @@ class MembershipService:
         """Set after the first successful push/pull, or immediately if there is nobody to join."""
         self.join_attempted = self._push_pull.join_attempted
         """Set once this node has joined, or the initial attempts have all failed."""
-        links.register_handler(TcpPingRequest, self._handle_tcp_ping)
-        links.register_handler(LeaseRenewalRequest, self._handle_lease_renewal)
+        rpc.register_handler(TcpPingRequest, self._handle_tcp_ping)
+        rpc.register_handler(LeaseRenewalRequest, self._handle_lease_renewal)
 
     async def run(
         self,
@@ -530,7 +530,7 @@ class MembershipService:
     async def _send_tcp_ping(self, node: NodeId, sequence: int) -> None:
         timeout_s = self._config.swim.probe_interval_s
         try:
-            await self._links.request(node, TcpPingRequest(), TcpPingResponse, timeout_s)
+            await self._rpc.request(node, TcpPingRequest(), TcpPingResponse, timeout_s)
         except GossipcacheError:
             return
         if self._core is not None:
@@ -540,7 +540,7 @@ class MembershipService:
         core, timeout_s = self._core, RPC_TIMEOUT_S
         assert core is not None
         try:
-            response = await self._links.request(
+            response = await self._rpc.request(
                 node, core.build_lease_request(), LeaseRenewalResponse, timeout_s
             )
         except GossipcacheError as error:
@@ -566,7 +566,7 @@ class MembershipService:
         return TcpPingResponse()
 
 
-async def keepalive_loop(links: RpcTransport, membership: MembershipService, me: NodeId) -> None:
+async def keepalive_loop(rpc: RpcTransport, membership: MembershipService, me: NodeId) -> None:
     """Keep connections open to this node's lease schedulers until cancelled.
 
     This lets them reach the node through a firewall. They are pinged periodically, and immediately
@@ -578,7 +578,7 @@ async def keepalive_loop(links: RpcTransport, membership: MembershipService, me:
 
     async def ping(node: NodeId) -> None:
         with suppress(GossipcacheError):
-            await links.request(node, TcpPingRequest(), TcpPingResponse, KEEPALIVE_TIMEOUT_S)
+            await rpc.request(node, TcpPingRequest(), TcpPingResponse, KEEPALIVE_TIMEOUT_S)
 
     while True:
         version, endpoints = membership.version, get_endpoints()

@@ -130,7 +130,7 @@ class RecordClient:
         config: RecordConfig,
         me: NodeId,
         cluster_id: bytes,
-        links: RpcTransport,
+        rpc: RpcTransport,
         metrics: Metrics,
         dependencies: RecordDependencies,
         journal_path: PurePath,
@@ -140,12 +140,12 @@ class RecordClient:
         self._env = env
         self._config = config
         self._me = me
-        self._links = links
+        self._rpc = rpc
         self._dependencies = dependencies
         self._server: RecordServer | None = None
         if is_scheduler:
             self._server = RecordServer(
-                env, me, cluster_id, links, metrics, dependencies, journal_path
+                env, me, cluster_id, rpc, metrics, dependencies, journal_path
             )
         self._ring_changed = trio.Event()
         """Set when schedulers join or leave, which may give a record a new owner."""
@@ -300,7 +300,7 @@ class RecordClient:
         async def long_poll() -> None:
             for owner in self._dependencies.ring().replicas(TaskId(message.task_id), 1):
                 with suppress(GossipcacheError):
-                    await self._links.request(owner, message, WatchRecordResponse, timeout_s)
+                    await self._rpc.request(owner, message, WatchRecordResponse, timeout_s)
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -370,7 +370,7 @@ class RecordClient:
         async def fetch_page(node: NodeId) -> None:
             while True:
                 try:
-                    response = await self._links.request(
+                    response = await self._rpc.request(
                         node, message, ListTasksResponse, self._config.request_timeout_s
                     )
                 except (Busy, NotReady):
@@ -474,9 +474,11 @@ class RecordClient:
                 response = await self._send_hedged(request, WriteRecordsResponse, deadline)
             except GossipcacheError:
                 return
-            for mine, result in zip(manifests[at:], response.results, strict=False):
+            for submitted, result in zip(manifests[at:], response.results, strict=False):
                 if not result.code and not result.value:
-                    found[mine.task_id] = PublishResult(mine, self.write_quorum, adopted=False)
+                    found[submitted.task_id] = PublishResult(
+                        submitted, self.write_quorum, adopted=False
+                    )
 
         async with trio.open_nursery() as nursery:
             for start in range(0, len(changes), WRITE_BATCH_SIZE):
@@ -584,7 +586,7 @@ class RecordClient:
         async def send_to(node: NodeId, request: ReadRecordsRequest | WriteRecordsRequest) -> None:
             try:
                 timeout_s = config.request_timeout_s
-                outcomes.append(await self._links.request(node, request, response_type, timeout_s))
+                outcomes.append(await self._rpc.request(node, request, response_type, timeout_s))
             except _TRANSIENT_ERRORS:
                 pass
             except GossipcacheError as error:

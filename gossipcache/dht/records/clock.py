@@ -42,14 +42,14 @@ class SchedulerClock:
         """Return the cluster time, falling back to the local wall clock until it is known."""
         return self._local_time() if self._offset_s is None else self._monotonic() + self._offset_s
 
-    def confirmed(self) -> float:
+    def confirmed_time(self) -> float:
         """Return the time to use for expiry, or negative infinity if none is confirmed yet.
 
         Reports from an isolated scheduler are ignored, because no other clock corroborates them.
         """
         return self._monotonic() + self._confirmed_offset_s
 
-    def latest(self) -> float:
+    def latest_time(self) -> float:
         """Return the upper bound of the cluster time, from which new TTLs are counted."""
         offset_s = max(self._latest_offset_s, self._confirmed_offset_s)
         return max(self.now(), self._monotonic() + offset_s)

@@ -150,7 +150,7 @@ class RecordServer:
         env: Env,
         me: NodeId,
         cluster_id: bytes,
-        links: RpcTransport,
+        rpc: RpcTransport,
         metrics: Metrics,
         dependencies: RecordDependencies,
         journal_path: PurePath,
@@ -158,7 +158,7 @@ class RecordServer:
         self._env = env
         self._me = me
         self._cluster_id = cluster_id
-        self._links = links
+        self._rpc = rpc
         self._metrics = metrics
         self._dependencies = dependencies
         self._path = journal_path
@@ -184,12 +184,12 @@ class RecordServer:
         """Set once we are on the ring and hold our records, or all ring members are dead."""
         self._reset()
         for message_type in _RESPONSE_TYPES:
-            links.register_handler(message_type, self._handle_paxos_request)
-        links.register_handler(ReadRecordsRequest, self._handle_read)
-        links.register_handler(WriteRecordsRequest, self._handle_write)
-        links.register_handler(WatchRecordRequest, self._handle_watch)
-        links.register_handler(ListTasksRequest, self._handle_list_tasks)
-        links.register_handler(ListChangesRequest, self._handle_list_changes)
+            rpc.register_handler(message_type, self._handle_paxos_request)
+        rpc.register_handler(ReadRecordsRequest, self._handle_read)
+        rpc.register_handler(WriteRecordsRequest, self._handle_write)
+        rpc.register_handler(WatchRecordRequest, self._handle_watch)
+        rpc.register_handler(ListTasksRequest, self._handle_list_tasks)
+        rpc.register_handler(ListChangesRequest, self._handle_list_changes)
 
     def _reset(self) -> None:
         self.acceptor = Acceptor(self._me)
@@ -239,7 +239,7 @@ class RecordServer:
             sent_at = trio.current_time()
             try:
                 message_type = _RESPONSE_TYPES[type(message)]
-                responses[node] = response = await self._links.request(
+                responses[node] = response = await self._rpc.request(
                     node, message, message_type, PAXOS_TIMEOUT_S
                 )
                 if isinstance(response, PaxosResponse):

@@ -191,9 +191,9 @@ class HubFrontend(Frontend):
             case "GET", "commits":
                 await self._send_history(exchange, repository, revision)
             case "POST", "preupload":
-                await self._plan_upload(exchange, repository, revision)
+                await self._handle_preupload(exchange, repository, revision)
             case "POST", "info":
-                await self._plan_lfs(exchange)
+                await self._handle_lfs_batch(exchange)
             case "POST", "commit":
                 await self._receive_commit(exchange, repository, revision)
             case "POST", "branch":
@@ -419,7 +419,9 @@ class HubFrontend(Frontend):
             await self.refs.delete(repository.cid, name)
         await exchange.respond(200, b"", [])
 
-    async def _plan_upload(self, exchange: Exchange, repository: Repository, revision: str) -> None:
+    async def _handle_preupload(
+        self, exchange: Exchange, repository: Repository, revision: str
+    ) -> None:
         """Tell the client which files to send inline and which already exist."""
         plan = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _PreuploadRequest)
         commit = await self._resolve_commit(repository, revision)
@@ -434,7 +436,7 @@ class HubFrontend(Frontend):
             results.append(result)
         await _respond_json(exchange, {"files": results})
 
-    async def _plan_lfs(self, exchange: Exchange) -> None:
+    async def _handle_lfs_batch(self, exchange: Exchange) -> None:
         """Return upload URLs for the missing objects (Git LFS batch API)."""
         batch = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatch)
         found = await self.blobs.find_all(f"sha256:{item.oid}" for item in batch.objects)

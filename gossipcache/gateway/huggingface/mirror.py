@@ -105,7 +105,7 @@ class HubMirror:
         origin = self._origin
         if origin is None:
             return _to_revision(await self._refs.find(repository.cid, revision))
-        if (known := await self._find_trusted(repository, revision)) is not None:
+        if (known := await self._find_trusted_revision(repository, revision)) is not None:
             if self._is_stale(known.value):
                 return await self._refresh(origin, repository, revision, known)
             return known
@@ -116,14 +116,14 @@ class HubMirror:
         cid = repository.cid if self._is_scheduler else self._build_private_cid(repository)
         fetch = partial(self._fetch_revision, origin, repository, revision)
         value = await self._single_flight.run_once(cid, fetch, tag=revision)
-        return await self._find_trusted(repository, revision) or await self._record(
-            repository, revision, Revision(value)
-        )
+        return await self._find_trusted_revision(
+            repository, revision
+        ) or await self._record_revision(repository, revision, Revision(value))
 
     async def find_stored(self, repository: Repository, revision: str) -> Revision | None:
         """Return a revision as the cluster stores it, or None if the origin takes precedence."""
         if self._origin is not None:
-            if (known := await self._find_trusted(repository, revision)) is not None:
+            if (known := await self._find_trusted_revision(repository, revision)) is not None:
                 return known
             try:
                 if not await self._is_absent(self._origin, repository):
@@ -136,7 +136,7 @@ class HubMirror:
         """Raise `NotPermitted` if other gateways would ignore an upload through this node."""
         if self._origin is None or self._is_scheduler:
             return
-        known = await self._find_trusted(repository, MAIN_BRANCH)
+        known = await self._find_trusted_revision(repository, MAIN_BRANCH)
         is_mirrored = known is not None and UPSTREAM_KEY in known.value.metadata
         with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
             is_mirrored = is_mirrored or not await self._is_absent(self._origin, repository)
@@ -146,7 +146,9 @@ class HubMirror:
                 "use another name, or upload through the gateway of a scheduler",
             )
 
-    async def _find_trusted(self, repository: Repository, revision: str) -> Revision | None:
+    async def _find_trusted_revision(
+        self, repository: Repository, revision: str
+    ) -> Revision | None:
         """Return a trusted upload, or else the latest recorded response of the origin."""
         shared = _to_revision(await self._refs.find_trusted(repository.cid, revision))
         if shared is not None and not self._is_stale(shared.value):
@@ -158,7 +160,9 @@ class HubMirror:
             return shared
         return Revision(own.value)
 
-    async def _record(self, repository: Repository, revision: str, found: Revision) -> Revision:
+    async def _record_revision(
+        self, repository: Repository, revision: str, found: Revision
+    ) -> Revision:
         """Store a response of the origin, for all gateways if possible, and return it as stored.
 
         Raise `PreconditionFailed` if the repository's name no longer has `found.version`.
@@ -182,11 +186,15 @@ class HubMirror:
                 with suppress(GossipcacheError):
                     # Recording the time first keeps other gateways from querying too.
                     value = msgspec.structs.replace(known.value, modified_at=self._now())
-                    refresh.result = await self._record(*key, Revision(value, known.version))
+                    refresh.result = await self._record_revision(
+                        *key, Revision(value, known.version)
+                    )
                     latest = await self._fetch_revision(origin, *key, value)
                     if latest is not value:
                         version = refresh.result.version
-                        refresh.result = await self._record(*key, Revision(latest, version))
+                        refresh.result = await self._record_revision(
+                            *key, Revision(latest, version)
+                        )
             finally:
                 del self._refreshes[key]
                 refresh.done.set()
@@ -222,11 +230,11 @@ class HubMirror:
         )
         if revision == commit.id:
             return value
-        if await self._find_trusted(repository, commit.id) is None:
+        if await self._find_trusted_revision(repository, commit.id) is None:
             try:
-                await self._record(repository, commit.id, Revision(value, "none"))
+                await self._record_revision(repository, commit.id, Revision(value, "none"))
             except PreconditionFailed:
-                await self._record(repository, commit.id, Revision(value))
+                await self._record_revision(repository, commit.id, Revision(value))
         return msgspec.structs.replace(
             value, metadata=value.metadata | {UPSTREAM_KEY: origin.address}
         )
@@ -297,7 +305,9 @@ class HubMirror:
         """
         digest, etag = file.digest, f'"{file.etag}"'
         if file.source:
-            digest = await _keep_alive(exchange, partial(self._fetch_file, repository, path, file))
+            digest = await _run_with_keepalive(
+                exchange, partial(self._fetch_file, repository, path, file)
+            )
         else:
             file = RepoFile(file.size, digest)  # The SHA-256 is known, so we skip the blob id.
             await self._collector.evict_for_read(digest, file.size)
@@ -305,7 +315,7 @@ class HubMirror:
         # We verify what we have opened, because a peer may have replaced the task meanwhile.
         async with self._node.open_reader(query) as reader:
             verify = partial(_verify_file, reader, file)
-            await _keep_alive(exchange, partial(unless_gone, self._node, query, verify))
+            await _run_with_keepalive(exchange, partial(unless_gone, self._node, query, verify))
             await send_content(
                 exchange,
                 file.size,
@@ -378,7 +388,7 @@ async def _verify_file(reader: TaskReader, file: RepoFile) -> None:
             raise IntegrityError(f"blob id mismatch: expected {file.blob}, found {found}")
 
 
-async def _keep_alive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T:
+async def _run_with_keepalive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T:
     """Run `work`, and send interim responses so that the client does not time out."""
 
     async def send_interim_responses() -> None:

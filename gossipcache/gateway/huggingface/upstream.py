@@ -50,16 +50,16 @@ _OMITTED_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
 """Large metadata fields that are not needed to load a model."""
 
 
-class _Lfs(msgspec.Struct):
+class _LfsInfo(msgspec.Struct):
     oid: str
 
 
-class _Entry(msgspec.Struct):
+class _TreeEntry(msgspec.Struct):
     type: str
     path: str
     size: int
     oid: str
-    lfs: _Lfs | None = None
+    lfs: _LfsInfo | None = None
 
 
 async def check_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
@@ -138,7 +138,7 @@ class UpstreamHub:
         files: dict[str, RepoFile] = {}
         page = f"{url}/tree/{commit_id}?recursive=true"
         while page:
-            entries, page = await self._fetch_json(page, list[_Entry])
+            entries, page = await self._fetch_json(page, list[_TreeEntry])
             for entry in entries:
                 if entry.type == "file":
                     check_path(entry.path)

@@ -279,7 +279,7 @@ class Room:
                 and await self.is_needed(standing, unnamed_s, depth - 1)
             ):
                 return True
-        age_s = services.records.clock.confirmed() - record.version / 1000
+        age_s = services.records.clock.confirmed_time() - record.version / 1000
         return may_be_named_soon and age_s < unnamed_s
 
     async def _names(self, record: TaskRecord, cid: str) -> bool:

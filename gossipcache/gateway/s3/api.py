@@ -66,7 +66,7 @@ XML = ("content-type", "application/xml")
 MAX_XML_BYTES = 4 * 2**20
 MAX_XML_ELEMENTS = 100_000
 """Enough for 10,000 parts, each with all its checksums."""
-MAX_XML_TEXT = 4096
+MAX_XML_TEXT_CHARS = 4096
 """The longest key has 1,024 bytes."""
 XML_CHUNK_BYTES = 64 * 1024
 """A new element must start in every chunk of this size, which bounds the parser's work."""
@@ -78,7 +78,7 @@ NO_TAGS = b"<Tagging><TagSet></TagSet></Tagging>"
 NAMESPACE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
-_CONTROLS = {code: f"&#{code};" for code in range(32)}
+_CONTROL_CHARS = {code: f"&#{code};" for code in range(32)}
 
 
 class UploadHeaders(msgspec.Struct):
@@ -636,7 +636,7 @@ def _no_such_bucket_error(bucket: str) -> S3Error:
 
 def _xml_text(name: str, value: object) -> str:
     """Build a text element, escaping control characters so that parsers preserve them."""
-    return _xml_element(name, escape(str(value)).translate(_CONTROLS))
+    return _xml_element(name, escape(str(value)).translate(_CONTROL_CHARS))
 
 
 def _xml_element(name: str, *inner: str) -> str:
@@ -674,17 +674,17 @@ def _parse_xml_records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
     path: list[str] = [""]
     count = 0
 
-    def malformed(what: str) -> S3Error:
+    def malformed_error(what: str) -> S3Error:
         return S3Error(400, "MalformedXML", f"invalid XML: the document {what}")
 
-    def refuse(*_about: object) -> None:
-        raise malformed("has a DTD")
+    def reject_dtd(*_about: object) -> None:
+        raise malformed_error("has a DTD")
 
-    def begin(tag: str, _attributes: object) -> None:
+    def on_start_element(tag: str, _attributes: object) -> None:
         nonlocal count
         count += 1
         if count > MAX_XML_ELEMENTS:
-            raise malformed("has too many elements")
+            raise malformed_error("has too many elements")
         path.append(tag.rpartition(" ")[2])
         if path[-2] in found:
             found[path[-2]][-1][path[-1]] = ""
@@ -695,11 +695,11 @@ def _parse_xml_records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
         if path[-2] in found:
             record = found[path[-2]][-1]
             record[path[-1]] += text
-            if len(record[path[-1]]) > MAX_XML_TEXT:
-                raise malformed("has a text node that is too long")
+            if len(record[path[-1]]) > MAX_XML_TEXT_CHARS:
+                raise malformed_error("has a text node that is too long")
 
-    parser.StartDoctypeDeclHandler = refuse
-    parser.StartElementHandler = begin
+    parser.StartDoctypeDeclHandler = reject_dtd
+    parser.StartElementHandler = on_start_element
     parser.EndElementHandler = lambda _tag: path.pop()
     parser.CharacterDataHandler = read
     try:
@@ -707,8 +707,8 @@ def _parse_xml_records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
             before, step = count, data[start : start + XML_CHUNK_BYTES]
             parser.Parse(step, False)
             if count == before and len(step) == XML_CHUNK_BYTES:
-                raise malformed("has an element that is too long")
+                raise malformed_error("has an element that is too long")
         parser.Parse(b"", True)
     except expat.ExpatError as error:
-        raise malformed(f"is not well-formed ({error})") from error
+        raise malformed_error(f"is not well-formed ({error})") from error
     return list(found.values())

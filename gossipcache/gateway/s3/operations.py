@@ -28,7 +28,7 @@ STORED_HEADERS = (
 _CHECKED_HEADERS = ("x-amz-", "if-", "content-range", "trailer")
 """Prefixes of the headers that need an entry. Proxies and SDKs add others freely."""
 _METADATA_HEADER = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
-_ANY = ".*"
+_ANY_VALUE = ".*"
 
 
 class S3Error(GossipcacheError):
@@ -53,51 +53,51 @@ class Operation:
     headers: Allowlist = field(default_factory=dict)
 
 
-def _allow(*names: str) -> dict[str, str]:
-    return dict.fromkeys(names, _ANY)
+def _allow_any_value(*names: str) -> dict[str, str]:
+    return dict.fromkeys(names, _ANY_VALUE)
 
 
-_COMMON_QUERY = _allow("AWSAccessKeyId", "Expires", "Signature", "x-id")
+_COMMON_QUERY = _allow_any_value("AWSAccessKeyId", "Expires", "Signature", "x-id")
 _COMMON_HEADERS = {
-    **_allow("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-expires"),
-    **_allow("x-amz-security-token", "x-amz-signature", "x-amz-signedheaders"),
-    **_allow("x-amz-api-version", "x-amz-request-payer", "x-amz-te", "x-amz-user-agent"),
+    **_allow_any_value("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-expires"),
+    **_allow_any_value("x-amz-security-token", "x-amz-signature", "x-amz-signedheaders"),
+    **_allow_any_value("x-amz-api-version", "x-amz-request-payer", "x-amz-te", "x-amz-user-agent"),
     "x-amz-content-sha256": (
         "[0-9a-f]{64}|UNSIGNED-PAYLOAD|STREAMING-UNSIGNED-PAYLOAD-TRAILER"
         "|STREAMING-AWS4-HMAC-SHA256-PAYLOAD(-TRAILER)?"
     ),
 }
-_CHECKSUMS = _allow(*CHECKSUM_HEADERS, "x-amz-sdk-checksum-algorithm")
-_BODY = {
+_CHECKSUMS = _allow_any_value(*CHECKSUM_HEADERS, "x-amz-sdk-checksum-algorithm")
+_BODY_HEADERS = {
     **_CHECKSUMS,
     "x-amz-decoded-content-length": "[0-9]{1,20}",
     "x-amz-trailer": "|".join(CHECKSUM_HEADERS),
 }
 # These ACLs grant nothing beyond what tokens do.
-_ACL = {"x-amz-acl": "|private|bucket-owner-read|bucket-owner-full-control"}
-_NEW_OBJECT = {
-    **_ACL,
-    **_allow("x-amz-meta-*", "x-amz-checksum-algorithm", "x-amz-storage-class"),
+_ACL_HEADERS = {"x-amz-acl": "|private|bucket-owner-read|bucket-owner-full-control"}
+_NEW_OBJECT_HEADERS = {
+    **_ACL_HEADERS,
+    **_allow_any_value("x-amz-meta-*", "x-amz-checksum-algorithm", "x-amz-storage-class"),
     "x-amz-tagging": "",
 }
-_WRITE_CONDITIONS = _allow("if-match", "if-none-match", "if-unmodified-since")
-_READ_CONDITIONS = _WRITE_CONDITIONS | _allow("if-modified-since")
+_WRITE_CONDITIONS = _allow_any_value("if-match", "if-none-match", "if-unmodified-since")
+_READ_CONDITIONS = _WRITE_CONDITIONS | _allow_any_value("if-modified-since")
 _COPY_SOURCE = {
     "x-amz-copy-source": r"[^?]+(\?versionId=null)?",
-    **_allow(*(f"x-amz-copy-source-{name}" for name in _READ_CONDITIONS)),
+    **_allow_any_value(*(f"x-amz-copy-source-{name}" for name in _READ_CONDITIONS)),
 }
 # In a bucket without versioning, this is the version of every object.
-_VERSION = {"versionId": "null"}
-_LISTING = {**_allow("delimiter", "prefix"), "encoding-type": "url"}
+_VERSION_QUERY = {"versionId": "null"}
+_LISTING_QUERY = {**_allow_any_value("delimiter", "prefix"), "encoding-type": "url"}
 _READ_QUERY = {
-    **_VERSION,
-    **_allow(*(f"response-{name}" for name in ("content-type", *STORED_HEADERS))),
+    **_VERSION_QUERY,
+    **_allow_any_value(*(f"response-{name}" for name in ("content-type", *STORED_HEADERS))),
     "partNumber": "1",
 }
-_READ_HEADERS = _READ_CONDITIONS | _allow("if-range", "x-amz-checksum-mode")
+_READ_HEADERS = _READ_CONDITIONS | _allow_any_value("if-range", "x-amz-checksum-mode")
 
 OPERATIONS = (
-    Operation("ListBuckets", "GET", "service", query=_allow("max-buckets")),
+    Operation("ListBuckets", "GET", "service", query=_allow_any_value("max-buckets")),
     Operation("GetBucketLocation", "GET", "bucket", ("location",)),
     Operation("GetBucketTagging", "GET", "bucket", ("tagging",)),
     Operation("GetBucketVersioning", "GET", "bucket", ("versioning",)),
@@ -106,18 +106,20 @@ OPERATIONS = (
         "GET",
         "bucket",
         ("uploads",),
-        query=_LISTING | _allow("key-marker", "max-uploads", "upload-id-marker"),
+        query=_LISTING_QUERY | _allow_any_value("key-marker", "max-uploads", "upload-id-marker"),
     ),
     Operation(
         "ListObjects",
         "GET",
         "bucket",
         query={
-            **_LISTING,
-            **_allow("continuation-token", "fetch-owner", "marker", "max-keys", "start-after"),
+            **_LISTING_QUERY,
+            **_allow_any_value(
+                "continuation-token", "fetch-owner", "marker", "max-keys", "start-after"
+            ),
             "list-type": "2",
         },
-        headers=_allow("x-amz-optional-object-attributes"),
+        headers=_allow_any_value("x-amz-optional-object-attributes"),
     ),
     Operation("HeadBucket", "HEAD", "bucket"),
     Operation(
@@ -125,15 +127,15 @@ OPERATIONS = (
         "PUT",
         "bucket",
         headers={
-            **_ACL,
-            **_BODY,
+            **_ACL_HEADERS,
+            **_BODY_HEADERS,
             "x-amz-bucket-object-lock-enabled": "(?i)false",
-            "x-amz-object-ownership": _ANY,
+            "x-amz-object-ownership": _ANY_VALUE,
         },
     ),
     Operation("DeleteBucket", "DELETE", "bucket"),
-    Operation("DeleteObjects", "POST", "bucket", ("delete",), headers=_BODY),
-    Operation("GetObjectTagging", "GET", "object", ("tagging",), query=_VERSION),
+    Operation("DeleteObjects", "POST", "bucket", ("delete",), headers=_BODY_HEADERS),
+    Operation("GetObjectTagging", "GET", "object", ("tagging",), query=_VERSION_QUERY),
     Operation("GetObject", "GET", "object", query=_READ_QUERY, headers=_READ_HEADERS),
     Operation("HeadObject", "HEAD", "object", query=_READ_QUERY, headers=_READ_HEADERS),
     Operation(
@@ -141,9 +143,9 @@ OPERATIONS = (
         "PUT",
         "object",
         ("uploadId", "partNumber", "x-amz-copy-source"),
-        headers=_COPY_SOURCE | _allow("x-amz-copy-source-range"),
+        headers=_COPY_SOURCE | _allow_any_value("x-amz-copy-source-range"),
     ),
-    Operation("UploadPart", "PUT", "object", ("uploadId", "partNumber"), headers=_BODY),
+    Operation("UploadPart", "PUT", "object", ("uploadId", "partNumber"), headers=_BODY_HEADERS),
     Operation(
         "CopyObject",
         "PUT",
@@ -151,20 +153,26 @@ OPERATIONS = (
         ("x-amz-copy-source",),
         headers={
             **_COPY_SOURCE,
-            **_NEW_OBJECT,
+            **_NEW_OBJECT_HEADERS,
             **_WRITE_CONDITIONS,
             "x-amz-metadata-directive": "COPY|REPLACE",
             # No object has tags or annotations to copy.
-            **_allow("x-amz-object-annotation-directive", "x-amz-tagging-directive"),
+            **_allow_any_value("x-amz-object-annotation-directive", "x-amz-tagging-directive"),
         },
     ),
-    Operation("PutObject", "PUT", "object", headers=_BODY | _NEW_OBJECT | _WRITE_CONDITIONS),
+    Operation(
+        "PutObject",
+        "PUT",
+        "object",
+        headers=_BODY_HEADERS | _NEW_OBJECT_HEADERS | _WRITE_CONDITIONS,
+    ),
     Operation(
         "CreateMultipartUpload",
         "POST",
         "object",
         ("uploads",),
-        headers=_NEW_OBJECT | _allow("x-amz-checksum-type", "x-amz-sdk-checksum-algorithm"),
+        headers=_NEW_OBJECT_HEADERS
+        | _allow_any_value("x-amz-checksum-type", "x-amz-sdk-checksum-algorithm"),
     ),
     Operation(
         "CompleteMultipartUpload",
@@ -173,16 +181,16 @@ OPERATIONS = (
         ("uploadId",),
         headers={
             **_WRITE_CONDITIONS,
-            **_allow("x-amz-checksum-type", "x-amz-mp-object-size"),
+            **_allow_any_value("x-amz-checksum-type", "x-amz-mp-object-size"),
             # This excludes a composite checksum, which ends with "-" and the number of parts.
             **dict.fromkeys(CHECKSUM_HEADERS, "[^-]*"),
         },
     ),
     Operation("AbortMultipartUpload", "DELETE", "object", ("uploadId",)),
-    Operation("DeleteObject", "DELETE", "object", query=_VERSION, headers=_WRITE_CONDITIONS),
+    Operation("DeleteObject", "DELETE", "object", query=_VERSION_QUERY, headers=_WRITE_CONDITIONS),
 )
 
-_DELETE_ENTRY = _allow("ETag", "Key") | {"VersionId": "null"}
+_DELETE_ENTRY = _allow_any_value("ETag", "Key") | {"VersionId": "null"}
 
 
 def identify_operation(request: HttpRequest, resource: Resource) -> str:
@@ -200,7 +208,7 @@ def identify_operation(request: HttpRequest, resource: Resource) -> str:
     for operation in OPERATIONS:
         is_match = (operation.method, operation.resource) == (request.method, resource)
         if is_match and names.issuperset(operation.selectors):
-            selectors = _allow(*operation.selectors)
+            selectors = _allow_any_value(*operation.selectors)
             _check_allowed(request.query_items, {**_COMMON_QUERY, **selectors, **operation.query})
             _check_allowed(headers.items(), {**_COMMON_HEADERS, **operation.headers})
             return operation.name

@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote
 from gossipcache.httpd.exchange import HttpRequest
 
 ALGORITHM = "AWS4-HMAC-SHA256"
-UNSIGNED = "UNSIGNED-PAYLOAD"
+UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD"
 MAX_SKEW_S = 900
 """Allowed clock skew between client and node, which also bounds replays."""
 MAX_URL_LIFETIME_S = 7 * 86400
@@ -119,7 +119,7 @@ def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
         time, valid_s = fields.get("Date", ""), int(fields.get("Expires", ""))
         if not 0 < valid_s <= MAX_URL_LIFETIME_S:
             raise ValueError("a presigned URL must expire within seven days")
-        content = headers.get("x-amz-content-sha256", UNSIGNED)
+        content = headers.get("x-amz-content-sha256", UNSIGNED_PAYLOAD)
     elif headers.get("authorization", "").startswith(ALGORITHM):
         words = headers["authorization"].removeprefix(ALGORITHM).split(",")
         fields = {name: text for name, _, text in (word.strip().partition("=") for word in words)}
@@ -198,8 +198,8 @@ def _parse_amz_date(time: str) -> int:
     return timegm(tuple(map(int, found.groups())))
 
 
-def _is_equal(expected: str, given: str) -> bool:
-    return hmac.compare_digest(expected.encode(), given.encode())
+def _is_equal(expected: str, actual: str) -> bool:
+    return hmac.compare_digest(expected.encode(), actual.encode())
 
 
 def _hmac(key: bytes, text: str) -> bytes:

@@ -62,12 +62,12 @@ async def measure_clock_skew(
         NodeUnreachable: The connection failed.
         TimedOut: The member did not respond.
     """
-    links, address = services.transport, services.membership.resolve(node) if force_dial else None
+    rpc, address = services.transport, services.membership.resolve(node) if force_dial else None
     before_s = services.env.wall_time()
     if address is None:
-        response = await links.request(node, ClockRequest(), ClockResponse, CLOCK_REQUEST_TIMEOUT_S)
+        response = await rpc.request(node, ClockRequest(), ClockResponse, CLOCK_REQUEST_TIMEOUT_S)
     else:
-        _, response = await links.request_address(
+        _, response = await rpc.request_address(
             address, ClockRequest(), ClockResponse, CLOCK_REQUEST_TIMEOUT_S
         )
     after_s = services.env.wall_time()

@@ -83,7 +83,7 @@ class PolicyService:
         identity: Identity,
         trust: TrustStore,
         credentials: Credentials | None,
-        links: RpcTransport,
+        rpc: RpcTransport,
         metrics: Metrics,
         path: PurePath,
         get_schedulers: Callable[[], Iterable[NodeId]],
@@ -95,7 +95,7 @@ class PolicyService:
         self._own_key, self._node_id = identity.public_key, identity.node_id
         self.trust = trust
         self.credentials = credentials
-        self._links = links
+        self._rpc = rpc
         self._metrics = metrics
         self._path = path
         self._get_schedulers = get_schedulers
@@ -111,10 +111,10 @@ class PolicyService:
         self._is_rotating = False
         self._fetch_lock = trio.Lock()
         self._save_lock = trio.Lock()
-        links.register_handler(PolicyRequest, self._handle_policy_request)
-        links.register_handler(PolicyUpdate, self._handle_policy_update)
-        links.register_handler(SigningKeyRequest, self._handle_signing_key_request)
-        links.register_handler(CertificateRenewalRequest, self._handle_certificate_request)
+        rpc.register_handler(PolicyRequest, self._handle_policy_request)
+        rpc.register_handler(PolicyUpdate, self._handle_policy_update)
+        rpc.register_handler(SigningKeyRequest, self._handle_signing_key_request)
+        rpc.register_handler(CertificateRenewalRequest, self._handle_certificate_request)
 
     async def run(self) -> None:
         """Forward policy updates and keep this node's credentials current, until cancelled."""
@@ -215,7 +215,7 @@ class PolicyService:
         if number > self.trust.version:
             await self._fetch_policy(node)
         elif number < self.trust.version:
-            await self._links.notify(node, self._build_update())
+            await self._rpc.notify(node, self._build_update())
 
     async def ensure_policy(self, number: int) -> None:
         """Fetch policy `number` if we lack it, raising `NotReady` if no sampled member has it."""
@@ -233,9 +233,7 @@ class PolicyService:
 
     async def _fetch_policy(self, node: NodeId) -> None:
         if self.trust.cluster.requires_admission:
-            response = await self._links.request(
-                node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S
-            )
+            response = await self._rpc.request(node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S)
             await self.apply_update(response.signing_keys, response.policy)
 
     def _build_update(self) -> PolicyUpdate:
@@ -249,7 +247,7 @@ class PolicyService:
 
         async def notify(node: NodeId) -> None:
             with trio.move_on_after(RPC_TIMEOUT_S), suppress(GossipcacheError):
-                await self._links.notify(node, update)
+                await self._rpc.notify(node, update)
 
         async with trio.open_nursery() as nursery:
             for node in self._sample_members(GOSSIP_FANOUT):
@@ -313,7 +311,7 @@ class PolicyService:
 
         async def query(node: NodeId) -> None:
             with suppress(GossipcacheError):
-                response = await self._links.request(node, request, response_type, RPC_TIMEOUT_S)
+                response = await self._rpc.request(node, request, response_type, RPC_TIMEOUT_S)
                 if await accept(response):
                     nursery.cancel_scope.cancel()
 

@@ -215,17 +215,17 @@ async def tombstone_repair_loop(services: NodeContext) -> None:
     remembers its deletions and checks the records whenever a scheduler starts. It checks several
     times, because a stale holder may restore the old record after the first check.
     """
-    version, seen = services.membership.version, _scheduler_boots(services)
+    version, seen = services.membership.version, _get_scheduler_start_times(services)
     while True:
         version = await services.membership.wait_for_change(version)
-        before, seen = seen, _scheduler_boots(services)
+        before, seen = seen, _get_scheduler_start_times(services)
         if seen - before:
             for delay_s in TOMBSTONE_CHECK_DELAYS_S:
                 await trio.sleep(delay_s)
                 await _restore_lost_tombstones(services)
 
 
-def _scheduler_boots(services: NodeContext) -> frozenset[tuple[NodeId, int]]:
+def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId, int]]:
     """Return the live schedulers with their start times, so that a restart changes the set."""
     members = services.membership.members()
     return frozenset(

@@ -133,7 +133,7 @@ class _Drain:
             self._tracker.total_bytes += sum(stored.size for stored in tasks)
             await for_each_concurrent(tasks, self._release, limit=MAX_CONCURRENT_TASKS)
             if self._stuck:
-                raise _stuck_error(self._stuck)
+                raise _no_destination_error(self._stuck)
             await self._services.announcer.flush_all(self.released, FLUSH_TIMEOUT_S)
         return DrainResult(len(self.released), len(self._copied), sum(self._copied.values()))
 
@@ -190,7 +190,7 @@ def _complete_tasks(services: NodeContext) -> list[StoredTask]:
     return [stored for stored in services.unexpired_tasks() if stored.complete]
 
 
-def _stuck_error(stuck: dict[str, str]) -> NoSpace:
+def _no_destination_error(stuck: dict[str, str]) -> NoSpace:
     names = ", ".join(sorted(stuck)[:MAX_NAMES_IN_MESSAGE])
     if len(stuck) > MAX_NAMES_IN_MESSAGE:
         names += f" and {len(stuck) - MAX_NAMES_IN_MESSAGE} more"

@@ -83,7 +83,7 @@ async def provide(
     """
     with trio.move_on_after(request.timeout_s or float("inf")):
         signed, outcome, opened = await _provide(services, request, room, meter)
-        services.store.touch(signed.task_id, services.records.clock.confirmed())
+        services.store.touch(signed.task_id, services.records.clock.confirmed_time())
         manifest = signed.manifest
         content = ContentFile(
             opened.file,
@@ -300,7 +300,7 @@ async def provide_small(
         stored = here[number]
         outcome = DownloadResult({}, stored.size)
         found[number] = data, _result(services, stored.signed.manifest, outcome)
-        services.store.touch(stored.task_id, services.records.clock.confirmed())
+        services.store.touch(stored.task_id, services.records.clock.confirmed_time())
     return found
 
 

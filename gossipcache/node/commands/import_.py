@@ -316,7 +316,7 @@ def named(services: NodeContext, request: ImportRequest, ingested: IngestResult)
             f"digest mismatch: expected {cid}, found {ingested.digest}",
             "omit -i to name the file after its digest",
         )
-    return Content(request, cid, ingested, services.records.clock.latest())
+    return Content(request, cid, ingested, services.records.clock.latest_time())
 
 
 async def _publish(
@@ -330,7 +330,7 @@ async def _publish(
         try:
             record = await _prepared_record(services, content)
             # Reading the record has just updated the clock.
-            content = replace(content, at=services.records.clock.latest())
+            content = replace(content, at=services.records.clock.latest_time())
             before = None if record is None else record.manifest
             if before is None or before.manifest.digest != content.ingested.digest:
                 published = await _write_record(services, content, staging, record)
@@ -492,7 +492,7 @@ async def _prepared_record(services: NodeContext, content: Content) -> TaskRecor
             and stored is not None
             and stored.published
             and stored.signed.manifest.cluster_id == services.cluster.cluster_id
-            and not stored.is_expired(services.records.clock.confirmed())
+            and not stored.is_expired(services.records.clock.confirmed_time())
         ):
             # The schedulers may have lost the record of an existing task.
             may_be_lost = False

@@ -403,7 +403,7 @@ async def _open_task_reader(
     reader = TaskReader(
         services, signed, download, tracker, checks_digest=checks_digest, started_at=started_at
     )
-    services.store.touch(signed.task_id, services.records.clock.confirmed())
+    services.store.touch(signed.task_id, services.records.clock.confirmed_time())
     try:
         await reader.open(path)
         with services.store.using(signed.task_id):

@@ -143,7 +143,7 @@ async def _evict_some(
     store, run = services.store, services.env.workers.run
     measure_shortfall = partial(store.disk_shortfall_bytes, need_bytes)
     shortfall_bytes = await run(measure_shortfall)
-    now = services.records.clock.confirmed()
+    now = services.records.clock.confirmed_time()
     for proposal in store.evictable(now, need_bytes, is_disk_low=shortfall_bytes > 0):
         is_over_quota = store.excess_bytes(need_bytes) > (freed_bytes if dry_run else 0)
         if proposal.reason == "share" and not (is_wanted and is_over_quota):
@@ -190,14 +190,14 @@ async def find_expired(services: NodeContext) -> set[bytes]:
     The stored expiry time alone proves nothing, because this node may have missed a renewal.
     """
     store, clock = services.store, services.records.clock
-    now = clock.confirmed()
+    now = clock.confirmed_time()
     candidates = {one.task_id: one for one in store.tasks() if one.is_expired(now)}
     expired: set[bytes] = set()
     for task_id, record in (await services.records.read_many(list(candidates))).items():
         stored = candidates[task_id]
         if record and record.manifest and record.manifest.hash == stored.manifest_name:
             await take_renewal(services, stored, record)
-        elif stored.is_expired(clock.confirmed()):
+        elif stored.is_expired(clock.confirmed_time()):
             expired.add(stored.manifest_name)
     return expired
 
@@ -238,7 +238,11 @@ async def _justify_eviction(
         if not await drop_if_over(services, proposal.task_id):
             return None
         await drop_earlier(services, proposal.task_id)
-        return "expired" if stored.is_expired(services.records.clock.confirmed()) else "superseded"
+        return (
+            "expired"
+            if stored.is_expired(services.records.clock.confirmed_time())
+            else "superseded"
+        )
     except GossipcacheError:
         return None
 
@@ -274,7 +278,7 @@ async def drop_if_over(services: NodeContext, task_id: TaskId) -> bool:
     if record is None:
         # The record of an expired task reads as none. `gc` removes the copy. If the schedulers have
         # lost the record, this copy may be the last one.
-        return stored.is_expired(services.records.clock.confirmed())
+        return stored.is_expired(services.records.clock.confirmed_time())
     if record.generation < stored.generation:
         return False
     if record.tombstone is not None:
@@ -389,7 +393,7 @@ async def drop_needless(services: NodeContext, need_bytes: int = 0) -> None:
     for task_id, stored in earlier.items():
         newest = store.find(task_id)
         is_useless = newest is not None and newest.complete
-        is_over = is_full or stored.is_expired(services.records.clock.confirmed())
+        is_over = is_full or stored.is_expired(services.records.clock.confirmed_time())
         if is_useless or (is_over and task_id not in services.followed_tasks):
             with log_errors(services.metrics, "removing superseded content"):
                 await drop_earlier(services, task_id)

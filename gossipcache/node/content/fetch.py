@@ -99,7 +99,7 @@ async def is_over(services: NodeContext, stored: StoredTask) -> bool:
     try:
         return await drop_if_over(services, stored.task_id)
     except (Conflict, TimedOut):
-        return stored.is_expired(services.records.clock.confirmed())
+        return stored.is_expired(services.records.clock.confirmed_time())
 
 
 def is_surely_valid(services: NodeContext, stored: StoredTask) -> bool:

@@ -339,5 +339,5 @@ def _is_to_give(services: NodeContext, stored: StoredTask) -> bool:
         and stored.published
         and not stored.suspect
         and stored.size <= MAX_INLINE_CONTENT_BYTES
-        and not stored.is_expired(services.records.clock.confirmed())
+        and not stored.is_expired(services.records.clock.confirmed_time())
     )

@@ -195,7 +195,7 @@ async def keep_in_order(services: NodeContext) -> None:
         await services.env.workers.run(services.store.tidy)
         if trio.current_time() >= compacted_at + COMPACTION_INTERVAL_S:
             compacted_at = trio.current_time()
-            before = services.records.clock.confirmed() - PROOF_KEPT_S
+            before = services.records.clock.confirmed_time() - PROOF_KEPT_S
             await services.env.workers.run(partial(services.store.compact_tombstones, before))
 
 

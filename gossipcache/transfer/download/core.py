@@ -841,7 +841,7 @@ class DownloadCore:
         return effects
 
     def _idle_parents(self) -> Iterator[ParentState]:
-        if self._picker.untried or not self._is_store_ready:
+        if self._picker.untried_pieces or not self._is_store_ready:
             return
         for parent in self._parents.values():
             if self._can_request_from(parent) and len(parent.requests) < len(parent.slots):

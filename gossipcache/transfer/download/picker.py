@@ -97,7 +97,7 @@ class PiecePicker:
         )
 
     @property
-    def untried(self) -> int:
+    def untried_pieces(self) -> int:
         """Missing pieces with no request in flight."""
         return self.unrequested & ~self._hedgeable
 
@@ -124,9 +124,11 @@ class PiecePicker:
         """
         candidates = self.unrequested & self._parent_pieces.get(parent, 0) & ~exclude
         if parent in self._super_seeds:
-            candidates &= ~self._held_by_others(self._super_seeds)
+            candidates &= ~self._get_other_parents_pieces(self._super_seeds)
         elif parent in self._cross_zone_parents:
-            candidates &= self._stripe_pieces & ~self._held_by_others(self._cross_zone_parents)
+            candidates &= self._stripe_pieces & ~self._get_other_parents_pieces(
+                self._cross_zone_parents
+            )
         return self._pick_from(parent, candidates)
 
     def pick_unoffered(self, parent: NodeId, exclude: int = 0) -> int | None:
@@ -148,7 +150,7 @@ class PiecePicker:
             in_zone = (
                 self.all_pieces
                 if has_local_seed
-                else self._held_by_others(self._cross_zone_parents)
+                else self._get_other_parents_pieces(self._cross_zone_parents)
             )
             candidates &= self._stripe_pieces | ~in_zone
         return _lowest_set_bit(candidates) if candidates else None
@@ -199,7 +201,7 @@ class PiecePicker:
             return None
         return self.mark_requested(parent, self._choose_rarest(candidates))
 
-    def _held_by_others(self, parents: Collection[NodeId]) -> int:
+    def _get_other_parents_pieces(self, parents: Collection[NodeId]) -> int:
         """Return the pieces held by any parent that is not in `parents`."""
         pieces = 0
         for parent, held in self._parent_pieces.items():

@@ -64,7 +64,7 @@ class ScannedEntry:
 
     entry: TreeEntry
     path: PurePath
-    stamp: FileStat
+    file_stat: FileStat
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class ScannedTree:
     def packed_mtimes(self) -> bytes:
         """The modification times of the files, encoded by `pack_mtimes`."""
         return pack_mtimes(
-            [self.entries[entry.path].stamp.mtime_ns for entry in self.draft_listing.files()]
+            [self.entries[entry.path].file_stat.mtime_ns for entry in self.draft_listing.files()]
         )
 
 
@@ -253,7 +253,7 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
     """List the directory at `path` recursively. Raises `UsageError` or `SourceChanged`."""
     tree = ScannedTree()
     root = resolve_symlink(disk, path)
-    pending = [(root, b"", frozenset((_identity(disk.stat(root)),)))]
+    pending = [(root, b"", frozenset((_get_file_id(disk.stat(root)),)))]
     while pending:
         directory, prefix, ancestors = pending.pop()
         names, is_empty = disk.list_dir(directory), True
@@ -267,46 +267,52 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
             continue
         for name in names:
             entry_path, relative = directory / name, prefix + encode_path(name)
-            stamp = disk.stat(entry_path)
-            if stamp is not None and stamp.kind == "link" and follow_links:
-                entry_path, stamp = resolve_and_stat(disk, entry_path)
-                if stamp is None:
+            file_stat = disk.stat(entry_path)
+            if file_stat is not None and file_stat.kind == "link" and follow_links:
+                entry_path, file_stat = resolve_and_stat(disk, entry_path)
+                if file_stat is None:
                     raise UsageError(
                         f"cannot follow symlink {directory / name}: its target does not exist",
                         "remove the symlink",
                     )
-            if stamp is None:
+            if file_stat is None:
                 raise source_changed_error(entry_path)
-            if stamp.kind == "other" or (stamp.kind == "directory" and is_staging_dir_name(name)):
+            if file_stat.kind == "other" or (
+                file_stat.kind == "directory" and is_staging_dir_name(name)
+            ):
                 tree.skipped.append(str(directory / name))
                 continue
             is_empty = False
-            if stamp.kind == "directory":
-                if _identity(stamp) in ancestors:
+            if file_stat.kind == "directory":
+                if _get_file_id(file_stat) in ancestors:
                     raise UsageError(
                         f"cannot follow symlink {directory / name}: it points to an ancestor",
                         "remove the symlink, or omit --follow-links",
                     )
-                pending.append((entry_path, relative + b"/", ancestors | {_identity(stamp)}))
+                pending.append((entry_path, relative + b"/", ancestors | {_get_file_id(file_stat)}))
             else:
                 tree.entries[relative] = ScannedEntry(
-                    _build_entry(disk, entry_path, relative, stamp), entry_path, stamp
+                    _build_entry(disk, entry_path, relative, file_stat), entry_path, file_stat
                 )
         if is_empty and prefix:
-            stamp = disk.stat(directory)
-            if stamp is None:
+            file_stat = disk.stat(directory)
+            if file_stat is None:
                 raise source_changed_error(directory)
-            tree.entries[prefix[:-1]] = ScannedEntry(DirectoryEntry(prefix[:-1]), directory, stamp)
+            tree.entries[prefix[:-1]] = ScannedEntry(
+                DirectoryEntry(prefix[:-1]), directory, file_stat
+            )
     return tree
 
 
-def _identity(stamp: FileStat | None) -> tuple[int, int]:
-    return (0, 0) if stamp is None else stamp.file_id
+def _get_file_id(file_stat: FileStat | None) -> tuple[int, int]:
+    return (0, 0) if file_stat is None else file_stat.file_id
 
 
-def _build_entry(disk: Disk, path: PurePath, relative: bytes, stamp: FileStat) -> TreeEntry:
-    if stamp.kind == "file":
-        return FileEntry(relative, stamp.size, bool(stamp.mode & 0o100), _PLACEHOLDER_DIGEST)
+def _build_entry(disk: Disk, path: PurePath, relative: bytes, file_stat: FileStat) -> TreeEntry:
+    if file_stat.kind == "file":
+        return FileEntry(
+            relative, file_stat.size, bool(file_stat.mode & 0o100), _PLACEHOLDER_DIGEST
+        )
     link = SymlinkEntry(relative, encode_path(disk.read_symlink(path)))
     try:
         validate_symlink(link)
@@ -328,14 +334,14 @@ def read_tree_files(
     buffer = memoryview(bytearray(CHUNK_BYTES))
     for entry in tree.draft_listing.files():
         scanned, done = tree.entries[entry.path], 0
-        with closing(open_source(disk, scanned.path, scanned.stamp)) as file:
+        with closing(open_source(disk, scanned.path, scanned.file_stat)) as file:
             while done < entry.size:
                 chunk_view = buffer[: min(len(buffer), entry.size - done)]
                 if file.read_into(done, chunk_view) != len(chunk_view):
                     raise source_changed_error(scanned.path)
                 done += len(chunk_view)
                 yield chunk_view
-        if disk.stat(scanned.path) != scanned.stamp:
+        if disk.stat(scanned.path) != scanned.file_stat:
             raise source_changed_error(scanned.path)
     rescanned = scan_tree(disk, path, follow_links=follow_links).entries
     for relative in sorted(tree.entries.keys() | rescanned.keys()):

@@ -76,7 +76,7 @@ def check_unmodified(file: DiskFile, verified_mtime_ns: int | None) -> None:
         )
 
 
-def place(
+def materialize_content(
     disk: Disk,
     content: ContentFile,
     target: PurePath,
@@ -195,7 +195,7 @@ def _materialize_tree(
     mtimes_ns = content.mtimes_ns(options, sum(1 for _ in listing.files()))
     output, root = reserve_tree(disk, listing, target, options, token=token)
 
-    def parts_of(path: bytes) -> PathParts:
+    def split_output_path(path: bytes) -> PathParts:
         return (*root, *decode_path(path).split("/"))
 
     with closing(output):
@@ -203,10 +203,10 @@ def _materialize_tree(
         start = content.listing_size
         for entry in entries:
             if isinstance(entry, DirectoryEntry):
-                output.mkdir(parts_of(entry.path))
+                output.mkdir(split_output_path(entry.path))
             elif isinstance(entry, FileEntry):
                 attributes = FileAttributes(entry.executable, next(mtimes_ns))
-                with closing(output.create(parts_of(entry.path), attributes)) as file:
+                with closing(output.create(split_output_path(entry.path), attributes)) as file:
                     file.truncate(entry.size)
                     # Consuming a temporary source avoids needing twice the disk space.
                     copy_range(
@@ -216,7 +216,7 @@ def _materialize_tree(
         # Create symlinks last, so that we never write through one.
         for entry in entries:
             if isinstance(entry, SymlinkEntry):
-                output.symlink(decode_path(entry.target), parts_of(entry.path))
+                output.symlink(decode_path(entry.target), split_output_path(entry.path))
         check_unmodified(content.file, content.verified_mtime_ns)
         output.apply_metadata()
         output.commit()

@@ -49,7 +49,7 @@ class UploadSlots(Generic[T]):
         self._running_by_child: Counter[NodeId] = Counter()
 
     @property
-    def running(self) -> int:
+    def running_count(self) -> int:
         """The number of uploads that hold a slot."""
         return len(self._running)
 

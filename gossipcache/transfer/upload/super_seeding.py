@@ -55,7 +55,7 @@ class _ChildOffers:
     """Consecutive polls at which the child had unused offers but no pending request."""
 
     @property
-    def known(self) -> int:
+    def known_pieces(self) -> int:
         return self.offered | self.elsewhere
 
     @property
@@ -128,7 +128,7 @@ class SuperSeeder:
 
     def has_offered_all(self, child: NodeId) -> bool:
         """Return whether there is nothing left to offer to `child`."""
-        return child not in self._children or self._children[child].known == self._all_pieces
+        return child not in self._children or self._children[child].known_pieces == self._all_pieces
 
     def record_request(self, child: NodeId, index: int) -> bool:
         """Record a request for piece `index`. Return whether `child` needs a new offer."""
@@ -202,13 +202,13 @@ class SuperSeeder:
         Prefer pieces that were never offered, then those never requested, then those held up by a
         slow child. A sole child may be offered any piece.
         """
-        if not self._unoffered & ~state.known:
-            self._unoffered |= self._unsent & ~state.known
-        candidates = self._unoffered & ~state.known
+        if not self._unoffered & ~state.known_pieces:
+            self._unoffered |= self._unsent & ~state.known_pieces
+        candidates = self._unoffered & ~state.known_pieces
         if candidates or self.has_sole_child:
-            return candidates or self._all_pieces & ~state.known
+            return candidates or self._all_pieces & ~state.known_pieces
         self._unoffered |= self._reclaim_delayed_pieces()
-        return self._unoffered & ~state.known
+        return self._unoffered & ~state.known_pieces
 
     def _reclaim_delayed_pieces(self) -> int:
         """Return the pieces in transit to slow children, which cannot pass them on soon.

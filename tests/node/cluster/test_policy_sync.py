@@ -154,7 +154,7 @@ async def test_key_rotation_readmits_only_known_members(
         with pytest.raises(NotPermitted):
             nodes[0].trust.authorize(goes)
         with pytest.raises(NotPermitted):
-            await nodes[1]._links.request(
+            await nodes[1]._rpc.request(
                 node_id(0), CertificateRenewalRequest(), EnrollmentResponse, 1.0
             )
         other = rotate_signing_key(b"other root".ljust(32, b"."), bytes(32), keys)
@@ -167,7 +167,7 @@ async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role
         _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER_INVITE)
         nodes[0].trust.verify_claims(node_id(1), admission)
         with pytest.raises(NotPermitted):
-            await nodes[1]._links.request(node_id(0), SigningKeyRequest(), SigningKeyResponse, 1.0)
+            await nodes[1]._rpc.request(node_id(0), SigningKeyRequest(), SigningKeyResponse, 1.0)
 
 
 def make_rotation(node: PolicyService, name: bytes = b"new key") -> SigningKeyRotation:
@@ -281,7 +281,7 @@ async def test_compromised_scheduler_cannot_block_certificate_renewal(
             await trio.sleep(60.0 * is_silent)
             return void
 
-        cast(Any, thief._links).handlers[CertificateRenewalRequest] = answer
+        cast(Any, thief._rpc).handlers[CertificateRenewalRequest] = answer
         await trio.sleep(5.0)
         await nodes[0].rotate_signing_key(make_rotation(nodes[0]), revoked_nodes=())
         assert nodes[0].trust.has_current_admission(node_id(2))

@@ -26,7 +26,7 @@ from gossipcache.transfer.files.listing import (
     build_listing,
     read_listing,
 )
-from gossipcache.transfer.files.materialize import ContentFile, place
+from gossipcache.transfer.files.materialize import ContentFile, materialize_content
 from gossipcache.transfer.files.tar import ContentRange, VirtualTar
 from gossipcache.transfer.store.scrub import check_whole
 from tests.fakes.manifests import (
@@ -113,7 +113,7 @@ def test_export_frees_temporary_content_as_it_copies(
         content = ContentFile(
             temporary, ingested.size, ingested.listing_size, is_tree=True, is_temporary=True
         )
-        place(os_harness.disk, content, target, OutputOptions(), token="t")
+        materialize_content(os_harness.disk, content, target, OutputOptions(), token="t")
     assert snapshot_tree(target) == snapshot_tree(path)
     assert os.stat(data).st_blocks * 512 < 2**18
 

@@ -19,7 +19,7 @@ from gossipcache.errors import IntegrityError
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.materialize import ContentFile, place
+from gossipcache.transfer.files.materialize import ContentFile, materialize_content
 from gossipcache.transfer.store.index import COMING, coming_id
 from sim.storage.disk import DiskCrashed, SimDisk
 from sim.storage.inodes import Defect
@@ -83,7 +83,10 @@ def link(harness: StoreHarness, task_id: TaskId, name: str) -> None:
     token = f"{next(TOKENS)}"  # A crash may have left an output.
     with closing(harness.open_for_link(task_id)) as file:
         content = ContentFile(file, file.size())
-        assert place(harness.disk, content, HOME / name, options, token=token, link=True) == "link"
+        assert (
+            materialize_content(harness.disk, content, HOME / name, options, token=token, link=True)
+            == "link"
+        )
 
 
 def do_remove(harness: StoreHarness) -> None:

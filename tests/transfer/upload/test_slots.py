@@ -23,7 +23,7 @@ def test_waiting_upload_starts_when_slot_is_released() -> None:
     for upload, child in (("a1", A), ("b1", B), ("c1", C)):
         slots.request(child, upload)
     assert slots.grant(0.0) == ["a1", "b1"]
-    assert (slots.running, slots.waiting) == (2, 1)
+    assert (slots.running_count, slots.waiting) == (2, 1)
     slots.release(A, "a1")
     assert slots.grant(0.0) == ["c1"]
 
@@ -82,7 +82,7 @@ def test_cancelled_request_leaves_queue() -> None:
     slots.request(B, "b1")
     slots.release(B, "b1")
     slots.release(A, "a1")
-    assert (slots.grant(0.0), slots.running, slots.waiting) == ([], 0, 0)
+    assert (slots.grant(0.0), slots.running_count, slots.waiting) == ([], 0, 0)
 
 
 def test_lowering_capacity_keeps_running_uploads_and_starts_none() -> None:
@@ -92,7 +92,7 @@ def test_lowering_capacity_keeps_running_uploads_and_starts_none() -> None:
     slots.grant(0.0)
     slots.capacity = 1
     slots.release(A, "a1")
-    assert (slots.grant(0.0), slots.running) == ([], 1)
+    assert (slots.grant(0.0), slots.running_count) == ([], 1)
     slots.capacity = 3
     assert slots.grant(0.0) == ["a3"]
 
