@@ -123,7 +123,7 @@ async def test_what_a_silent_node_may_need_stays_and_holds_up_no_upload(
 
     class Silent:
         @asynccontextmanager
-        async def reader(self, _task: TaskQuery) -> AsyncIterator[None]:
+        async def open_reader(self, _task: TaskQuery) -> AsyncIterator[None]:
             await trio.sleep(3600)
             yield
 
@@ -150,7 +150,7 @@ async def test_the_names_of_many_contents_are_read_together() -> None:
         async def read_many(self, ids: list[TaskId]) -> dict[TaskId, TaskRecord]:
             return {one.task_id: TaskRecord(one, None, 1, ()) for one in names}
 
-        async def provide_small(
+        async def export_inline(
             self, asked: list[tuple[int, FetchRequest]]
         ) -> dict[int, tuple[bytes, None]]:
             reads.append(len(asked))
@@ -176,7 +176,7 @@ class Records:
 
     confirmed = now
 
-    def publishing(self, _task_id: TaskId) -> trio.Lock:
+    def publish_lock(self, _task_id: TaskId) -> trio.Lock:
         return trio.Lock()
 
     async def read_many(self, ids: list[TaskId]) -> dict[TaskId, TaskRecord | None]:

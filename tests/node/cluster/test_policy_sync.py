@@ -183,7 +183,7 @@ async def test_rejected_key_rotation_changes_nothing(
         known = one.trust.version
         with pytest.raises(NotPermitted, match="cannot revoke this node"):
             await one.rotate_signing_key(make_rotation(one), revoked_nodes=[node_id(0)])
-        with pytest.raises(UsageError, match="revocations"):
+        with pytest.raises(UsageError, match="revocation list is full"):
             await one.rotate_signing_key(
                 make_rotation(one), [NodeId(b"%016d" % each) for each in range(1025)]
             )
