@@ -100,7 +100,7 @@ async def test_a_name_that_moves_just_when_it_is_read_is_read_again() -> None:
     class Moving:
         services = SimpleNamespace(
             records=SimpleNamespace(
-                last_read=lambda _task_id: TaskRecord(
+                get_cached=lambda _task_id: TaskRecord(
                     make_signed_manifest("cache/name"), None, 1, ()
                 )
             )
