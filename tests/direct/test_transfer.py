@@ -707,7 +707,9 @@ def test_send_keeps_waiting_when_reader_of_pipe_pauses(
     assert sender.messages == []
 
 
-@pytest.mark.parametrize(("owner", "step"), [(SendSource, "check_unchanged"), (receiving, "place")])
+@pytest.mark.parametrize(
+    ("owner", "step"), [(SendSource, "check_unchanged"), (receiving, "materialize_content")]
+)
 def test_transfer_keeps_connection_when_step_outlasts_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, idle_timeout_s: float, owner: Any, step: str
 ) -> None:

@@ -71,14 +71,14 @@ class PushPull:
     def __init__(
         self,
         trust: TrustStore,
-        links: RpcTransport,
+        rpc: RpcTransport,
         metrics: Metrics,
         on_policy_number: Callable[[NodeId, int], Awaitable[None]] | None,
         apply_effects: Callable[[Iterable[SwimEffect]], None],
         network: Network,
     ) -> None:
         self._trust = trust
-        self._links = links
+        self._rpc = rpc
         self._metrics = metrics
         self._on_policy_number = on_policy_number
         self._apply_effects = apply_effects
@@ -99,9 +99,9 @@ class PushPull:
         """Set after the first successful push/pull, or immediately if there is nobody to join."""
         self.join_attempted = trio.Event()
         """Set once this node has joined, or the initial attempts have all failed."""
-        links.register_handler(SyncOpenRequest, self._handle_open)
-        links.register_handler(SyncRangeRequest, self._handle_range)
-        links.register_handler(SyncPush, self._handle_push)
+        rpc.register_handler(SyncOpenRequest, self._handle_open)
+        rpc.register_handler(SyncRangeRequest, self._handle_range)
+        rpc.register_handler(SyncPush, self._handle_push)
 
     def start(
         self,
@@ -167,14 +167,14 @@ class PushPull:
         try:
             request = self._build_open_request(core)
             if isinstance(target, Address):
-                peer, opened = await self._links.request_address(
+                peer, opened = await self._rpc.request_address(
                     target, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
                 )
                 node = peer.node_id
                 core.record_seed_node(target, node)
             else:
                 node = target
-                opened = await self._links.request(
+                opened = await self._rpc.request(
                     node, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
                 )
             if node != core.me.node_id:
@@ -212,12 +212,12 @@ class PushPull:
         with trio.move_on_after(SYNC_TOTAL_TIMEOUT_S):
             while start is not None:
                 request = push_pull_codec.build_range_request(core.state, start)
-                response = await self._links.request(
+                response = await self._rpc.request(
                     node, request, SyncRangeResponse, SYNC_REQUEST_TIMEOUT_S
                 )
                 merge(response.records, response.accusations)
                 for push in push_pull_codec.iter_pushes(core.state, response.wanted):
-                    await self._links.notify(node, push)
+                    await self._rpc.notify(node, push)
                 if response.until and response.until <= start:
                     raise ProtocolError("push/pull range cursor did not advance")
                 start = response.until or None
@@ -364,7 +364,7 @@ class PushPull:
             claimed = parse_unverified_address(record)
             if claimed == member.address:
                 return
-            other, opened = await self._links.request_address(
+            other, opened = await self._rpc.request_address(
                 member.address,
                 self._build_open_request(core, record),
                 SyncOpenResponse,

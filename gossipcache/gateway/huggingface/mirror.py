@@ -116,9 +116,8 @@ class HubMirror:
         cid = repository.cid if self._is_scheduler else self._build_private_cid(repository)
         fetch = partial(self._fetch_revision, origin, repository, revision)
         value = await self._single_flight.run_once(cid, fetch, tag=revision)
-        return await self._find_trusted_revision(
-            repository, revision
-        ) or await self._record_revision(repository, revision, Revision(value))
+        known = await self._find_trusted_revision(repository, revision)
+        return known or await self._record_revision(repository, revision, Revision(value))
 
     async def find_stored(self, repository: Repository, revision: str) -> Revision | None:
         """Return a revision as the cluster stores it, or None if the origin takes precedence."""

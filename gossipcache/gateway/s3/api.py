@@ -458,8 +458,8 @@ class S3Frontend(Frontend):
         await self._verify_stored(parts, checksums)
         await self.refs.put(cid, value, instead_of=await self.check_preconditions(headers, cid))
         fields = _xml_text("Bucket", bucket), _xml_text("Key", key), _xml_text("ETag", value.etag)
-        document = _xml_document("CompleteMultipartUploadResult", _xml_text("Location", request.target),
-                             *fields)  # fmt: skip
+        location = _xml_text("Location", request.target)
+        document = _xml_document("CompleteMultipartUploadResult", location, *fields)
         await exchange.respond(200, document, [XML])
 
     # Bodies

@@ -454,7 +454,7 @@ class DownloadCore:
             return []
         effects: list[Effect] = []
         wanted = [node for node in self._assigned if self._may_open(node, now)]
-        former = [one for one in self._parents.values() if one.node not in self._assigned]
+        former = [other for other in self._parents.values() if other.node not in self._assigned]
         surplus = len(self._parents) + len(wanted) - self._max_parents
         for parent in former[: max(0, surplus)]:
             effects += self._drop_parent(parent)
@@ -792,7 +792,7 @@ class DownloadCore:
     def _request_unoffered_pieces(self, now: float) -> list[Effect]:
         """Request unoffered pieces from super-seeding parents if no parent is delivering."""
         picker, effects = self._picker, list[Effect]()
-        seeds = [one for one in self._parents.values() if picker.is_super_seeding(one.node)]
+        seeds = [other for other in self._parents.values() if picker.is_super_seeding(other.node)]
         self._update_idle_state(seeds, now)
         if not self._may_request_unoffered:
             return effects

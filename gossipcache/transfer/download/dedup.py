@@ -54,9 +54,9 @@ class LocalDedup:
         """Matches by piece index. These may overlap `_extents`."""
         self._buffer = memoryview(b"")
         others = [
-            one
-            for one in store.tasks(unpublished=True)
-            if one.complete and one.task_id != signed.task_id
+            stored
+            for stored in store.tasks(unpublished=True)
+            if stored.complete and stored.task_id != signed.task_id
         ]
         self._other_tasks = sorted(others, key=attrgetter("last_use"), reverse=True)
         manifest = signed.manifest
@@ -82,7 +82,9 @@ class LocalDedup:
         manifest, task_id = self._signed.manifest, self._signed.task_id
         cid = manifest.cid.encode()
         versions = (
-            one for one in self._other_tasks if one.earlier_of == task_id or cid in one.payload
+            stored
+            for stored in self._other_tasks
+            if stored.earlier_of == task_id or cid in stored.payload
         )
         for task in islice(versions, MAX_COMPARED_VERSIONS):
             with suppress(GossipcacheError):
