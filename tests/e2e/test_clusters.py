@@ -330,7 +330,7 @@ def test_failed_join_reports_cause(tmp_path: Path) -> None:
         assert "closed to new nodes" in run(three, "join", other, exit_code=10)
         run(one, "cluster", "settings", "set", "admission=open")
         network.drop(one, three)
-        assert "no scheduler" in run(three, "join", other, exit_code=4)
+        assert "cannot reach a scheduler" in run(three, "join", other, exit_code=4)
         network.heal()
         assert run(three, "join", other)["members"] == 3
         # Revoking the invite did not remove the node that used it, but --with-nodes does.

@@ -205,7 +205,7 @@ def test_status_reports_which_node_was_selected(shared: SharedMachine) -> None:
     assert chosen(ALICE) == "machine"
     started = shared.gossipcache(CAROL, "ls").stderr
     assert "a node for this user only" in started
-    assert "is for other users" in started
+    assert "reserved for other users" in started
     assert chosen(CAROL) == "user"
 
 
@@ -223,7 +223,7 @@ def test_user_outside_group_is_told_how_to_get_access(
     for name in ("passwd", "group"):
         shared.machine.run("mount", "--bind", tmp_path / name, f"/etc/{name}")
     for warning in warnings(""):
-        assert "ask its administrator to run `usermod -aG cache carol`" in warning
+        assert "usermod -aG cache carol" in warning
     for warning in warnings("carol"):
         assert "log in again to activate your membership of the group cache" in warning
 
