@@ -331,13 +331,13 @@ fake_parents = st.builds(
     FakeParent,
     piece_s=st.floats(0.01, 3.0),
     pieces=st.one_of(st.just(-1), st.integers(0, 2**24 - 1)),
-    lies=st.booleans(),
+    sends_corrupt_pieces=st.booleans(),
     dies_at=st.one_of(st.just(float("inf")), st.floats(0.0, 20.0)),
     freezes_at=st.one_of(st.just(float("inf")), st.floats(0.0, 20.0)),
     trickles=st.booleans(),
     busy_until=st.floats(0.0, 5.0),
     queue_s=st.sampled_from((0.0, 0.0, 3.0, 40.0)),
-    queues_for_ever=st.booleans(),
+    queues_forever=st.booleans(),
     withholds=st.frozensets(st.integers(0, 23), max_size=4),
 )
 
