@@ -180,7 +180,7 @@ def _enroll_with(
             raise ProtocolError("the node is not part of a cluster") from error
     if not full_hash.startswith(invite.root_hash):
         raise ClusterMismatch(
-            f"the node at {address} is not in the cluster that issued the invite token",
+            f"the node at {address} belongs to another cluster",
             _NEW_INVITE_HINT,
         )
     with _connect_tls(address, root) as stream:

@@ -92,6 +92,6 @@ def test_enrollment_raises_cluster_mismatch_when_only_other_cluster_responds(
     home.prepare()
     with (
         unrelated_server(tmp_path, OTHER_CLUSTER_ROOT) as address,
-        pytest.raises(ClusterMismatch, match="than the invite token"),
+        pytest.raises(ClusterMismatch, match=f"{address} belongs to another cluster"),
     ):
         request_admission(home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address,)))
