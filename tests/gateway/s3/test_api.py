@@ -195,7 +195,7 @@ def test_invalid_chunks_are_rejected() -> None:
         AwsChunkedDecoder(signatures).decode(body.replace(b"aaa\r", b"aab\r"))
     cut = AwsChunkedDecoder(None)
     cut.decode(body[:66_000])
-    with pytest.raises(IntegrityError, match="missing"):
+    with pytest.raises(IntegrityError, match="truncated"):
         cut.finish()
     for wrong in (b"-5\r\n", b"0x5\r\n", b"five\r\n", b"5" * 2000):
         with pytest.raises(UsageError, match="length"):
