@@ -49,7 +49,7 @@ MAX_CACHED_ADMISSIONS = 50_000
 """Exceeds any realistic member count. An evicted admission is verified again when next seen."""
 REJOIN_HINT = "run 'gossipcache cluster invite' on a scheduler, then 'gossipcache join TOKEN' here"
 CLUSTER_ID_BYTES = 8
-FOUNDER_INVITE = bytes(INVITE_ID_BYTES)
+FOUNDER_INVITE_ID = bytes(INVITE_ID_BYTES)
 """The invite ID of the node that created the cluster."""
 _NOT_VALID_BEFORE = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _NOT_VALID_AFTER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
@@ -333,7 +333,7 @@ def issue_own_credentials(
     signing_seed: bytes,
 ) -> Credentials:
     """Issue credentials with all roles for a scheduler that admits itself."""
-    chain, admission = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE)
+    chain, admission = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE_ID)
     return Credentials(
         cluster_id=authority.cluster.cluster_id,
         root_key=authority.cluster.root_key,
@@ -392,7 +392,7 @@ def loopback_credentials(node: Identity) -> Credentials:
     authority = CertificateAuthority(
         LOOPBACK_CLUSTER, root_pem, signing_key, issue_signing_certificate(root, signing_key)
     )
-    chain, _ = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE)
+    chain, _ = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE_ID)
     return Credentials(LOOPBACK_CLUSTER.cluster_id, b"", root_pem, chain, b"", b"", b"", ())
 
 

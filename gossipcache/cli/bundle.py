@@ -24,7 +24,7 @@ from gossipcache.model.version import __version__
 
 MAX_LOG_BYTES = 2**20
 REQUEST_TIMEOUT_S = 5.0
-ENDPOINTS = ("status", "members", "ring", "cluster", "limits", "followed")
+BUNDLED_ENDPOINTS = ("status", "members", "ring", "cluster", "limits", "followed")
 """The control API endpoints under `/v1/` whose responses are included."""
 MIN_SECRET_LENGTH = 8
 
@@ -42,7 +42,7 @@ def write_bundle(home: Home, target: Path, checks: object) -> None:
         "machine.json": _collect_system_info(),
         "checks.json": checks,
         "settings.json": _collect_settings(home),
-        **{f"{name}.json": _query_endpoint(home, name) for name in ENDPOINTS},
+        **{f"{name}.json": _query_endpoint(home, name) for name in BUNDLED_ENDPOINTS},
     }
     texts = {name: json.dumps(part, indent=1) + "\n" for name, part in parts.items()}
     texts["node.log"] = _read_log_tail(home.log_path)

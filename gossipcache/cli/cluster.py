@@ -161,7 +161,7 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
     )
     write_private(recovery, root_seed.hex().encode() + b"\n")
     try:
-        ready = _start_in_cluster(options, credentials, [], listen)
+        ready = _restart_as_member(options, credentials, [], listen)
     except (GossipcacheError, OSError):
         if not home.cluster_path.exists():
             recovery.unlink()
@@ -424,7 +424,7 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
         ready = parse_ready_line(running.ready)
         result = ControlClient(home).call("GET", "/v1/members")
     else:
-        ready = _start_in_cluster(options, new_credentials, seeds, listen)
+        ready = _restart_as_member(options, new_credentials, seeds, listen)
         result = _wait_for_other_members(ControlClient(home))
     count = _count_alive_members(result)
     options.print_result(
@@ -487,7 +487,7 @@ def _wait_for_other_members(client: ControlClient) -> dict[str, Any]:
         time.sleep(0.05)
 
 
-def _start_in_cluster(
+def _restart_as_member(
     options: GlobalOptions, credentials: Credentials | None, seeds: list[str], listen: str | None
 ) -> dict[str, str]:
     """Restart the node as a cluster member, and return the fields of its ready line.

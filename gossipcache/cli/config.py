@@ -43,7 +43,7 @@ def show_command(options: GlobalOptions) -> None:
     settings = read_settings(home, {})
     if settings.warning:
         options.notify(settings.warning)
-    rows = [_to_row(setting) for setting in settings]
+    rows = [_setting_to_dict(setting) for setting in settings]
     columns = ("key", "value", "origin", "source")
     options.print_result(
         {"home": str(home.path), "config_file": str(home.config_path), "settings": rows},
@@ -66,7 +66,7 @@ def get_command(options: GlobalOptions, key: str) -> None:
     stderr.
     """
     setting = read_settings(options.home, {}).lookup(key)
-    options.print_result(_to_row(setting), lambda: [_format_value(setting.json_value)])
+    options.print_result(_setting_to_dict(setting), lambda: [_format_value(setting.json_value)])
     current = fetch_running_settings(options.home).get(key, setting.json_value)
     if current != setting.json_value:
         options.notify(f"note: the running node uses {_format_value(current) or 'none'}")
@@ -108,12 +108,12 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
     home = options.home
     home.prepare()
     home.check_host()
-    update_config(home, {key: value}, partial(_check_still_starts, home))
+    update_config(home, {key: value}, partial(_check_node_can_start, home))
     setting = read_settings(home, {}).lookup(key)
     warn_if_overridden(options, [key])
     needs_restart = not _apply_setting(home, setting)
     options.print_result(
-        _to_row(setting) | {"restart_needed": needs_restart},
+        _setting_to_dict(setting) | {"restart_needed": needs_restart},
         lambda: [f"{key} = {_format_value(setting.json_value) or 'none'} ({setting.origin})"],
     )
     client = ControlClient(home)
@@ -132,7 +132,7 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
         )
 
 
-def _check_still_starts(home: Home, old_text: str, new_text: str) -> None:
+def _check_node_can_start(home: Home, old_text: str, new_text: str) -> None:
     """Reject a change that would keep the node from starting, unless it cannot start already."""
 
     def check(text: str) -> None:
@@ -169,7 +169,7 @@ def warn_if_overridden(options: GlobalOptions, keys: Iterable[str]) -> None:
             options.warn(f"{effective.lookup(key).source} overrides {key} in {name}")
 
 
-def _to_row(setting: Setting) -> dict[str, Any]:
+def _setting_to_dict(setting: Setting) -> dict[str, Any]:
     return asdict(setting) | {"value": setting.json_value}
 
 

@@ -67,14 +67,14 @@ def send_command(
     If the connection drops, the receiver can run the same command again to resume.
     """
     try:
-        _send(options, path, listen=listen, code=code, follow_links=follow_links, ttl_s=ttl_s)
+        _run_sender(options, path, listen=listen, code=code, follow_links=follow_links, ttl_s=ttl_s)
     except KeyboardInterrupt:
         options.notify("cancelled")
         return Interrupted.exit_code
     return 0
 
 
-def _send(
+def _run_sender(
     options: GlobalOptions,
     path: str,
     *,

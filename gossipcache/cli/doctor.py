@@ -38,7 +38,7 @@ CHECK_TIMEOUT_S = 3.0
 INBOUND_CHECK_TIMEOUT_S = 15.0
 MAX_CLOCK_SKEW_S = 60.0
 """Well below the 5 minutes that the protocol allows."""
-MAX_LISTED_PASSES = 20
+MAX_LISTED_PASSING_CHECKS = 20
 """Above this many passing checks of one kind, the report shows only their count."""
 ROUND_TRIP_TIMEOUT_S = 15.0
 TEST_FILE_BYTES = 64 * 1024
@@ -100,7 +100,7 @@ def format_report(findings: Sequence[DoctorFinding]) -> Iterator[str]:
             yield f"FAIL {finding.check}: {finding.detail}"
             if finding.hint:
                 yield f"     hint: {finding.hint}"
-        elif passes_by_kind[kind] <= MAX_LISTED_PASSES:
+        elif passes_by_kind[kind] <= MAX_LISTED_PASSING_CHECKS:
             yield f"ok   {finding.check}: {finding.detail}"
         elif kind not in summarized_kinds:
             summarized_kinds.add(kind)
@@ -116,9 +116,9 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
     yield node
     if node.ok:
         yield _run_check("limits", lambda: _check_resource_limits(client))
-        yield from _report_errors("members", _check_members(client))
-        yield from _report_errors("reach", _check_inbound_connectivity(client))
-        yield from _report_errors("clocks", _check_clocks(client))
+        yield from _convert_errors_to_findings("members", _check_members(client))
+        yield from _convert_errors_to_findings("reach", _check_inbound_connectivity(client))
+        yield from _convert_errors_to_findings("clocks", _check_clocks(client))
         yield _run_check("round trip", lambda: _check_round_trip(client))
 
 
@@ -142,7 +142,9 @@ def _run_check(name: str, check: Callable[[], str]) -> DoctorFinding:
         return DoctorFinding(name, False, failure.message, failure.hint)
 
 
-def _report_errors(name: str, findings: Iterator[DoctorFinding]) -> Iterator[DoctorFinding]:
+def _convert_errors_to_findings(
+    name: str, findings: Iterator[DoctorFinding]
+) -> Iterator[DoctorFinding]:
     """Yield `findings`, converting an error into a final failed check."""
     try:
         yield from findings

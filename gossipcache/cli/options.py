@@ -132,22 +132,22 @@ pass_options = click.make_pass_decorator(GlobalOptions, ensure=True)
 def global_options(command: F) -> F:
     """Add the options of `GlobalOptions`, so that they also work after the command name."""
     for decorate in reversed((
-        click.option("--home", type=click.Path(), metavar="DIR", **_store_as("home_path"),
+        click.option("--home", type=click.Path(), metavar="DIR", **_global_option_kwargs("home_path"),
                      help="Directory for the node's configuration and cache."),
-        click.option("--format", type=click.Choice(OUTPUT_FORMATS), **_store_as("format"),
+        click.option("--format", type=click.Choice(OUTPUT_FORMATS), **_global_option_kwargs("format"),
                      hidden=True, help="Output format (default: human)."),
-        click.option("--json", "as_json", flag_value="json", **_store_as("format"),
+        click.option("--json", "as_json", flag_value="json", **_global_option_kwargs("format"),
                      help="Print the result as JSON."),
-        click.option("-q", "--quiet", is_flag=True, default=None, **_store_as("quiet"),
+        click.option("-q", "--quiet", is_flag=True, default=None, **_global_option_kwargs("quiet"),
                      help="Print only results and errors."),
-        click.option("--no-progress", is_flag=True, default=None, **_store_as("no_progress"),
+        click.option("--no-progress", is_flag=True, default=None, **_global_option_kwargs("no_progress"),
                      hidden=True, help="Hide progress bars."),
     )):  # fmt: skip
         command = decorate(command)
     return command
 
 
-def _store_as(attribute: str) -> dict[str, Any]:
+def _global_option_kwargs(attribute: str) -> dict[str, Any]:
     """Return the `click.option` arguments that store the value in `GlobalOptions`."""
 
     def store(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
@@ -216,9 +216,11 @@ def task_argument(
             *args: Any, cid: str | None, tag: str, positionals: tuple[str, ...], **kwargs: Any
         ) -> Any:
             if path_option:
-                cid, kwargs[path_option] = _fill_unset(positionals, cid, kwargs[path_option])
+                cid, kwargs[path_option] = _fill_from_positional_args(
+                    positionals, cid, kwargs[path_option]
+                )
             else:
-                (cid,) = _fill_unset(positionals, cid)
+                (cid,) = _fill_from_positional_args(positionals, cid)
             digest, publisher = kwargs.pop("digest", None), kwargs.pop("publisher", None)
             if optional and not (cid or tag or digest or publisher):
                 return command(*args, task=None, **kwargs)
@@ -248,7 +250,9 @@ def task_argument(
     return decorate
 
 
-def _fill_unset(positionals: tuple[str, ...], *values: str | None) -> list[str | None]:
+def _fill_from_positional_args(
+    positionals: tuple[str, ...], *values: str | None
+) -> list[str | None]:
     """Replace each None in `values` with the next positional argument, and reject any extras."""
     remaining = list(positionals)
     filled = [remaining.pop(0) if value is None and remaining else value for value in values]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
 # A quoted command, unless the text goes on to place it on another machine or to cite its output.
-_LOCAL_COMMAND = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
+_LOCAL_COMMAND_PATTERN = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
 
 
 def print_stderr(line: str) -> None:
@@ -46,7 +46,9 @@ def add_home_option(text: str, home: str | None) -> str:
     """
     if home is None:
         return text
-    return re.sub(_LOCAL_COMMAND, lambda match: f"{match[0]}--home {shlex.quote(home)} ", text)
+    return re.sub(
+        _LOCAL_COMMAND_PATTERN, lambda match: f"{match[0]}--home {shlex.quote(home)} ", text
+    )
 
 
 def _to_single_line(text: str) -> str:

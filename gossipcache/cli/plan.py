@@ -55,7 +55,7 @@ def plan_command(
         if node_rate < link:
             rate = format_size(node_rate)
             yield f"limited by CPU rather than bandwidth: {rate}/s (see --node-rate)"
-        rows = _format_rows(estimate, zones) | {
+        rows = _format_estimate(estimate, zones) | {
             "time from a single server": _format_duration(one_server_s)
         }
         yield from format_fields(list(rows.items()))
@@ -63,7 +63,7 @@ def plan_command(
     options.print_result(asdict(estimate) | {"one_server_s": one_server_s}, lines)
 
 
-def _format_rows(estimate: BroadcastEstimate, zones: int) -> dict[str, str]:
+def _format_estimate(estimate: BroadcastEstimate, zones: int) -> dict[str, str]:
     rows = {
         "time to reach half of the machines": _format_duration(estimate.half_s),
         "time to reach all machines": _format_duration(estimate.last_s),

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
 from gossipcache.client.http import (
-    CONTINUE,
+    STATUS_CONTINUE,
     ConnectionPool,
     HttpConnection,
     HttpResponse,
@@ -360,7 +360,7 @@ def _send_request(
         response = connection.send_request(
             method, target, None, headers, socket_timeout_s, expect_continue=True
         )
-    if response.status != CONTINUE:
+    if response.status != STATUS_CONTINUE:
         return response
     connection.send_chunked_body(body)  # Errors of the parts are raised unchanged.
     with _map_connection_errors():

@@ -31,7 +31,7 @@ T = TypeVar("T")
 MAX_CONCURRENT_CALLS = 40
 """Each call occupies a worker thread. Further calls wait."""
 
-_limiter: RunVar[CapacityLimiter] = RunVar("gossipcache")
+_thread_limiter: RunVar[CapacityLimiter] = RunVar("gossipcache")
 """One per event loop. We avoid the default limiter because an embedded node needs its threads."""
 
 
@@ -129,10 +129,10 @@ class AsyncCache:
         thread.
         """
         try:
-            limiter = _limiter.get()
+            limiter = _thread_limiter.get()
         except LookupError:
             limiter = CapacityLimiter(MAX_CONCURRENT_CALLS)
-            _limiter.set(limiter)
+            _thread_limiter.set(limiter)
         cache = self._cache._clone()
         try:
             return await to_thread.run_sync(work, cache, abandon_on_cancel=True, limiter=limiter)

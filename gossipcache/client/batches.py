@@ -54,7 +54,9 @@ def import_files(
             (request_fields(requests[index]) | attributes.pop(index) | {"bytes": len(data)}, data)
             for index, data in batch
         ]
-        with suppress(GossipcacheError):  # `_run_remaining` retries the entries individually.
+        with suppress(
+            GossipcacheError
+        ):  # `_run_unbatched_requests` retries the entries individually.
             for line, _ in client.run_batch("/v1/imports", entries):
                 index = batch[line["entry"]][0]
                 results[index] = _parse_import_result(requests[index].path, line)
@@ -63,7 +65,7 @@ def import_files(
         return msgspec.convert(client.import_path(request), ImportResult)
 
     _run_concurrently(client, run, _pack_batches(read_small_files()))
-    return _run_remaining(client, requests, results, import_one)
+    return _run_unbatched_requests(client, requests, results, import_one)
 
 
 def export_files(
@@ -112,10 +114,10 @@ def export_files(
         return msgspec.convert(export(client, request), ExportResult)
 
     _run_concurrently(client, run, _pack_batches((index, b"") for index in indexes))
-    return _run_remaining(client, requests, results, export_one)
+    return _run_unbatched_requests(client, requests, results, export_one)
 
 
-def _run_remaining(
+def _run_unbatched_requests(
     client: ControlClient,
     requests: Sequence[Q],
     results: dict[int, BatchResult[B]],

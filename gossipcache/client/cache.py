@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from typing import Self
 
 READ_BUFFER_BYTES = 128 * 1024
-READ_RETRIES = 20
+MAX_READ_RETRIES = 20
 GET_RETRY_DELAY_S = 0.05
 REPLACE_PROPAGATION_TIMEOUT_S = 5.0
 """How long a node may keep reporting the old digest after a task is replaced."""
@@ -188,7 +188,7 @@ class Cache:
             if_digest=if_digest,
         )
         result = self._ensure_node().import_path(request, _adapt_progress(progress))
-        return _convert(result, ImportResult)
+        return _convert_response(result, ImportResult)
 
     def import_bytes(
         self,
@@ -237,7 +237,7 @@ class Cache:
         response = self._ensure_node().upload(
             "/v1/tasks", query=query, parts=parts, on_progress=on_event
         )
-        return _convert(response, ImportResult)
+        return _convert_response(response, ImportResult)
 
     def import_files(self, files: Iterable[Importable]) -> Iterator[BatchResult[ImportResult]]:
         """Import many files in batches, which is much faster than `import_file` for small files.
@@ -358,7 +358,7 @@ class Cache:
             read_range(self._ensure_node(), buffer.write, cid, query, offset, stop)
             return buffer.getvalue()
 
-        for _ in range(READ_RETRIES):
+        for _ in range(MAX_READ_RETRIES):
             with suppress(Conflict):  # The task was replaced during the read.
                 return read_once()
         return read_once()
@@ -410,7 +410,7 @@ class Cache:
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         response = self._ensure_node().call("GET", task_path(cid, "files"), query=query)
-        return _convert(response["files"], tuple[DirectoryFile, ...])
+        return _convert_response(response["files"], tuple[DirectoryFile, ...])
 
     def export(
         self,
@@ -463,7 +463,7 @@ class Cache:
             times=times,
         )
         result = export(self._ensure_node(), request, _adapt_progress(progress))
-        return _convert(result, ExportResult)
+        return _convert_response(result, ExportResult)
 
     def export_files(
         self,
@@ -525,7 +525,7 @@ class Cache:
         query |= {"local": local, "timeout_s": timeout_s}
         limit_s = timeout_s or None
         response = self._ensure_node().call("GET", task_path(cid), query=query, timeout_s=limit_s)
-        return _convert(response, StatResult)
+        return _convert_response(response, StatResult)
 
     def watch(self, cid: str, tag: str = "") -> Iterator[TaskVersion]:
         """Yield the current version of an entry, then each new version as it is published.
@@ -553,12 +553,12 @@ class Cache:
         response = self._ensure_node().call(
             "GET", task_path(cid, "history"), query=query, timeout_s=timeout_s or None
         )
-        return _convert(response, HistoryResult)
+        return _convert_response(response, HistoryResult)
 
     def _wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
         # Only the first call may start a node. Later calls wait for it to come back.
         client = self._client if after else self._ensure_node()
-        return _convert(client.wait_for_version(task, after), TaskVersion)
+        return _convert_response(client.wait_for_version(task, after), TaskVersion)
 
     def push(
         self,
@@ -590,7 +590,9 @@ class Cache:
         names = (to,) if isinstance(to, str) else tuple(to)
         body |= {"to": names, "no_wait": not wait, "timeout_s": timeout_s}
         path, on_event = task_path(cid, "push"), _adapt_progress(progress)
-        return _convert(self._ensure_node().run(path, body=body, on_progress=on_event), PushResult)
+        return _convert_response(
+            self._ensure_node().run(path, body=body, on_progress=on_event), PushResult
+        )
 
     def follow(self, cid: str, tag: str = "") -> FollowedTask:
         """Keep the latest version of an entry cached on this node, until `unfollow` is called.
@@ -599,7 +601,7 @@ class Cache:
         retains the previous version until the new one has downloaded.
         """
         response = self._ensure_node().call("PUT", task_path(cid, "follow"), query={"tag": tag})
-        return _convert(response, FollowedTask)
+        return _convert_response(response, FollowedTask)
 
     def unfollow(self, cid: str, tag: str = "") -> None:
         """Stop following an entry.
@@ -612,7 +614,7 @@ class Cache:
     def followed(self) -> tuple[FollowedTask, ...]:
         """Return the entries that this node follows, and whether each is up to date."""
         response = self._ensure_node().call("GET", "/v1/followed")
-        return _convert(response["tasks"], tuple[FollowedTask, ...])
+        return _convert_response(response["tasks"], tuple[FollowedTask, ...])
 
     def delete(
         self,
@@ -650,7 +652,7 @@ class Cache:
             "DELETE", task_path(cid), query=query, timeout_s=limit_s
         )
         CheckoutCache(self._checkout_root).remove_task(TaskQuery(cid, tag))
-        return _convert(response, DeleteResult)
+        return _convert_response(response, DeleteResult)
 
     def pin(
         self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
@@ -681,7 +683,7 @@ class Cache:
             prefix: List only names that start with this string.
         """
         response = self._ensure_node().call("GET", "/v1/tasks", query={"prefix": prefix})
-        return _convert(response["tasks"], tuple[LocalTask, ...])
+        return _convert_response(response["tasks"], tuple[LocalTask, ...])
 
     def list_all(self, prefix: str = "") -> ClusterTasks:
         """List the entries of the whole cluster, sorted by name and tag.
@@ -696,11 +698,11 @@ class Cache:
         Raises:
             TimedOut: If no scheduler responds.
         """
-        return _convert(self._ensure_node().list_cluster(prefix), ClusterTasks)
+        return _convert_response(self._ensure_node().list_cluster(prefix), ClusterTasks)
 
     def members(self) -> tuple[MemberInfo, ...]:
         """List the members of the cluster."""
-        return _convert(
+        return _convert_response(
             self._ensure_node().call("GET", "/v1/members")["members"], tuple[MemberInfo, ...]
         )
 
@@ -739,7 +741,7 @@ class Cache:
         self._client.abort()
 
 
-def _convert(value: object, kind: type[R]) -> R:
+def _convert_response(value: object, kind: type[R]) -> R:
     return msgspec.convert(value, kind)
 
 

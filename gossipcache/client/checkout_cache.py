@@ -34,7 +34,7 @@ from gossipcache.model.results import StoreLookup
 from gossipcache.requests import MAX_BATCH_ENTRIES, TaskQuery
 
 ORPHAN_TTL_S = 3600.0
-MAX_VERSIONS = 2
+MAX_VERSIONS_PER_TASK = 2
 MAX_TASKS_OVER_QUOTA = 2
 PRUNE_INTERVAL_S = 10.0
 MAX_TASKS_ALWAYS_SCANNED = 100
@@ -79,9 +79,9 @@ class CheckoutCache:
         assert task.digest is not None
         task_id = derive_task_id(task.cid, task.tag).hex()
         directory = self.path / task_id / f"{_shorten_digest(task.digest)}-{size_bytes}"
-        path, is_new = directory / _file_name(task.cid), False
+        path, is_new = directory / _derive_file_name(task.cid), False
         try:
-            with _lock(directory, math.inf if timeout_s is None else timeout_s):
+            with _lock_checkout_directory(directory, math.inf if timeout_s is None else timeout_s):
                 if is_new := not _is_intact(path):
                     staged = directory / ".staged"
                     _remove(staged)  # A killed process may have left it behind.
@@ -165,7 +165,7 @@ class CheckoutCache:
         removed = []
         for checkout in checkouts:
             directory = checkout.directory
-            with suppress(GossipcacheError, OSError), _lock(directory, 0):
+            with suppress(GossipcacheError, OSError), _lock_checkout_directory(directory, 0):
                 if checkout.last_get_ns in (0, (directory / ".lock").stat().st_mtime_ns):
                     # Rename first, so that `get` never finds a half-removed directory.
                     directory.rename(self.path / f"{_TRASH_PREFIX}{os.urandom(8).hex()}")
@@ -213,7 +213,7 @@ def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterat
             continue
         # Content larger than the quota is never stored, so its absence means nothing.
         has_ttl = checkout.size_bytes <= store.quota_bytes or versions[checkout.task_id] > 1
-        if versions[checkout.task_id] > MAX_VERSIONS or (has_ttl and _has_expired(marker)):
+        if versions[checkout.task_id] > MAX_VERSIONS_PER_TASK or (has_ttl and _has_expired(marker)):
             yield checkout
         elif checkout.size_bytes <= free_bytes:
             free_bytes -= checkout.size_bytes
@@ -245,7 +245,7 @@ def _shorten_digest(digest: str) -> str:
 
 
 @contextmanager
-def _lock(directory: Path, timeout_s: float) -> Iterator[None]:
+def _lock_checkout_directory(directory: Path, timeout_s: float) -> Iterator[None]:
     """Create and lock the directory of a checkout, or raise `TimedOut`."""
     deadline = time.monotonic() + timeout_s
     while True:
@@ -282,7 +282,7 @@ def _age_s(path: Path) -> float:
     return time.time() - path.stat().st_mtime
 
 
-def _file_name(cid: str) -> str:
+def _derive_file_name(cid: str) -> str:
     """Derive a safe file name from `cid`, keeping the extension because programs rely on it."""
     name = re.sub(r"[^\w.+=@-]", "-", cid.rstrip("/").rpartition("/")[2]).lstrip(".")
     return name.encode()[-200:].decode(errors="ignore") or "content"

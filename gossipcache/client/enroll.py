@@ -57,7 +57,7 @@ from gossipcache.protocol.signing import Identity, Signed
 REQUEST_TIMEOUT_S = 5.0
 BUSY_RETRY_TIMEOUT_S = 60.0
 _MAX_REPORTED_FAILURES = 3
-ALPN = "gossipcache-join/1"
+ENROLLMENT_ALPN = "gossipcache-join/1"
 _MAX_RESPONSE_BYTES = MAX_POLICY_BYTES + MAX_ENROLLMENT_MESSAGE_BYTES
 M = TypeVar("M", bound=Message)
 
@@ -76,7 +76,7 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
         failures: dict[Address, OSError | GossipcacheError] = {}
         for address in _resolve_addresses(invite.addresses):
             try:
-                credentials, members = _enroll_with(address, invite, identity)
+                credentials, members = _enroll_at_address(address, invite, identity)
                 return credentials, list(members or map(str, invite.addresses))
             except (OSError, ProtocolError, ClusterMismatch, Busy, NodeUnreachable) as error:
                 failures[address] = error  # Only a verified scheduler's rejection is final.
@@ -166,7 +166,7 @@ def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
             yield from {Address(str(host), address.port): None for *_, (host, *_) in infos}
 
 
-def _enroll_with(
+def _enroll_at_address(
     address: Address, invite: InviteToken, identity: Identity
 ) -> tuple[Credentials, tuple[str, ...]]:
     # The root certificate is public and the invite has its hash, so the first connection can be
@@ -174,7 +174,9 @@ def _enroll_with(
     # against that certificate.
     with _connect_tls(address, None) as stream:
         try:
-            root = _call(stream, RootCertificateRequest(), RootCertificateResponse).certificate
+            root = _send_enrollment_request(
+                stream, RootCertificateRequest(), RootCertificateResponse
+            ).certificate
             full_hash = hash_root_certificate(root)
         except (GossipcacheError, ValueError) as error:
             raise ProtocolError("the node is not part of a cluster") from error
@@ -189,7 +191,9 @@ def _enroll_with(
             raise ProtocolError(f"the node at {address} is not a scheduler")
         request = EnrollmentClaim(invite.token, full_hash)
         signed = identity.sign(JOIN_DOMAIN, encode(request))
-        response = _call(stream, EnrollmentRequest(request=signed), EnrollmentResponse)
+        response = _send_enrollment_request(
+            stream, EnrollmentRequest(request=signed), EnrollmentResponse
+        )
     credentials = Credentials(
         cluster_id=full_hash[:CLUSTER_ID_BYTES],
         root_key=extract_root_key(root),
@@ -214,7 +218,7 @@ def _connect_tls(address: Address, root: str | None) -> Iterator[ssl.SSLSocket]:
     if root is not None:
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=root)
-    context.set_alpn_protocols([ALPN])
+    context.set_alpn_protocols([ENROLLMENT_ALPN])
     with (
         socket.create_connection((address.host, address.port), REQUEST_TIMEOUT_S) as raw,
         context.wrap_socket(raw) as stream,
@@ -222,7 +226,7 @@ def _connect_tls(address: Address, root: str | None) -> Iterator[ssl.SSLSocket]:
         yield stream
 
 
-def _call(stream: ssl.SSLSocket, request: Message, response_type: type[M]) -> M:
+def _send_enrollment_request(stream: ssl.SSLSocket, request: Message, response_type: type[M]) -> M:
     data, deadline = encode(request), time.monotonic() + REQUEST_TIMEOUT_S
     stream.sendall(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
     size = int.from_bytes(_receive_exactly(stream, LENGTH_PREFIX_BYTES, deadline))

@@ -137,7 +137,7 @@ def _export_to_path(
     return result, method
 
 
-def _content_query(request: ExportRequest) -> dict[str, object]:
+def _build_content_query(request: ExportRequest) -> dict[str, object]:
     """Return the query parameters for reading the content of `request`."""
     limits = {"local": request.local, "timeout_s": request.timeout_s}
     return task_query_fields(request.task) | limits
@@ -149,7 +149,7 @@ def _check_task_is_directory(client: ControlClient, target: str, request: Export
     `target` is a directory or ends with a slash. Like `cp`, we never write a file named `dir/`.
     """
     if (
-        client.call("GET", task_path(request.task.cid), query=_content_query(request))["kind"]
+        client.call("GET", task_path(request.task.cid), query=_build_content_query(request))["kind"]
         == "file"
     ):
         from gossipcache.system.disk import OsDisk
@@ -225,13 +225,13 @@ def _export_to_stream(
     path = task_path(request.task.cid, "content")
     try:
         content = client.stream_content(
-            path, query=_content_query(request), on_progress=on_progress
+            path, query=_build_content_query(request), on_progress=on_progress
         )
     except NoSpace:  # The store is full. We have written nothing yet, so we can fall back.
         from gossipcache.system.disk import OsFile
         from gossipcache.transfer.files.materialize import check_unmodified
 
-        result, fd = _fetch_to_file(client, _unlinked_fetch_request(request), on_progress)
+        result, fd = _fetch_to_file(client, _fetch_request_without_link(request), on_progress)
         size = 0
         with closing(OsFile(fd, request.path)) as source:
             for part in _iter_content(source, result):
@@ -256,7 +256,7 @@ def _overwrite_in_place(
     from gossipcache.transfer.files.atomic_write import overwrite_in_place
     from gossipcache.transfer.files.materialize import check_unmodified
 
-    result, fd = _fetch_to_file(client, _unlinked_fetch_request(request), on_progress)
+    result, fd = _fetch_to_file(client, _fetch_request_without_link(request), on_progress)
     with closing(OsFile(fd, PurePath(path))) as content:
         if result["digest"].startswith("tree:"):
             raise Conflict(
@@ -284,7 +284,7 @@ def _fetch_to_file(
     return result, fd
 
 
-def _unlinked_fetch_request(request: ExportRequest) -> FetchRequest:
+def _fetch_request_without_link(request: ExportRequest) -> FetchRequest:
     """Return a fetch request that does not ask for a hard link."""
     return FetchRequest(request.task, local=request.local, timeout_s=request.timeout_s)
 
@@ -352,7 +352,7 @@ def open_output_stream(target: str, *, overwrite: bool) -> int | None:
             f"cannot write to {target}: it is a block device",
             "add --overwrite to replace its contents",
         )
-    return _open_checking_type(target, os.O_WRONLY, stat.S_IFMT(mode))
+    return _open_and_verify_type(target, os.O_WRONLY, stat.S_IFMT(mode))
 
 
 def _resolve_fd_path(path: str) -> int | None:
@@ -381,10 +381,10 @@ def _open_for_in_place_overwrite(path: str, *, overwrite: bool) -> BinaryIO | No
         return None
     if os.path.islink(path) or not os.path.isfile(path):
         return None
-    return open(_open_checking_type(path, os.O_RDWR | os.O_NOFOLLOW, stat.S_IFREG), "r+b")
+    return open(_open_and_verify_type(path, os.O_RDWR | os.O_NOFOLLOW, stat.S_IFREG), "r+b")
 
 
-def _open_checking_type(path: str, flags: int, file_type: int) -> int:
+def _open_and_verify_type(path: str, flags: int, file_type: int) -> int:
     """Open `path`, and raise `Conflict` if it no longer has the expected `file_type`."""
     descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOCTTY)
     if stat.S_IFMT(os.fstat(descriptor).st_mode) != file_type:

@@ -37,8 +37,8 @@ MAX_HEADERS = 100
 MAX_IDLE_CONNECTIONS = 8
 KEEPALIVE_TIMEOUT_S = 30.0
 """How long we reuse an idle connection. The node closes it after 60 s."""
-CONTINUE = 100
-REQUEST_TIMEOUT = 408
+STATUS_CONTINUE = 100
+STATUS_REQUEST_TIMEOUT = 408
 """The node closed an idle connection without reading a request (RFC 9110, section 15.5.9)."""
 SEND_BUFFER_BYTES = 2**20
 """A large socket buffer lets the client keep sending while the node is busy."""
@@ -181,7 +181,7 @@ class HttpConnection:
                 raise StaleConnection
             raise MalformedResponse("connection closed without a response")
         response = self.read_response(expect_continue=expect_continue)
-        if response.status == REQUEST_TIMEOUT:
+        if response.status == STATUS_REQUEST_TIMEOUT:
             raise StaleConnection
         self.reusable = self.reusable and is_sent
         return response
@@ -252,7 +252,7 @@ class HttpConnection:
             if response.status >= 200:
                 self.reusable = not response.will_close and not expect_continue
                 return response
-            if expect_continue and response.status == CONTINUE:
+            if expect_continue and response.status == STATUS_CONTINUE:
                 return response
 
     def shut_down(self) -> None:

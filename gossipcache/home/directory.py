@@ -148,7 +148,7 @@ class Home:
 
     def _fallback_control_path(self) -> Path:
         status = self.path.stat()
-        directory = _require_owned(f"{_user_temp_path()}-sockets")
+        directory = _require_owned_by_user(f"{_user_temp_path()}-sockets")
         return Path(directory, f"{status.st_dev:x}-{status.st_ino:x}")
 
     def prepare(self) -> None:
@@ -553,7 +553,7 @@ def _default_home_path() -> str:
             os.path.isdir(directory) or can_create_directory(directory)
         ):
             return directory
-    return _require_owned(_user_temp_path())
+    return _require_owned_by_user(_user_temp_path())
 
 
 def _user_temp_path() -> str:
@@ -568,7 +568,7 @@ def _user_temp_path() -> str:
     return os.path.join(parent, f"gossipcache-{os.geteuid()}")
 
 
-def _require_owned(directory: str) -> str:
+def _require_owned_by_user(directory: str) -> str:
     """Return `directory`, or raise `NotPermitted` if it exists and another user owns it."""
     with suppress(FileNotFoundError):
         if os.lstat(directory).st_uid != os.geteuid():
@@ -723,13 +723,13 @@ def read_seed(path: Path, hint: str) -> bytes:
 
     Raises `IntegrityError` with `hint` if it is corrupt.
     """
-    seed = _from_hex(read_private(path).decode("ascii", "replace").strip())
+    seed = _try_decode_hex(read_private(path).decode("ascii", "replace").strip())
     if seed is None or len(seed) != SEED_BYTES:
         raise IntegrityError(f"invalid key file: {path}", hint)
     return seed
 
 
-def _from_hex(text: str) -> bytes | None:
+def _try_decode_hex(text: str) -> bytes | None:
     try:
         return bytes.fromhex(text)
     except ValueError:

@@ -95,7 +95,7 @@ _SECTIONS: dict[str, Any] = {
 }
 
 
-def _declare_section(name: str, section: Any) -> dict[str, _SettingSpec]:
+def _build_section_specs(name: str, section: Any) -> dict[str, _SettingSpec]:
     """Return one setting for each field of the dataclass `section`, by dotted key."""
     specs = (_SettingSpec(f"{name}.{f.name}", f.type, f.default) for f in fields(section))
     return {spec.key: spec for spec in specs}
@@ -103,7 +103,7 @@ def _declare_section(name: str, section: Any) -> dict[str, _SettingSpec]:
 
 _SPECS = {spec.key: spec for spec in _TOP_LEVEL_SPECS}
 for _name, _section in _SECTIONS.items():
-    _SPECS |= _declare_section(_name, _section)
+    _SPECS |= _build_section_specs(_name, _section)
 
 
 class Settings:

@@ -43,9 +43,9 @@ def get_parser(declared_type: Any) -> SettingParser:
     if origin in (Union, UnionType) and arguments[1:] == (NoneType,):
         return get_parser(arguments[0])
     if origin is Literal:
-        return _one_of(arguments)
+        return _make_choice_parser(arguments)
     if origin is frozenset:
-        return _set_of(get_parser(arguments[0]))
+        return _make_set_parser(get_parser(arguments[0]))
     if declared_type not in _PLAIN_PARSERS:
         raise TypeError(f"unsupported type for a setting: {declared_type!r}")
     return _PLAIN_PARSERS[declared_type]
@@ -158,7 +158,7 @@ def _parse_float(value: object) -> float:
     return float(value if is_number(value) else _parse_string(value))
 
 
-def _one_of(choices: tuple[str, ...]) -> SettingParser:
+def _make_choice_parser(choices: tuple[str, ...]) -> SettingParser:
     def parse(value: object) -> str:
         if not isinstance(value, str) or value not in choices:
             raise UsageError(f"invalid choice: {value!r}", f"choose from {', '.join(choices)}")
@@ -167,7 +167,7 @@ def _one_of(choices: tuple[str, ...]) -> SettingParser:
     return parse
 
 
-def _set_of(parse_item: SettingParser) -> SettingParser:
+def _make_set_parser(parse_item: SettingParser) -> SettingParser:
     def parse(value: object) -> frozenset[Any]:
         items = frozenset(map(parse_item, _split_list(value)))
         if not items:
@@ -177,7 +177,7 @@ def _set_of(parse_item: SettingParser) -> SettingParser:
     return parse
 
 
-def _at_least(minimum: float, parse_number: SettingParser) -> SettingParser:
+def _make_minimum_parser(minimum: float, parse_number: SettingParser) -> SettingParser:
     def parse(value: object) -> Any:
         number = parse_number(value)
         if not minimum <= number < math.inf:
@@ -193,12 +193,12 @@ _PLAIN_PARSERS: dict[type, SettingParser] = {
     Address: _parse_address,
 }
 
-Count = Annotated[int, _at_least(1, _parse_integer)]
-Factor = Annotated[float, _at_least(1, _parse_float)]
-Duration = Annotated[float, _at_least(0, _parse_seconds)]
-Interval = Annotated[float, _at_least(0.01, _parse_seconds)]
+Count = Annotated[int, _make_minimum_parser(1, _parse_integer)]
+Factor = Annotated[float, _make_minimum_parser(1, _parse_float)]
+Duration = Annotated[float, _make_minimum_parser(0, _parse_seconds)]
+Interval = Annotated[float, _make_minimum_parser(0.01, _parse_seconds)]
 """The period of a loop, which would spin if it were zero."""
-Size = Annotated[int, _at_least(1, _parse_bytes)]
+Size = Annotated[int, _make_minimum_parser(1, _parse_bytes)]
 SizeOrPercentage = Annotated[str, _parse_size_or_percentage]
 Rate = Annotated[int | None, _parse_rate]
 """Bytes per second, or None for unlimited."""

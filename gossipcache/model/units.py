@@ -19,7 +19,7 @@ _BIT_FACTORS = {
 }
 _DURATION_FACTORS = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _QUANTITY_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)")
-MIN_RATE = 16 * 1024
+MIN_RATE_BYTES_S = 16 * 1024
 """The lowest rate limit, in bytes per second. Peers would treat a slower sender as stalled."""
 _MAX_DURATION_S = 100 * 365 * 86400.0
 _MAX_TIMESTAMP_S = 253_402_214_400.0
@@ -69,11 +69,11 @@ def parse_rate(text: str) -> int:
 
 
 def validate_rate(rate: float) -> int:
-    """Return `rate` as an int, raising `UsageError` unless it is 0 or at least `MIN_RATE`."""
-    if rate and not MIN_RATE <= rate < 2**63:
+    """Return `rate` as an int, raising `UsageError` unless it is 0 or at least `MIN_RATE_BYTES_S`."""
+    if rate and not MIN_RATE_BYTES_S <= rate < 2**63:
         raise UsageError(
             f"invalid rate: {rate} bytes per second is out of range",
-            f"use at least {MIN_RATE // 1024}KiB/s, or 'none' for no limit",
+            f"use at least {MIN_RATE_BYTES_S // 1024}KiB/s, or 'none' for no limit",
         )
     return int(rate)
 

@@ -148,7 +148,7 @@ class AeadStream(ByteStream):
                 unsent = records[: start + _record_size(len(part))]
                 self._send_cipher.encrypt(part, unsent[start:])
                 offset += len(part)
-            count = _try_io(lambda: os.write(fd, unsent))  # noqa: B023
+            count = _try_nonblocking_io(lambda: os.write(fd, unsent))  # noqa: B023
             if count is None and not _poll_socket(fd, select.POLLOUT):
                 break
             unsent = unsent[count or 0 :]
@@ -201,7 +201,7 @@ class AeadStream(ByteStream):
         while filled < len(buffer):
             if missing := self._count_missing_bytes():
                 into = self._reserve_buffer(missing + _READ_AHEAD_BYTES)
-                count = _try_io(lambda: os.readv(fd, [into]))  # noqa: B023
+                count = _try_nonblocking_io(lambda: os.readv(fd, [into]))  # noqa: B023
                 if count is None:
                     self._raw.set_receive_low_watermark(missing)
                     if time.monotonic() < deadline and _poll_socket(fd, select.POLLIN):
@@ -275,7 +275,7 @@ def _record_size(plaintext_size: int) -> int:
     return _LENGTH_BYTES + plaintext_size + _TAG_BYTES
 
 
-def _try_io(syscall: Callable[[], int]) -> int | None:
+def _try_nonblocking_io(syscall: Callable[[], int]) -> int | None:
     """Run a non-blocking read or write and return its byte count, or None if it would block."""
     try:
         return syscall()

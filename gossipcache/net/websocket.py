@@ -46,7 +46,7 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
 
 WEBSOCKET_PATH = "/gossipcache"
-_HOST = "gossipcache"
+_HOST_HEADER_VALUE = "gossipcache"
 RECEIVE_BUFFER_BYTES = 32 * 1024
 """Size of a socket read outside a piece body. This also bounds how much of a piece is copied."""
 MESSAGE_QUEUE_SIZE = 8
@@ -120,7 +120,9 @@ class WebSocketStream(trio.abc.Stream):
         }
         stream = cast(Any, self)
         if self._is_client:
-            return await wrap_client_stream(nursery, stream, _HOST, WEBSOCKET_PATH, **limits)
+            return await wrap_client_stream(
+                nursery, stream, _HOST_HEADER_VALUE, WEBSOCKET_PATH, **limits
+            )
         request = await wrap_server_stream(nursery, stream, **limits)
         if request.path != WEBSOCKET_PATH:
             await request.reject(404)

@@ -47,7 +47,7 @@ from gossipcache.node.content.maintenance import keep_in_order, scrub
 from gossipcache.node.content.replication import keep_copies
 from gossipcache.node.content.replication_queue import Deliveries
 from gossipcache.node.context import NodeContext
-from gossipcache.protocol.codec import PROTOCOL_MAX
+from gossipcache.protocol.codec import MAX_PROTOCOL_VERSION
 from gossipcache.protocol.manifest import SignedManifest, verify_tombstone
 from gossipcache.protocol.messages.diagnostics import (
     AvailabilityRequest,
@@ -121,7 +121,7 @@ class NodeServices:
             identity.node_id,
             identity.public_key,
             frozenset(config.roles),
-            PROTOCOL_MAX,
+            MAX_PROTOCOL_VERSION,
             config.listen or Address("localhost", 0),
         )
         transport = LoopbackTransport(pool, me)

@@ -21,9 +21,9 @@ import msgspec.inspect
 
 from gossipcache.errors import ProtocolError
 
-PROTOCOL_MIN = 1
-PROTOCOL_MAX = 1
-MAX_DEPTH = 16
+MIN_PROTOCOL_VERSION = 1
+MAX_PROTOCOL_VERSION = 1
+MAX_NESTING_DEPTH = 16
 MAX_MESSAGE_BYTES = 66 * 1024
 """Size limit of a control message: 64 KiB of payload plus 2 KiB of overhead. Pieces are exempt."""
 
@@ -170,7 +170,7 @@ def _load_cbor(data: bytes, limit_bytes: int) -> Any:
             data,
             tag_hook=_reject_tag,
             semantic_decoders=_TAG_DECODERS,
-            max_depth=MAX_DEPTH,
+            max_depth=MAX_NESTING_DEPTH,
             allow_indefinite=False,
             allow_duplicate_keys=False,
         )

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import encode_unchecked
 from gossipcache.protocol.messages.schedule import (
-    MAX_TOMBSTONES,
+    MAX_TOMBSTONES_PER_MESSAGE,
     AnnounceBatch,
     AnnouncedTask,
     AnnounceResponse,
@@ -268,7 +268,7 @@ class HolderIndex:
             if proof is None:
                 continue
             size += len(encode_unchecked(proof))
-            if len(proofs) == MAX_TOMBSTONES or size > MAX_TOMBSTONE_BYTES:
+            if len(proofs) == MAX_TOMBSTONES_PER_MESSAGE or size > MAX_TOMBSTONE_BYTES:
                 break
             proofs.append(proof)
         return tuple(proofs)

@@ -23,7 +23,7 @@ from gossipcache.protocol.codec import encode_unchecked, take_page
 from gossipcache.protocol.messages.diagnostics import MAX_LISTED_TRANSFERS, RunningTransfer
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.schedule import (
-    MAX_HOLDERS,
+    MAX_HOLDERS_PER_MESSAGE,
     AnnounceBatch,
     AnnounceResponse,
     AssignParents,
@@ -142,7 +142,7 @@ class Scheduler:
             key=lambda entry: (not entry.complete, entry.node_id != publisher, -entry.pieces),
         )
         covered = missing_everywhere == 0 or any(entry.complete for entry in ranked)
-        return HoldersResponse(holders=tuple(ranked[:MAX_HOLDERS]), covered=covered)
+        return HoldersResponse(holders=tuple(ranked[:MAX_HOLDERS_PER_MESSAGE]), covered=covered)
 
     def list_transfers(self) -> tuple[RunningTransfer, ...]:
         """Return as many active downloads as fit in one response."""

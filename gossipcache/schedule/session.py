@@ -24,7 +24,7 @@ from gossipcache.protocol.bitmap import (
 from gossipcache.protocol.manifest import SignedManifest, verify_tombstone
 from gossipcache.protocol.messages.schedule import (
     MAX_PARENT_REPORTS,
-    MAX_PARENTS,
+    MAX_PARENTS_PER_MESSAGE,
     AssignParents,
     DeletionProof,
     LeaveTask,
@@ -263,7 +263,7 @@ class SessionState:
             session=self._session_id,
             piece_count=self._piece_count,
             have=have,
-            parents=parents[:MAX_PARENTS],
+            parents=parents[:MAX_PARENTS_PER_MESSAGE],
         )
         timeout_s = RPC_TIMEOUT_S if replica in self._backoffs else FIRST_ATTEMPT_TIMEOUT_S
         return SendSessionRequest(replica, message, timeout_s)
@@ -276,7 +276,7 @@ class SessionState:
             session=self._session_id,
             have=have,
             reports=tuple(self._reports.values())[:MAX_PARENT_REPORTS],
-            failed=tuple(self._failed_parents.values())[:MAX_PARENTS],
+            failed=tuple(self._failed_parents.values())[:MAX_PARENTS_PER_MESSAGE],
         )
         self._reports.clear()
         self._has_updates = self._is_urgent = False

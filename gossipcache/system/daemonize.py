@@ -21,7 +21,7 @@ THREAD_STACK_BYTES = 8 * 2**20
 """The usual default, set explicitly because thread stacks otherwise follow RLIMIT_STACK."""
 
 _NO_LIMIT = resource.RLIM_INFINITY
-_LIMITS = {
+_RESOURCE_LIMITS = {
     "RLIMIT_AS": (_NO_LIMIT, _NO_LIMIT),
     "RLIMIT_CPU": (_NO_LIMIT, _NO_LIMIT),
     "RLIMIT_DATA": (_NO_LIMIT, _NO_LIMIT),
@@ -33,7 +33,7 @@ _LIMITS = {
 """The (desired, minimum) values of each resource limit."""
 _PROC_DEFAULTS = {"oom_score_adj": "0", "timerslack_ns": "50000"}
 """Default contents of files in /proc/self."""
-_IGNORED_BY_PYTHON = frozenset((signal.SIGPIPE, signal.SIGXFSZ))
+_SIGNALS_IGNORED_BY_PYTHON = frozenset((signal.SIGPIPE, signal.SIGXFSZ))
 SYSCALL_NUMBERS = {"x86_64": (251, 238), "aarch64": (30, 237)}
 """Syscall numbers of ioprio_set(2) and set_mempolicy(2), which Python does not wrap."""
 
@@ -43,11 +43,11 @@ def detach() -> None:
 
     The parent exits immediately, so the caller never has to wait for the node to exit.
     """
-    for name, (desired, _) in _LIMITS.items():
-        _set_limit(getattr(resource, name), desired)
-    _set_limit(resource.RLIMIT_CORE, 0)  # A core dump would contain private keys.
+    for name, (desired, _) in _RESOURCE_LIMITS.items():
+        _set_resource_limit(getattr(resource, name), desired)
+    _set_resource_limit(resource.RLIMIT_CORE, 0)  # A core dump would contain private keys.
     threading.stack_size(THREAD_STACK_BYTES)
-    for number in signal.valid_signals() - _IGNORED_BY_PYTHON:
+    for number in signal.valid_signals() - _SIGNALS_IGNORED_BY_PYTHON:
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -70,7 +70,7 @@ def raise_open_file_limit() -> None:
     """Raise RLIMIT_NOFILE towards `DESIRED_OPEN_FILES`, as far as permitted."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != _NO_LIMIT and soft < DESIRED_OPEN_FILES:
-        _set_limit(resource.RLIMIT_NOFILE, DESIRED_OPEN_FILES)
+        _set_resource_limit(resource.RLIMIT_NOFILE, DESIRED_OPEN_FILES)
 
 
 def find_low_hard_limits() -> dict[str, int]:
@@ -79,7 +79,7 @@ def find_low_hard_limits() -> dict[str, int]:
     If the process has been niced, the result includes `PRIORITY` with the negated nice value.
     """
     low_limits = {}
-    for name, (_, minimum) in _LIMITS.items():
+    for name, (_, minimum) in _RESOURCE_LIMITS.items():
         _, hard = resource.getrlimit(getattr(resource, name))
         if hard != _NO_LIMIT and (minimum == _NO_LIMIT or hard < minimum):
             low_limits[name] = hard
@@ -88,7 +88,7 @@ def find_low_hard_limits() -> dict[str, int]:
     return low_limits
 
 
-def _set_limit(limit: int, desired: int) -> None:
+def _set_resource_limit(limit: int, desired: int) -> None:
     """Set a resource limit to `desired`, falling back to the hard limit."""
     _, hard = resource.getrlimit(limit)
     for limits in ((desired, hard), (desired, desired), (hard, hard)):

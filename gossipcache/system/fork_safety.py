@@ -34,7 +34,7 @@ def close_in_children(owner: Detachable) -> None:
     _close_after_fork.add(owner)
 
 
-def _close_all() -> None:
+def _close_inherited_descriptors() -> None:
     for owner in list(_close_after_fork):
         descriptor = owner.detach()
         with suppress(OSError):  # The descriptor is -1, or was closed without its owner knowing.
@@ -44,5 +44,7 @@ def _close_all() -> None:
 
 
 os.register_at_fork(
-    before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=_close_all
+    before=fork_lock.acquire,
+    after_in_parent=fork_lock.release,
+    after_in_child=_close_inherited_descriptors,
 )

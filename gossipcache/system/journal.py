@@ -36,13 +36,13 @@ COMPACT_MIN_BYTES = 256 * 1024
 """Smaller logs are not worth compacting."""
 
 _MAGIC = b"gossipcache-log"
-_HEADER = _MAGIC + struct.pack(">H", FORMAT_VERSION)
+_FILE_HEADER = _MAGIC + struct.pack(">H", FORMAT_VERSION)
 _ENTRY_MARKER = b"\xe5\x9bJe"
-_PREFIX = struct.Struct(">4sIQ8s")
+_ENTRY_PREFIX = struct.Struct(">4sIQ8s")
 _CHECKSUMMED_FIELDS = struct.Struct(">IQ")
 _CHECKSUMMED_SLICE = slice(len(_ENTRY_MARKER), len(_ENTRY_MARKER) + _CHECKSUMMED_FIELDS.size)
 """The position of `_CHECKSUMMED_FIELDS` within an entry prefix."""
-_PREFIX_BYTES = _PREFIX.size
+_ENTRY_PREFIX_BYTES = _ENTRY_PREFIX.size
 _BODY_HEADER = struct.Struct(">BH")
 _BODY_HEADER_BYTES = _BODY_HEADER.size
 _MAX_BODY_BYTES = _BODY_HEADER.size + MAX_KEY_BYTES + MAX_VALUE_BYTES
@@ -76,8 +76,8 @@ class Journal:
         self._disk = disk
         self._path = path
         self._file = file
-        self._end = len(_HEADER)
-        self._durable = len(_HEADER)
+        self._end = len(_FILE_HEADER)
+        self._durable = len(_FILE_HEADER)
         self._spans: dict[bytes, tuple[int, int]] = {}
         """The (offset, end) of each key's latest entry, in file order."""
         self._live_bytes = 0
@@ -198,7 +198,9 @@ class Journal:
         self._end = end
         for (key, value), (offset, entry_end) in zip(batch, spans, strict=True):
             self._update_index(key, None if value is None else (offset, entry_end))
-        if self._end > max(self._compaction_threshold_bytes, 2 * (self._live_bytes + len(_HEADER))):
+        if self._end > max(
+            self._compaction_threshold_bytes, 2 * (self._live_bytes + len(_FILE_HEADER))
+        ):
             self._try_compact()
         self._ensure_reserve()
 
@@ -279,7 +281,7 @@ class Journal:
         self._file.close()
         self._file, self._spans = file, spans
         self._end = self._durable = end
-        self._live_bytes = end - len(_HEADER)
+        self._live_bytes = end - len(_FILE_HEADER)
         self._must_rewrite = True
         self._disk.sync_dir(self._path.parent)
         self._must_rewrite = False
@@ -328,15 +330,15 @@ class Journal:
             self._live_bytes += span[1] - span[0]
 
     def _load(self, on_change: Callable[[bytes, bytes | None], None]) -> None:
-        header = self._file.read_at(0, len(_HEADER))
-        if not header.startswith(_MAGIC) or len(header) < len(_HEADER):
+        header = self._file.read_at(0, len(_FILE_HEADER))
+        if not header.startswith(_MAGIC) or len(header) < len(_FILE_HEADER):
             raise self._quarantine(0)
         if (version := int.from_bytes(header[len(_MAGIC) :], "big")) > FORMAT_VERSION:
             raise UnsupportedVersion(
                 f"cannot open {self._path}: format version {version} is not supported "
                 f"(the maximum is {FORMAT_VERSION})"
             )
-        for entry in _scan_entries(self._file, len(_HEADER)):
+        for entry in _scan_entries(self._file, len(_FILE_HEADER)):
             is_put = entry.kind == _PUT
             self._update_index(entry.key, (entry.offset, entry.end) if is_put else None)
             on_change(entry.key, entry.value if is_put else None)
@@ -353,7 +355,7 @@ class Journal:
             self._durable, self._must_rewrite = self._end, False
 
     def _truncate_torn_tail(self) -> None:
-        for entry in _search_entries(self._file, self._end):
+        for entry in _salvage_entries(self._file, self._end):
             if entry.durable > self._end:
                 raise self._quarantine(self._end)
         self._file.truncate(self._end)
@@ -386,7 +388,7 @@ class Journal:
 
     def _copy_live_entries(self, file: DiskFile) -> tuple[dict[bytes, tuple[int, int]], int]:
         spans: dict[bytes, tuple[int, int]] = {}
-        pending, start = bytearray(_HEADER), 0
+        pending, start = bytearray(_FILE_HEADER), 0
         for entry, _ in self._iter_live_entries():
             offset = start + len(pending)
             # Re-encode the entry because `durable` is an offset into the old file.
@@ -407,7 +409,7 @@ def _create_empty_log(disk: Disk, path: PurePath) -> DiskFile:
     new_path = _append_suffix(path, ".new")
     file = disk.open(new_path, "create")
     try:
-        file.write_at(0, _HEADER)
+        file.write_at(0, _FILE_HEADER)
         file.sync()
         disk.rename(new_path, path)
         disk.sync_dir(path.parent)
@@ -435,12 +437,12 @@ def _checksum(fields: bytes, body: bytes) -> bytes:
 
 def _parse_entry(window: bytes, at: int, offset: int) -> _Entry | None:
     """Parse the entry at `window[at:]` (file offset `offset`), or return None if it is invalid."""
-    prefix = window[at : at + _PREFIX_BYTES]
-    if len(prefix) < _PREFIX_BYTES:
+    prefix = window[at : at + _ENTRY_PREFIX_BYTES]
+    if len(prefix) < _ENTRY_PREFIX_BYTES:
         return None
-    marker, length, durable, checksum = _PREFIX.unpack(prefix)
-    end = at + _PREFIX_BYTES + length
-    body = window[at + _PREFIX_BYTES : end]
+    marker, length, durable, checksum = _ENTRY_PREFIX.unpack(prefix)
+    end = at + _ENTRY_PREFIX_BYTES + length
+    body = window[at + _ENTRY_PREFIX_BYTES : end]
     if marker != _ENTRY_MARKER or len(body) != length or length < _BODY_HEADER_BYTES:
         return None
     if _checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:
@@ -454,10 +456,10 @@ def _parse_entry(window: bytes, at: int, offset: int) -> _Entry | None:
 
 def _claimed_entry_size(window: bytes, at: int) -> int:
     """Return the size of the entry at `at` according to its unverified prefix."""
-    if at + _PREFIX.size > len(window):
-        return _PREFIX.size
-    length: int = _PREFIX.unpack_from(window, at)[1]
-    return _PREFIX.size + min(length, _MAX_BODY_BYTES)
+    if at + _ENTRY_PREFIX.size > len(window):
+        return _ENTRY_PREFIX.size
+    length: int = _ENTRY_PREFIX.unpack_from(window, at)[1]
+    return _ENTRY_PREFIX.size + min(length, _MAX_BODY_BYTES)
 
 
 def _scan_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
@@ -471,7 +473,7 @@ def _scan_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
                 return
             base, at = base + at, 0
             window = file.read_at(base, max(_CHUNK_BYTES, entry_size))
-            if len(window) >= _PREFIX.size and _claimed_entry_size(window, 0) > len(window):
+            if len(window) >= _ENTRY_PREFIX.size and _claimed_entry_size(window, 0) > len(window):
                 window = file.read_at(base, _claimed_entry_size(window, 0))
             entry = _parse_entry(window, 0, base)
         if entry is None:
@@ -480,14 +482,14 @@ def _scan_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
         at = entry.end - base
 
 
-def _search_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
+def _salvage_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
     """Yield every valid entry after `start`, skipping over invalid data."""
     size = file.size()
     while start < size:
         window = file.read_at(start, _CHUNK_BYTES)
         at = window.find(_ENTRY_MARKER)
         while at >= 0:
-            prefix = file.read_at(start + at, _PREFIX.size)
+            prefix = file.read_at(start + at, _ENTRY_PREFIX.size)
             raw = file.read_at(start + at, _claimed_entry_size(prefix, 0))
             if (entry := _parse_entry(raw, 0, start + at)) is not None:
                 yield entry

@@ -1,7 +1,7 @@
 """Token-bucket rate limiters for bandwidth and for work triggered by remote nodes.
 
 `TokenBucket` (compare RFC 2697) lets a consumer overdraw and then wait for the debt to be repaid.
-Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimits` combines such buckets into
+Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimiter` combines such buckets into
 per-node and per-task transfer limits.
 
 `PerSourceRateLimiter` bounds the CPU time that one remote source can consume, mainly through
@@ -91,7 +91,7 @@ class RateLimiter:
         return max((bucket.ready_at(mark) for bucket, mark in marked), default=float("-inf"))
 
 
-class BandwidthLimits:
+class BandwidthLimiter:
     """Node-wide and per-task bandwidth limits for one direction (upload or download).
 
     Rates are in bytes per second, and None means unlimited.

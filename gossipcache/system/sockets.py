@@ -49,7 +49,7 @@ _DEFAULT_RECEIVE_BYTES = 64 << 10
 _SIOCGIFADDR = 0x8915
 _LISTEN_BACKLOG = 1024
 _MAX_BIND_ATTEMPTS = 64
-_ACCEPT_RETRY_S = 0.1
+_ACCEPT_RETRY_DELAY_S = 0.1
 _SENDFILE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _RESOURCE_EXHAUSTED_ERRNOS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
 # accept(2) reports these when the client has already disconnected.
@@ -296,7 +296,7 @@ class TrioPort:
                 return _wrap_connected_socket(accepted)
             except OSError as error:
                 if error.errno in _RESOURCE_EXHAUSTED_ERRNOS:
-                    await trio.sleep(_ACCEPT_RETRY_S)
+                    await trio.sleep(_ACCEPT_RETRY_DELAY_S)
                 elif error.errno not in _TRANSIENT_ACCEPT_ERRNOS:
                     raise
 

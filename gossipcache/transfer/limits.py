@@ -14,7 +14,7 @@ import trio
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.requests import LimitsChange, TaskLimitsChange
-from gossipcache.system.rate_limit import BandwidthLimits, RateLimiter
+from gossipcache.system.rate_limit import BandwidthLimiter, RateLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
 QUEUED_NOTICE_INTERVAL_S = 2.0
@@ -31,8 +31,8 @@ class TransferLimits:
     """Node-wide transfer limits, shared by `PieceServer` and `Downloader`."""
 
     def __init__(self, config: TransferConfig) -> None:
-        self.upload = BandwidthLimits(config.upload_rate, config.task_upload_rate)
-        self.download = BandwidthLimits(config.download_rate, config.task_download_rate)
+        self.upload = BandwidthLimiter(config.upload_rate, config.task_upload_rate)
+        self.download = BandwidthLimiter(config.download_rate, config.task_download_rate)
         self.slots: UploadSlots[trio.Event] = UploadSlots(config.max_uploads)
         self._changed = trio.Event()
 

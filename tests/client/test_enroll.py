@@ -14,7 +14,7 @@ import pytest
 
 from gossipcache.auth.invites import TOKEN_BYTES, InviteToken
 from gossipcache.client import enroll
-from gossipcache.client.enroll import ALPN, request_admission
+from gossipcache.client.enroll import ENROLLMENT_ALPN, request_admission
 from gossipcache.errors import ClusterMismatch, NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
@@ -38,7 +38,7 @@ def unrelated_server(
     pem.write_text(key.private_pem() + FakeCluster("other").credentials(key).chain)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem)
-    context.set_alpn_protocols([ALPN])
+    context.set_alpn_protocols([ENROLLMENT_ALPN])
     data = encode(response)
 
     def serve() -> None:

@@ -384,8 +384,8 @@ async def test_client_without_certificate_can_only_enroll() -> None:
         make_node(2, cluster=cluster, enrollment_handler=enroll_node),
     )
     async with run_nodes(peer, scheduler):
-        assert await probe(scheduler, enroll.ALPN) == b"response"
-        assert await probe(peer, enroll.ALPN) == b""
+        assert await probe(scheduler, enroll.ENROLLMENT_ALPN) == b"response"
+        assert await probe(peer, enroll.ENROLLMENT_ALPN) == b""
         assert await probe(scheduler, "gossipcache/1") == b""
 
 

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import FOUNDER_INVITE, CertificateAuthority, rotate_signing_key
+from gossipcache.auth.trust import FOUNDER_INVITE_ID, CertificateAuthority, rotate_signing_key
 from gossipcache.errors import NotPermitted
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
@@ -61,7 +61,7 @@ async def test_pool_closes_connection_when_its_role_came_from_retired_key() -> N
     authority = CertificateAuthority(
         trust.cluster, CLUSTER.authority.root, Identity(new.seed), new.certificate
     )
-    _, admission = authority.admit(THIEF.public_key, ["peer"], FOUNDER_INVITE)
+    _, admission = authority.admit(THIEF.public_key, ["peer"], FOUNDER_INVITE_ID)
 
     async with run_nodes(honest, thief):
         await thief.echo(honest)

@@ -11,7 +11,7 @@ from gossipcache.system.rate_limit import (
     INVALID_SIGNATURE_COST,
     MAX_BURST_S,
     THROTTLED_SLICE_BYTES,
-    BandwidthLimits,
+    BandwidthLimiter,
     PerSourceRateLimiter,
     RateLimiter,
     TokenBucket,
@@ -42,18 +42,18 @@ def send(limiter: RateLimiter, size_bytes: int, now: float) -> float:
 
 
 def test_limiter_enforces_node_rate() -> None:
-    limiter = BandwidthLimits(rate=MIB).create_limiter(TASK)
+    limiter = BandwidthLimiter(rate=MIB).create_limiter(TASK)
     assert send(limiter, 100 * MIB, now=0.0) == pytest.approx(100 - MAX_BURST_S)
 
 
 def test_limiter_does_not_delay_when_unlimited() -> None:
-    limiter = BandwidthLimits().create_limiter(TASK)
+    limiter = BandwidthLimiter().create_limiter(TASK)
     assert not limiter.is_limited
     assert send(limiter, 100 * MIB, now=5.0) == 5.0
 
 
 def test_limiters_are_served_in_fifo_order() -> None:
-    limits = BandwidthLimits(rate=MIB)
+    limits = BandwidthLimiter(rate=MIB)
     first, second = limits.create_limiter(TASK), limits.create_limiter(OTHER_TASK)
     first.consume(MIB, 0.0)
     second.consume(2 * MIB, 0.0)
@@ -64,7 +64,7 @@ def test_limiters_are_served_in_fifo_order() -> None:
 
 
 def test_task_rate_applies_within_node_rate() -> None:
-    limits = BandwidthLimits(rate=10 * MIB, task_rate=2 * MIB)
+    limits = BandwidthLimiter(rate=10 * MIB, task_rate=2 * MIB)
     assert send(limits.create_limiter(TASK), 20 * MIB, now=0.0) == pytest.approx(10 - MAX_BURST_S)
     limits.set_task_rate(OTHER_TASK, None, now=10.0)
     assert send(limits.create_limiter(OTHER_TASK), 20 * MIB, now=10.0) == pytest.approx(
@@ -73,7 +73,7 @@ def test_task_rate_applies_within_node_rate() -> None:
 
 
 def test_transfers_of_same_task_share_its_rate() -> None:
-    limits = BandwidthLimits(task_rate=MIB)
+    limits = BandwidthLimiter(task_rate=MIB)
     limiters = limits.create_limiter(TASK), limits.create_limiter(TASK)
     for limiter in limiters:
         limiter.consume(MIB, 0.0)
@@ -83,7 +83,7 @@ def test_transfers_of_same_task_share_its_rate() -> None:
 
 
 def test_rate_change_reschedules_pending_delay() -> None:
-    limits = BandwidthLimits(rate=MIB)
+    limits = BandwidthLimiter(rate=MIB)
     limiter = limits.create_limiter(TASK)
     limiter.consume(10 * MIB, 0.0)
     assert limiter.ready_at() == pytest.approx(10 - MAX_BURST_S)
@@ -96,7 +96,7 @@ def test_rate_change_reschedules_pending_delay() -> None:
 
 
 def test_clear_task_rate_restores_default() -> None:
-    limits = BandwidthLimits(task_rate=2 * MIB)
+    limits = BandwidthLimiter(task_rate=2 * MIB)
     limiter = limits.create_limiter(TASK)
     limits.set_task_rate(TASK, MIB, now=0.0)
     assert (limits.get_task_rate(TASK), limits.get_task_rate(OTHER_TASK)) == (MIB, 2 * MIB)

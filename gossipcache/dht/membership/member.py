@@ -10,7 +10,13 @@ from typing import TypeVar
 
 from gossipcache.errors import IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId, is_unicast
-from gossipcache.protocol.codec import PROTOCOL_MAX, PROTOCOL_MIN, decode, encode, encode_plain
+from gossipcache.protocol.codec import (
+    MAX_PROTOCOL_VERSION,
+    MIN_PROTOCOL_VERSION,
+    decode,
+    encode,
+    encode_plain,
+)
 from gossipcache.protocol.messages.membership import (
     ACCUSATION_DOMAIN,
     MEMBER_DOMAIN,
@@ -141,8 +147,8 @@ class MemberProfile:
             host=self.address.host,
             port=self.address.port,
             roles=tuple(role for role in ("peer", "scheduler") if role in self.roles),
-            protocol_min=PROTOCOL_MIN,
-            protocol_max=PROTOCOL_MAX,
+            protocol_min=MIN_PROTOCOL_VERSION,
+            protocol_max=MAX_PROTOCOL_VERSION,
             zone=self.zone,
             admission=self.admission,
         )

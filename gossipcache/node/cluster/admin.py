@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 from gossipcache.auth.invites import (
-    MAX_ADDRESSES,
+    MAX_TOKEN_ADDRESSES,
     ROLE_AUTO_SCHEDULER,
     ROLE_PEER,
     ROLE_SCHEDULER,
@@ -62,9 +62,9 @@ async def create_invite(
         NotReady: This scheduler does not have the signing key yet.
         UsageError: There are too many addresses.
     """
-    if len(addresses) > MAX_ADDRESSES:
+    if len(addresses) > MAX_TOKEN_ADDRESSES:
         raise UsageError(
-            f"too many addresses: an invite token holds at most {MAX_ADDRESSES}",
+            f"too many addresses: an invite token holds at most {MAX_TOKEN_ADDRESSES}",
             "use a DNS name that resolves to all of them",
         )
     authority = services.policy.authority
@@ -85,7 +85,7 @@ def seed_addresses(services: NodeContext) -> list[Address]:
     others = [membership.get_member(node) for node in services.other_alive_members()]
     schedulers = [member.node_id for member in others if member and member.is_scheduler]
     addresses = [membership.resolve(node) for node in (services.node_id, *schedulers)]
-    return [address for address in addresses if address is not None][:MAX_ADDRESSES]
+    return [address for address in addresses if address is not None][:MAX_TOKEN_ADDRESSES]
 
 
 async def recover_cluster(

@@ -15,7 +15,7 @@ import trio
 
 from gossipcache.auth.credentials import Credentials, encode_credentials
 from gossipcache.auth.trust import (
-    FOUNDER_INVITE,
+    FOUNDER_INVITE_ID,
     CertificateAuthority,
     SigningKeyRotation,
     TrustStore,
@@ -445,7 +445,7 @@ class PolicyService:
     ) -> EnrollmentResponse:
         sorted_roles = cast("tuple[Role, ...]", tuple(sorted(roles)))
         known = self.trust.cached_claims(derive_node_id(key))
-        invite = FOUNDER_INVITE if known is None else known.invite
+        invite = FOUNDER_INVITE_ID if known is None else known.invite
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(key, sorted_roles, invite)
         )

@@ -24,8 +24,8 @@ from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.context import NodeContext, format_task_name, not_found_error
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.diagnostics import (
+    MAX_LISTED_TAGS,
     MAX_OFFLINE_COPIES,
-    MAX_TAGS,
     AvailabilityRequest,
     AvailabilityResponse,
     OfflineCopy,
@@ -69,7 +69,7 @@ async def handle_ask_cause(
             offline_ms = max(0, int(1000 * (now - since)))
             offline.append(OfflineCopy(node, member.name, str(member.address), offline_ms))
     return AvailabilityResponse(
-        tags=services.records.list_local_tags(message.cid)[:MAX_TAGS],
+        tags=services.records.list_local_tags(message.cid)[:MAX_LISTED_TAGS],
         expired_at=ends_at if ends_at <= now else 0,
         offline=tuple(offline),
     )

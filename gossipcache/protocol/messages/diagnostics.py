@@ -76,7 +76,7 @@ class ListChangesResponse(Message, frozen=True, kw_only=True, tag="changes_liste
     tasks: Annotated[tuple[ChangedTask, ...], Meta(max_length=MAX_CHANGED_TASKS)]
 
 
-MAX_TAGS = 8
+MAX_LISTED_TAGS = 8
 MAX_OFFLINE_COPIES = 8
 
 Tag = Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
@@ -102,7 +102,7 @@ class OfflineCopy(CompactRecord, frozen=True):
 class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"):
     """The replica's information about why a task may be unavailable."""
 
-    tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)] = ()
+    tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_LISTED_TAGS)] = ()
     """The tags of live tasks with the same cid. An empty string represents the untagged task."""
     expired_at: Count = 0
     """The Unix time at which the task expired, or 0 if it has not."""

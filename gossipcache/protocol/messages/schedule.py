@@ -53,9 +53,9 @@ from gossipcache.protocol.swarm import STRIPE_COUNT
 ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
 MAX_BATCH_ENTRIES = 800
 """Keeps a batch within the size limit of a control message."""
-MAX_TOMBSTONES = 32
+MAX_TOMBSTONES_PER_MESSAGE = 32
 """The limit per response. Any others are sent with the next response."""
-MAX_HOLDERS = 1000
+MAX_HOLDERS_PER_MESSAGE = 1000
 MAX_REPLICAS = 16
 SET_DIGEST_BYTES = 16
 
@@ -72,7 +72,7 @@ class DeletionProof(MapRecord, frozen=True, kw_only=True):
     manifest: Signed
 
 
-DeletionProofs = Annotated[tuple[DeletionProof, ...], Meta(max_length=MAX_TOMBSTONES)]
+DeletionProofs = Annotated[tuple[DeletionProof, ...], Meta(max_length=MAX_TOMBSTONES_PER_MESSAGE)]
 
 
 class AnnouncedTask(CompactRecord, frozen=True):
@@ -160,7 +160,7 @@ class HolderEntry(CompactRecord, frozen=True):
 class HoldersResponse(Message, frozen=True, kw_only=True, tag="holders_reply"):
     """The live holders known to the replica, those with complete copies first."""
 
-    holders: Annotated[tuple[HolderEntry, ...], Meta(max_length=MAX_HOLDERS)]
+    holders: Annotated[tuple[HolderEntry, ...], Meta(max_length=MAX_HOLDERS_PER_MESSAGE)]
     covered: bool = False
     """Whether every piece is available from at least one live holder."""
     replicas: ReplicaIds = ()
@@ -171,7 +171,9 @@ class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
     """A holder's request to each replica for permission to evict its complete copy."""
 
     task_id: TaskIdBytes
-    others: Annotated[tuple[NodeIdBytes, ...], Meta(min_length=1, max_length=MAX_HOLDERS)]
+    others: Annotated[
+        tuple[NodeIdBytes, ...], Meta(min_length=1, max_length=MAX_HOLDERS_PER_MESSAGE)
+    ]
     """The nodes that will still have copies. Each has passed a `StorageProofRequest`."""
 
 
@@ -188,7 +190,7 @@ class EvictResponse(Message, frozen=True, kw_only=True, tag="release_reply"):
 
 MAX_PIECE_RUNS = 4096
 """The limit per message. A child sends any others in its next report."""
-MAX_PARENTS = 32
+MAX_PARENTS_PER_MESSAGE = 32
 MAX_PARENT_REPORTS = 64
 
 SessionNumber = Annotated[int, Meta(ge=1, le=2**63 - 1)]
@@ -218,7 +220,7 @@ class ParentFailure(CompactRecord, frozen=True):
 
 
 PieceRuns = Annotated[tuple[PieceRun, ...], Meta(max_length=MAX_PIECE_RUNS)]
-ParentIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_PARENTS)]
+ParentIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_PARENTS_PER_MESSAGE)]
 StripeMask = Annotated[int, Meta(ge=0, le=2**STRIPE_COUNT - 1)]
 SessionStatus = Literal["assigned", "unregistered", "not_replica", "deleted"]
 
@@ -247,7 +249,7 @@ class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces
     have: PieceRuns
     """The pieces received since the last report."""
     reports: Annotated[tuple[ParentReport, ...], Meta(max_length=MAX_PARENT_REPORTS)]
-    failed: Annotated[tuple[ParentFailure, ...], Meta(max_length=MAX_PARENTS)]
+    failed: Annotated[tuple[ParentFailure, ...], Meta(max_length=MAX_PARENTS_PER_MESSAGE)]
 
 
 class SessionResponse(Message, frozen=True, kw_only=True, tag="session_reply"):

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from gossipcache.auth.credentials import Credentials, decode_credentials
 from gossipcache.auth.trust import (
-    FOUNDER_INVITE,
+    FOUNDER_INVITE_ID,
     ClusterIdentity,
     SigningKeyRotation,
     TrustStore,
@@ -164,7 +164,7 @@ async def test_key_rotation_readmits_only_known_members(
 
 async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role() -> None:
     async with open_schedulers(FakeRpcNetwork()) as nodes:
-        _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER_INVITE)
+        _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER_INVITE_ID)
         nodes[0].trust.verify_claims(node_id(1), admission)
         with pytest.raises(NotPermitted):
             await nodes[1]._rpc.request(node_id(0), SigningKeyRequest(), SigningKeyResponse, 1.0)
