@@ -18,8 +18,8 @@ from gossipcache.model.ids import NODE_ID_BYTES, TASK_ID_BYTES, NodeId, TaskId
 MAX_PEAK_TO_MEAN = {10: 1.10, 100: 1.18, 500: 1.21}
 """Upper bound on the ratio of largest to mean ring ownership, by number of schedulers."""
 MAX_LOOKUP_US = 5.0
-MAX_CHANGE_MS = 5.0
-_REPLICAS = 3
+MAX_REBUILD_MS = 5.0
+_REPLICA_COUNT = 3
 _TASKS_PER_RING = 100
 
 
@@ -45,7 +45,7 @@ class RingBalance:
             f"peak/mean {self.peak_over_mean:.3f} > {bound}": self.peak_over_mean > bound,
             f"{self.strayed} moves between unaffected nodes": self.strayed > 0,
             f"lookup {self.lookup_us:.1f} µs > {MAX_LOOKUP_US}": self.lookup_us > MAX_LOOKUP_US,
-            f"change {self.change_ms:.1f} ms > {MAX_CHANGE_MS}": self.change_ms > MAX_CHANGE_MS,
+            f"change {self.change_ms:.1f} ms > {MAX_REBUILD_MS}": self.change_ms > MAX_REBUILD_MS,
         }
         return [message for message, is_exceeded in found.items() if is_exceeded]
 
@@ -72,7 +72,7 @@ def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
         )
         started = time.process_time()
         for task_id in tasks:
-            ring.replicas(task_id, _REPLICAS)
+            ring.replicas(task_id, _REPLICA_COUNT)
         lookups_s.append((time.process_time() - started) / len(tasks))
     return RingBalance(
         schedulers,
@@ -87,7 +87,7 @@ def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
 def _build_ring(ring: Ring, members: Iterable[NodeId]) -> Ring:
     """Build a ring and perform one lookup, which forces its points to be computed."""
     changed = Ring(members)
-    changed.replicas(TaskId(bytes(TASK_ID_BYTES)), _REPLICAS)
+    changed.replicas(TaskId(bytes(TASK_ID_BYTES)), _REPLICA_COUNT)
     return changed
 
 
@@ -97,6 +97,8 @@ def _count_needless_moves(larger: Ring, smaller: Ring, node: NodeId, tasks: list
     shrunk = sum(share < shares[member] for member, share in smaller.compute_ownership().items())
     moved = 0
     for task_id in tasks:
-        stayed = [replica for replica in larger.replicas(task_id, _REPLICAS) if replica != node]
+        stayed = [
+            replica for replica in larger.replicas(task_id, _REPLICA_COUNT) if replica != node
+        ]
         moved += stayed != list(smaller.replicas(task_id, len(stayed)))
     return shrunk + moved

@@ -26,11 +26,11 @@ from sim.kernel.trace import Trace
 from sim.network.impairment import Impairment
 
 SEED = 1
-SCHEDULERS = 5
+SCHEDULER_COUNT = 5
 _SAMPLE_COUNT = 8
 _WARMUP_S = 5.0
-_CHURN_LOSS = 0.015
-_DOWN_S = 20.0
+_CHURN_LOSS_RATE = 0.015
+_RESTART_DELAY_S = 20.0
 _KILL_INTERVAL_S = 5.0
 _PIECE_COUNT = 512
 
@@ -65,17 +65,17 @@ class SpeedSample:
 
 def bench_membership_only(nodes: int) -> Iterator[SpeedSample]:
     """Benchmark an idle cluster of nodes that run only the membership protocol."""
-    return _sample_cluster(nodes, members_only=True)
+    return _time_cluster_steps(nodes, members_only=True)
 
 
 def bench_light_nodes(nodes: int) -> Iterator[SpeedSample]:
     """Benchmark an idle cluster of full nodes on the light transport."""
-    return _sample_cluster(nodes, light=True)
+    return _time_cluster_steps(nodes, light=True)
 
 
 def bench_full_nodes(nodes: int) -> Iterator[SpeedSample]:
     """Benchmark an idle cluster of full nodes connected by WebSockets."""
-    return _sample_cluster(nodes)
+    return _time_cluster_steps(nodes)
 
 
 def bench_churn(nodes: int) -> Iterator[SpeedSample]:
@@ -91,21 +91,21 @@ def bench_churn(nodes: int) -> Iterator[SpeedSample]:
         cluster.spawn(_restart_later, cluster, name)
         await trio.sleep(_KILL_INTERVAL_S)
 
-    return _sample_cluster(nodes, step, loss=_CHURN_LOSS, members_only=True)
+    return _time_cluster_steps(nodes, step, loss=_CHURN_LOSS_RATE, members_only=True)
 
 
 async def _restart_later(cluster: SimCluster, name: str) -> None:
-    await trio.sleep(_DOWN_S)
+    await trio.sleep(_RESTART_DELAY_S)
     await cluster.start(name)
 
 
-async def _idle(_cluster: SimCluster) -> None:
+async def _sleep_one_second(_cluster: SimCluster) -> None:
     await trio.sleep(1.0)
 
 
-def _sample_cluster(
+def _time_cluster_steps(
     nodes: int,
-    step: Callable[[SimCluster], Awaitable[None]] = _idle,
+    step: Callable[[SimCluster], Awaitable[None]] = _sleep_one_second,
     *,
     loss: float = 0.0,
     light: bool = False,
@@ -121,7 +121,7 @@ def _sample_cluster(
                 clock, streams, trace, nursery, light=light, members_only=members_only
             )
             await cluster.add_converged_nodes(
-                nodes, schedulers=None if members_only else SCHEDULERS
+                nodes, schedulers=None if members_only else SCHEDULER_COUNT
             )
             cluster.fabric.add_impairment(Impairment(loss=loss))
             await trio.sleep(_WARMUP_S)
@@ -156,7 +156,7 @@ def bench_piece_transfer(nodes: int) -> Iterator[SpeedSample]:
     yield from samples
 
 
-CASES: tuple[tuple[str, int, Callable[[int], Iterator[SpeedSample]]], ...] = (
+BENCHMARK_CASES: tuple[tuple[str, int, Callable[[int], Iterator[SpeedSample]]], ...] = (
     ("membership only, idle", 1000, bench_membership_only),
     ("membership only, churn", 1000, bench_churn),
     ("light nodes, idle", 100, bench_light_nodes),

@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 import click
 
-from sim.benchmarks.speed import CASES, SpeedResult, measure_speed
+from sim.benchmarks.speed import BENCHMARK_CASES, SpeedResult, measure_speed
 from sim.cli.options import json_option
 
 
@@ -17,7 +17,7 @@ from sim.cli.options import json_option
 def bench(as_json: bool, case_filter: str | None) -> None:
     """Measure simulator speed in virtual seconds per CPU second."""
     speeds: list[SpeedResult] = []
-    for case, nodes, benchmark in CASES:
+    for case, nodes, benchmark in BENCHMARK_CASES:
         if case_filter and case_filter not in f"{nodes} {case}":
             continue
         speeds.append(measure_speed(case, nodes, benchmark))

@@ -32,7 +32,7 @@ def check_determinism(seeds: str, names: tuple[str, ...], nodes: int | None) -> 
     runs = plan_runs(names, seeds, nodes)
     with tempfile.TemporaryDirectory() as directory:
         started = [
-            _start_swarm(names, seeds, nodes, hash_seed, directory) for hash_seed in _HASH_SEEDS
+            _spawn_swarm(names, seeds, nodes, hash_seed, directory) for hash_seed in _HASH_SEEDS
         ]
         found = [_collect_digests(process) for process in started]
         differing = 0
@@ -69,25 +69,34 @@ def _explain_divergence(run: RunSpec, directory: Path) -> str:
     traces = [directory / f"trace-{hash_seed}" for hash_seed in _HASH_SEEDS]
     for hash_seed, trace in zip(_HASH_SEEDS, traces, strict=True):
         args = ["--scenario", run.scenario, "--seed", str(run.seed), "--trace", str(trace)]
-        args += ["--failures", str(directory), *_nodes_args(run.nodes)]
-        _start_sim("run", *args, hash_seed=hash_seed).communicate()
+        args += ["--failures", str(directory), *_format_nodes_option(run.nodes)]
+        _spawn_simulator("run", *args, hash_seed=hash_seed).communicate()
     with traces[0].open() as left, traces[1].open() as right:
         return find_first_difference(left, right) or "  the divergence did not reproduce"
 
 
-def _start_swarm(
+def _spawn_swarm(
     names: tuple[str, ...], seeds: str, nodes: int | None, hash_seed: str, directory: str
 ) -> subprocess.Popen[str]:
-    args = ["--json", "--jobs", "1", "--seeds", seeds, "--failures", directory, *_nodes_args(nodes)]
+    args = [
+        "--json",
+        "--jobs",
+        "1",
+        "--seeds",
+        seeds,
+        "--failures",
+        directory,
+        *_format_nodes_option(nodes),
+    ]
     args += [part for name in names for part in ("--scenario", name)]
-    return _start_sim("swarm", *args, hash_seed=hash_seed)
+    return _spawn_simulator("swarm", *args, hash_seed=hash_seed)
 
 
-def _nodes_args(nodes: int | None) -> list[str]:
+def _format_nodes_option(nodes: int | None) -> list[str]:
     return ["--nodes", str(nodes)] if nodes else []
 
 
-def _start_sim(*command: str, hash_seed: str) -> subprocess.Popen[str]:
+def _spawn_simulator(*command: str, hash_seed: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "sim", *command],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},

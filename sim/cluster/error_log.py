@@ -13,7 +13,7 @@ from gossipcache.errors import NoSpace
 from gossipcache.system.concurrency import leaf_exceptions
 from sim.kernel.process import CURRENT_PROCESS
 
-LOGGER = "gossipcache"
+LOGGER_NAME = "gossipcache"
 EXPECTED_ERRORS: tuple[tuple[str, str], ...] = (
     (r"OSError: \[Errno (5|30|28)\]", "failing, read-only or full disk"),
     (r"NoSpace", "full disk"),
@@ -44,7 +44,7 @@ class ErrorLogHandler(logging.Handler):
 @contextmanager
 def report_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
     """Pass unexpected node errors to `report`, regardless of the configured log level."""
-    logger, handler = logging.getLogger(LOGGER), ErrorLogHandler(report)
+    logger, handler = logging.getLogger(LOGGER_NAME), ErrorLogHandler(report)
     level, propagate = logger.level, logger.propagate
     if logger.getEffectiveLevel() > logging.ERROR:
         logger.setLevel(logging.ERROR)

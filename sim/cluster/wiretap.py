@@ -30,11 +30,11 @@ from sim.cluster.event_log import EventLog, MessageEvent
 from sim.cluster.light_transport import ControlFrame, PieceFragment
 from sim.cluster.security import DATAGRAM_OVERHEAD_BYTES
 
-_DATAGRAM: Any = Datagram | DialBackDatagram
+_DATAGRAM_TYPES: Any = Datagram | DialBackDatagram
 _HTTP_HEAD_END = b"\r\n\r\n"
 """Marks the end of the HTTP headers in the WebSocket handshake."""
 _OPCODE_BINARY = 2
-_ROUTINE_KINDS = ("link-ping", "link-pong", "heartbeat", "heartbeat_reply", "request_piece")
+_ROUTINE_MESSAGE_KINDS = ("link-ping", "link-pong", "heartbeat", "heartbeat_reply", "request_piece")
 
 
 class Wiretap:
@@ -72,7 +72,7 @@ class Wiretap:
 
     def _describe_datagram(self, data: bytes) -> tuple[str, int, str, bool]:
         try:
-            message = decode(data[DATAGRAM_OVERHEAD_BYTES:], _DATAGRAM)
+            message = decode(data[DATAGRAM_OVERHEAD_BYTES:], _DATAGRAM_TYPES)
         except ProtocolError:
             return "unreadable datagram", len(data), "", False
         if not isinstance(message, Gossip):
@@ -170,4 +170,4 @@ def _describe_message(payload: bytes) -> tuple[str, int, str, bool]:
     envelope, body = value.get("t", "message"), value.get("body")
     kind = str(body.get("t", envelope)) if isinstance(body, dict) else str(envelope)
     detail = str(envelope) if isinstance(body, dict) else str(value.get("message", ""))
-    return kind, len(payload), detail, kind in _ROUTINE_KINDS
+    return kind, len(payload), detail, kind in _ROUTINE_MESSAGE_KINDS

@@ -19,7 +19,7 @@ from sim.cluster.error_log import format_error
 from sim.cluster.event_log import EventLog
 from sim.faults import AnyFault
 
-DEFAULT_LIMIT_S = 900.0
+DEFAULT_TIME_LIMIT_S = 900.0
 
 
 @dataclass(slots=True)

@@ -19,7 +19,13 @@ from sim.cluster.machine import NodeKilled
 from sim.cluster.security import cache_signature_checks
 from sim.faults import AnyFault
 from sim.faults.injection.injector import FaultInjector
-from sim.harness.registry import DEFAULT_LIMIT_S, RunContext, RunReport, StopCondition, register
+from sim.harness.registry import (
+    DEFAULT_TIME_LIMIT_S,
+    RunContext,
+    RunReport,
+    StopCondition,
+    register,
+)
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
@@ -44,7 +50,7 @@ def scenario(
     name: str,
     *,
     nodes: int = 5,
-    limit_s: float = DEFAULT_LIMIT_S,
+    limit_s: float = DEFAULT_TIME_LIMIT_S,
     light: bool = False,
     members_only: bool = False,
     profile: LinkProfile | None = None,
@@ -73,7 +79,7 @@ def scenario(
 def run_body(
     body: ScenarioBody,
     run: RunContext,
-    limit_s: float = DEFAULT_LIMIT_S,
+    limit_s: float = DEFAULT_TIME_LIMIT_S,
     *,
     light: bool = False,
     members_only: bool = False,

@@ -28,7 +28,7 @@ import trio
 
 from sim.kernel.process import CURRENT_PROCESS
 
-PROJECT = "gossipcache"
+PROJECT_PACKAGE = "gossipcache"
 _EXEMPT_MODULES = frozenset({"logging"})
 """Standard library modules that are exempt even when production code calls them."""
 _WRAPPER_MODULES = frozenset({"sim.kernel.leak_guard", "sim.kernel.entropy"})
@@ -91,7 +91,7 @@ def _find_project_caller() -> str | None:
     while frame is not None:
         module = str(frame.f_globals.get("__name__", ""))
         top = module.partition(".")[0]
-        if top == PROJECT:
+        if top == PROJECT_PACKAGE:
             return f"{module}:{frame.f_lineno}"
         is_intermediate = (
             module in _WRAPPER_MODULES or top == "trio" or top in sys.stdlib_module_names

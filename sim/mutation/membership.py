@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-MEMBERSHIP = (
+MEMBERSHIP_MUTANTS = (
     Mutant(
         name="refuted-without-raising",
         breaks="a node that was falsely declared dead never rejoins",

@@ -15,7 +15,7 @@ from importlib.util import decode_source
 from pathlib import Path
 from types import CodeType, ModuleType
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+REPO_ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 class MutantError(Exception):
@@ -38,7 +38,7 @@ class Mutant:
     @property
     def path(self) -> Path:
         """The path of the target module's source file."""
-        return (ROOT / self.module.replace(".", "/")).with_suffix(".py")
+        return (REPO_ROOT / self.module.replace(".", "/")).with_suffix(".py")
 
     def apply(self, source: str) -> str:
         """Return `source` with the patch applied.

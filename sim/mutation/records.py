@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-RECORDS = (
+RECORD_MUTANTS = (
     Mutant(
         name="commit-without-sync",
         breaks="an acknowledged record is lost when its replicas lose power",

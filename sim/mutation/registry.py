@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-from sim.mutation.membership import MEMBERSHIP
+from sim.mutation.membership import MEMBERSHIP_MUTANTS
 from sim.mutation.mutant import Mutant
-from sim.mutation.records import RECORDS
-from sim.mutation.regressions import REGRESSIONS
-from sim.mutation.ring import RING
-from sim.mutation.schedule import SCHEDULE
-from sim.mutation.store import STORE
-from sim.mutation.transfer import TRANSFER
+from sim.mutation.records import RECORD_MUTANTS
+from sim.mutation.regressions import REGRESSION_MUTANTS
+from sim.mutation.ring import RING_MUTANTS
+from sim.mutation.schedule import SCHEDULER_MUTANTS
+from sim.mutation.store import STORE_MUTANTS
+from sim.mutation.transfer import TRANSFER_MUTANTS
 
 MUTANTS: dict[str, Mutant] = {
     mutant.name: mutant
-    for group in (MEMBERSHIP, REGRESSIONS, RING, RECORDS, SCHEDULE, TRANSFER, STORE)
+    for group in (
+        MEMBERSHIP_MUTANTS,
+        REGRESSION_MUTANTS,
+        RING_MUTANTS,
+        RECORD_MUTANTS,
+        SCHEDULER_MUTANTS,
+        TRANSFER_MUTANTS,
+        STORE_MUTANTS,
+    )
     for mutant in group
 }

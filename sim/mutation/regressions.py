@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-REGRESSIONS = (
+REGRESSION_MUTANTS = (
     Mutant(
         name="news-never-ends",
         breaks="leave messages are rebroadcast forever and waste CPU",

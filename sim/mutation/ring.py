@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-RING = (
+RING_MUTANTS = (
     Mutant(
         name="suspects-off-the-ring",
         breaks="records are rebalanced every time a member is briefly slow",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-SCHEDULE = (
+SCHEDULER_MUTANTS = (
     Mutant(
         name="lost-holder-kept",
         breaks="children are directed to a wiped node long after it lost its disk",

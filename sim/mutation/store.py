@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-STORE = (
+STORE_MUTANTS = (
     Mutant(
         name="bitmap-before-data",
         breaks="after a power loss, zero-filled pieces are treated as present",

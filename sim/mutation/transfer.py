@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-TRANSFER = (
+TRANSFER_MUTANTS = (
     Mutant(
         name="piece-not-verified",
         breaks="corrupt data from a malicious parent is stored and exported",

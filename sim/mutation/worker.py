@@ -105,11 +105,11 @@ def _run_scenario(scenario: str, seed: int, shrink_s: float) -> RunOutcome:
         violations = [f"{type(error).__name__}: {error}"]
     violation = violations[0].split(" s: ", 1)[-1] if violations else None
     cpu_s = round(time.process_time() - started, 3)
-    shrinkage = _shrink(scenario, seed, shrink_s) if violation and shrink_s else None
+    shrinkage = _shrink_failure(scenario, seed, shrink_s) if violation and shrink_s else None
     return RunOutcome(scenario, seed, violation, cpu_s, shrinkage)
 
 
-def _shrink(scenario: str, seed: int, seconds: float) -> ShrinkStats | None:
+def _shrink_failure(scenario: str, seed: int, seconds: float) -> ShrinkStats | None:
     from sim.runner.discovery import find_scenario
     from sim.runner.recording import Recording
     from sim.runner.shrinking.search import ShrinkBudget, shrink_recording

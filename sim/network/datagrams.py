@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from sim.network.fabric import SimHost
 
 MAX_DATAGRAM_BYTES = 65_507
-_OVERHEAD_BYTES = 28
-_INBOX_SIZE = 4096
+_IP_UDP_HEADER_BYTES = 28
+_RECEIVE_QUEUE_CAPACITY = 4096
 
 
 class SimDatagramSocket(DatagramSocket):
@@ -39,7 +39,7 @@ class SimDatagramSocket(DatagramSocket):
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         if len(data) > MAX_DATAGRAM_BYTES:
             raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
-        size = len(data) + _OVERHEAD_BYTES
+        size = len(data) + _IP_UDP_HEADER_BYTES
         packet = Packet(self._host.ip, address.host, size, "datagram")
         fabric = self._fabric
         if fabric.is_blocked(packet):
@@ -76,7 +76,7 @@ class SimDatagramSocket(DatagramSocket):
 
     def offer(self, arrived: tuple[bytes, Address] | DatagramRefused) -> bool:
         """Queue a datagram or ICMP error. Return False if the socket is full or closed."""
-        if self._closed or len(self._arrived) >= _INBOX_SIZE:
+        if self._closed or len(self._arrived) >= _RECEIVE_QUEUE_CAPACITY:
             return False
         self._arrived.append(arrived)
         self._wake()

@@ -33,9 +33,9 @@ from sim.network.stream import SimStream
 _CONTROL_PACKET_BYTES = 64
 _BULK_PACKET_BYTES = 2**17
 """Larger packets represent a burst and use a separate queue, so small packets can interleave."""
-_BACKLOG = 1024
+_LISTEN_BACKLOG = 1024
 _FIRST_EPHEMERAL_PORT = 32_768
-_SYN_RETRY_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
+_SYN_RETRY_DELAYS_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,7 +312,7 @@ class SimHost:
         local = Address(self.ip, self.allocate_port())
         attempt = _ConnectAttempt(self, local, address)
         try:
-            for wait_s in _SYN_RETRY_S:
+            for wait_s in _SYN_RETRY_DELAYS_S:
                 attempt.send_syn()
                 with trio.move_on_after(wait_s):
                     await attempt.responded.wait()
@@ -393,14 +393,14 @@ class SimPort:
     def __init__(self, host: SimHost, address: Address) -> None:
         self._host = host
         self.address = address
-        self._offered, self._accepted = trio.open_memory_channel[SimStream](_BACKLOG)
+        self._offered, self._accepted = trio.open_memory_channel[SimStream](_LISTEN_BACKLOG)
         self.inbox = SimDatagramSocket(host, address)
         self.datagrams: DatagramSocket = self.inbox
 
     @property
     def has_backlog_space(self) -> bool:
         """Whether the accept queue can hold another connection."""
-        return self._offered.statistics().current_buffer_used < _BACKLOG
+        return self._offered.statistics().current_buffer_used < _LISTEN_BACKLOG
 
     def offer(self, stream: SimStream) -> None:
         """Add an inbound stream to the accept queue."""

@@ -13,7 +13,7 @@ from sim.network.impairment import Packet
 if TYPE_CHECKING:
     from sim.network.fabric import Fabric, SimHost
 
-_HEADER_BYTES = 40
+_IP_TCP_HEADER_BYTES = 40
 SEGMENT_BYTES = 64 * 1024
 WINDOW_BYTES = 1 << 20
 """Maximum bytes sent but not yet read, modeling the send and receive buffers combined."""
@@ -164,7 +164,7 @@ class Pipe:
             self._deliver(segment)
 
     def _make_packet(self, segment: bytes | None) -> Packet:
-        size = wire_size(segment or b"") + _HEADER_BYTES
+        size = wire_size(segment or b"") + _IP_TCP_HEADER_BYTES
         return Packet(self.source.ip, self.target_ip, size, "stream")
 
     def _deliver(self, segment: bytes | None) -> None:

@@ -18,7 +18,7 @@ from sim.network.pipe import SEGMENT_BYTES, Pipe
 if TYPE_CHECKING:
     from sim.network.fabric import Fabric, SimHost
 
-_RECEIVE_BYTES = 64 * 1024
+_DEFAULT_RECEIVE_BYTES = 64 * 1024
 
 
 class SimStream(ByteStream):
@@ -73,7 +73,7 @@ class SimStream(ByteStream):
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """Receive up to `max_bytes` bytes. Returns b"" at EOF."""
-        limit = _RECEIVE_BYTES if max_bytes is None else operator.index(max_bytes)
+        limit = _DEFAULT_RECEIVE_BYTES if max_bytes is None else operator.index(max_bytes)
         if limit < 1:
             raise ValueError("max_bytes must be at least 1")
         with self._receiving:

@@ -65,12 +65,12 @@ def run_in_parallel(runs: Iterable[RunSpec], jobs: int) -> Iterator[RunReport]:
     with context.Pool(
         jobs, initializer=_silence_logging, maxtasksperchild=RUNS_PER_PROCESS
     ) as pool:
-        yield from pool.imap(_run_one, runs)
+        yield from pool.imap(_execute_run, runs)
 
 
 def _silence_logging() -> None:
     logging.basicConfig(level=logging.CRITICAL)
 
 
-def _run_one(spec: RunSpec) -> RunReport:
+def _execute_run(spec: RunSpec) -> RunReport:
     return run_scenario(find_scenario(spec.scenario), spec.seed, spec.nodes)

@@ -23,31 +23,31 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.fabric import LinkProfile
 
 CID = "broadcast"
-SCHEDULERS = 9
+SCHEDULER_COUNT = 9
 PIECE_BYTES = 1024
 PIECE_WEIGHT = 4096
 """Scale factor that makes one piece take as long to send as 4 MiB."""
-PIECES = 256
+PIECE_COUNT = 256
 BUFFERED_PIECES = 16
 """The number of 4 MiB pieces that fit in a download's buffers."""
 LINK_BYTES_PER_S = 125e6
 """The default upload and download rate of each link: 1 Gbit/s."""
-GIGABIT = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
+GIGABIT_LINK = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
 SLOW_BYTES_PER_S = LINK_BYTES_PER_S / 10
-SLOW_FRACTION = 0.1
+SLOW_NODE_FRACTION = 0.1
 CRASH_FRACTION = 0.2
 RELAY_CRASH_FRACTION = 0.1
 ZONES = ("a", "b", "c", "d", "e")
 MAX_COPIES_INTO_ZONE = 1.2
 CROWD_BYTES_PER_S = 1e9
 """The receive rate of one process on a shared host. The seed only sends, so it is faster."""
-CROWD_PIECES = 128
+CROWD_PIECE_COUNT = 128
 CROWD_STAGGER_S = 0.06
 MAX_CROWD_SEED_COPIES = 1.5
 MAX_WASTED_PERCENT = 1.0
 WARMUP_S = 3.0
 EXPORT_TIMEOUT_S = 300.0
-SEED = "n0"
+SEED_NODE = "n0"
 
 
 def min_broadcast_time_s(pieces: int, nodes: int, bytes_per_s: float = LINK_BYTES_PER_S) -> float:
@@ -60,13 +60,13 @@ def min_broadcast_time_s(pieces: int, nodes: int, bytes_per_s: float = LINK_BYTE
     return rounds * PIECE_BYTES * PIECE_WEIGHT / bytes_per_s
 
 
-@scenario("broadcast", nodes=1000, light=True, profile=GIGABIT)
+@scenario("broadcast", nodes=1000, light=True, profile=GIGABIT_LINK)
 async def broadcast(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB from one seed to all other nodes over 1 Gbit/s links."""
     await _Broadcast(ctx).run()
 
 
-@scenario("broadcast-slow", nodes=1000, light=True, profile=GIGABIT)
+@scenario("broadcast-slow", nodes=1000, light=True, profile=GIGABIT_LINK)
 async def broadcast_slow(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB while 10% of the nodes have a tenth of the bandwidth.
 
@@ -74,20 +74,22 @@ async def broadcast_slow(ctx: ScenarioContext) -> None:
     finish close to the limit set by its own link.
     """
     names = [f"n{number}" for number in range(1, ctx.nodes)]
-    chosen = ctx.cluster.streams.get("scenario").sample(names, round(SLOW_FRACTION * ctx.nodes))
+    chosen = ctx.cluster.streams.get("scenario").sample(
+        names, round(SLOW_NODE_FRACTION * ctx.nodes)
+    )
     trial = _Broadcast(ctx, rates=dict.fromkeys(chosen, SLOW_BYTES_PER_S))
     await trial.run()
     trial.record_slow_node_metrics(chosen)
 
 
-@scenario("broadcast-crashes", nodes=1000, light=True, profile=GIGABIT)
+@scenario("broadcast-crashes", nodes=1000, light=True, profile=GIGABIT_LINK)
 async def broadcast_crashes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB while killing 20% of the nodes at random times, sparing the seed."""
     trial = _Broadcast(ctx)
     await trial.run(during=trial.make_killer(CRASH_FRACTION))
 
 
-@scenario("broadcast-zones", nodes=60, light=True, profile=GIGABIT)
+@scenario("broadcast-zones", nodes=60, light=True, profile=GIGABIT_LINK)
 async def broadcast_zones(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones and measure the cross-zone traffic."""
     trial = _Broadcast(ctx, zones=ZONES)
@@ -95,7 +97,7 @@ async def broadcast_zones(ctx: ScenarioContext) -> None:
     trial.check_cross_zone_traffic()
 
 
-@scenario("broadcast-zones-crashes", nodes=60, light=True, profile=GIGABIT)
+@scenario("broadcast-zones-crashes", nodes=60, light=True, profile=GIGABIT_LINK)
 async def broadcast_zones_crashes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones while killing 10% of the nodes at random times.
 
@@ -106,7 +108,7 @@ async def broadcast_zones_crashes(ctx: ScenarioContext) -> None:
     trial.check_cross_zone_traffic()
 
 
-@scenario("broadcast-zone-dies", nodes=60, light=True, profile=GIGABIT)
+@scenario("broadcast-zone-dies", nodes=60, light=True, profile=GIGABIT_LINK)
 async def broadcast_zone_dies(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones and kill one entire zone halfway through."""
     trial = _Broadcast(ctx, zones=ZONES)
@@ -114,19 +116,19 @@ async def broadcast_zone_dies(ctx: ScenarioContext) -> None:
     trial.check_cross_zone_traffic()
 
 
-@scenario("broadcast-crowd", nodes=9, light=True, profile=GIGABIT)
+@scenario("broadcast-crowd", nodes=9, light=True, profile=GIGABIT_LINK)
 async def broadcast_crowd(ctx: ScenarioContext) -> None:
     """Stagger the downloads and check that a fast seed still uploads only about one copy."""
     rates = {f"n{number}": CROWD_BYTES_PER_S for number in range(ctx.nodes)}
-    rates[SEED] *= 8
-    trial = _Broadcast(ctx, rates=rates, pieces=CROWD_PIECES)
+    rates[SEED_NODE] *= 8
+    trial = _Broadcast(ctx, rates=rates, pieces=CROWD_PIECE_COUNT)
     await trial.run(stagger_s=CROWD_STAGGER_S)
-    copies = trial.count_copies_sent(SEED)
+    copies = trial.count_copies_sent(SEED_NODE)
     if copies > MAX_CROWD_SEED_COPIES:
         ctx.cluster.report_violation(f"the seed uploaded {copies:.2f} copies")
 
 
-@scenario("broadcast-owner-dies", nodes=100, light=True, profile=GIGABIT)
+@scenario("broadcast-owner-dies", nodes=100, light=True, profile=GIGABIT_LINK)
 async def broadcast_owner_dies(ctx: ScenarioContext) -> None:
     """Kill the owner mid-broadcast and check that no download restarts or refetches pieces."""
     trial = _Broadcast(ctx)
@@ -143,7 +145,7 @@ class _Broadcast:
         *,
         rates: Mapping[str, float] | None = None,
         zones: Sequence[str] = ("",),
-        pieces: int = PIECES,
+        pieces: int = PIECE_COUNT,
     ) -> None:
         """Configure a broadcast. `rates` overrides `LINK_BYTES_PER_S` for individual nodes."""
         self._ctx = ctx
@@ -167,13 +169,13 @@ class _Broadcast:
         cluster = self._cluster
         await cluster.add_converged_nodes(
             self._ctx.nodes,
-            schedulers=min(SCHEDULERS, self._ctx.nodes),
+            schedulers=min(SCHEDULER_COUNT, self._ctx.nodes),
             zones=self._zones,
             transfer=TransferConfig(piece_size_bytes=PIECE_BYTES),
         )
         set_link_rates(cluster, self._rates)
         await trio.sleep(WARMUP_S)
-        await cluster.import_content(SEED, CID, self._size)
+        await cluster.import_content(SEED_NODE, CID, self._size)
         await trio.sleep(WARMUP_S)
         self._started_at = cluster.clock.now
         with mock.patch.object(runner, "MAX_BUFFERS_PER_DOWNLOAD", BUFFERED_PIECES):
@@ -207,8 +209,8 @@ class _Broadcast:
     async def kill_owner(self) -> None:
         """Kill the owner after half of the minimum broadcast time."""
         await trio.sleep(self._bound_s / 2)
-        owner, *_ = await self._cluster.locate_record(SEED, CID)
-        if owner != SEED:  # The broadcast cannot finish without the seed.
+        owner, *_ = await self._cluster.locate_record(SEED_NODE, CID)
+        if owner != SEED_NODE:  # The broadcast cannot finish without the seed.
             await self._ctx.faults.inject(Kill(node=owner))
 
     async def kill_zone(self) -> None:
@@ -262,7 +264,7 @@ class _Broadcast:
             "p50 s": round(durations_s[len(durations_s) // 2], 3),
             "last s": round(durations_s[-1], 3),
             "ratio": round(durations_s[-1] / self._bound_s, 3),
-            "copies sent by the seed": round(self.count_copies_sent(SEED), 3),
+            "copies sent by the seed": round(self.count_copies_sent(SEED_NODE), 3),
             "max copies sent by a child": round(max(map(self.count_copies_sent, self._results)), 3),
             "wasted %": round(100 * (arrived / (len(durations_s) * self._size) - 1), 3),
         }

@@ -35,7 +35,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.member_views import assert_never_dead
 
 CID = "index.db"
-SIZE = 80 * PIECE_BYTES + 9
+FILE_BYTES = 80 * PIECE_BYTES + 9
 MAX_HONEST_EXPORT_S = 5.0
 MAX_QUEUED_S = 260.0
 """Upper bound on the time to drop a parent whose upload queue makes no progress."""
@@ -46,12 +46,12 @@ async def lying_parent(ctx: ScenarioContext) -> None:
     """Make one of two parents serve corrupt pieces and check that none is accepted."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export("n1", CID)
     await ctx.faults.inject(LyingParent(node="n1", for_s=300.0))
     for child in ("n2", "n3"):
         result = await cluster.export(child, CID)
-        final_checks.check_no_duplicate_fetch(cluster, result, SIZE)
+        final_checks.check_no_duplicate_fetch(cluster, result, FILE_BYTES)
         honest = {"n0", *(("n2",) if child == "n3" else ())}
         final_checks.check_sources(cluster, result, honest)
         cluster.metrics["bad pieces"] = cluster.node(child).metrics.value("pieces_rejected")
@@ -66,7 +66,7 @@ async def endless_promise(ctx: ScenarioContext) -> None:
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export("n1", CID)
     await ctx.faults.inject(EndlessPromise(node="n1", for_s=3600.0))
     started = cluster.clock.now
@@ -99,7 +99,7 @@ async def malicious_member(ctx: ScenarioContext) -> None:
     await cluster.expect_eventually(
         "the ring matches the admitted roles", lambda: _distinct_rings(cluster) == [on_ring], 30.0
     )
-    await cluster.import_content(honest[0].name, CID, SIZE)
+    await cluster.import_content(honest[0].name, CID, FILE_BYTES)
     names = [machine.name for machine in honest]
     attacks: list[AnyFault] = [
         ForgedSuspicion(node=attacker.name, victim=rng.choice(names), times=3),
@@ -184,7 +184,7 @@ async def forged_records(ctx: ScenarioContext) -> None:
     victim, attacker, *others = cluster.machines
     await ctx.faults.inject(BadSignature(node=attacker, victim=victim))
     await trio.sleep(1.0)
-    await cluster.import_content(victim, CID, SIZE)
+    await cluster.import_content(victim, CID, FILE_BYTES)
     final_checks.check_sources(cluster, await cluster.export(others[0], CID), (victim,))
 
 
@@ -194,7 +194,7 @@ async def forged_announcements(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     holder, attacker, replica, reader, *_ = cluster.machines.values()
-    await cluster.import_content(holder.name, CID, SIZE)
+    await cluster.import_content(holder.name, CID, FILE_BYTES)
 
     sign = partial(
         sign_announcement, cluster_id=replica.cluster.cluster_id, replica=replica.identity.node_id

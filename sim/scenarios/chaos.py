@@ -17,12 +17,12 @@ from sim.faults import (
     NodeFault,
     Restart,
 )
-from sim.harness.chaos.generators import GENERATORS
+from sim.harness.chaos.generators import FAULT_GENERATORS
 from sim.harness.chaos.nemesis import run_chaos
 from sim.harness.registry import register
 from sim.harness.scenario import ScenarioContext, run_body, scenario
 
-NODES = 7
+NODE_COUNT = 7
 FAULT_COUNT = 8
 MEAN_FAULT_INTERVAL_S = 5.0
 COOLDOWN_S = 20.0
@@ -31,34 +31,34 @@ _FAULT_TYPES_PER_RUN = 8
 
 _DISK_FAULTS: tuple[type[Fault], ...] = get_args(DiskFault)
 # Some attacks apply only when deletion is restricted to publishers. `malicious-member` covers them.
-_BYZANTINE_FAULTS = tuple(kind for kind in get_args(ByzantineFault) if kind in GENERATORS)
+_BYZANTINE_FAULTS = tuple(kind for kind in get_args(ByzantineFault) if kind in FAULT_GENERATORS)
 
 
-@scenario("chaos-nodes", nodes=NODES)
+@scenario("chaos-nodes", nodes=NODE_COUNT)
 async def chaos_nodes(ctx: ScenarioContext) -> None:
     """Inject random process, machine and clock faults under load."""
     await _run_random_faults(ctx, (*get_args(NodeFault), *get_args(ClockFault)))
 
 
-@scenario("chaos-network", nodes=NODES)
+@scenario("chaos-network", nodes=NODE_COUNT)
 async def chaos_network(ctx: ScenarioContext) -> None:
     """Inject random network faults and node crashes under load."""
     await _run_random_faults(ctx, (*get_args(NetworkFault), Kill, Restart))
 
 
-@scenario("chaos-disk", nodes=NODES)
+@scenario("chaos-disk", nodes=NODE_COUNT)
 async def chaos_disk(ctx: ScenarioContext) -> None:
     """Inject random disk faults and node crashes under load."""
     await _run_random_faults(ctx, (*_DISK_FAULTS, Kill, Restart))
 
 
-@scenario("chaos-liars", nodes=NODES)
+@scenario("chaos-liars", nodes=NODE_COUNT)
 async def chaos_liars(ctx: ScenarioContext) -> None:
     """Inject random Byzantine faults and node crashes under load."""
     await _run_random_faults(ctx, (*_BYZANTINE_FAULTS, Kill, Restart))
 
 
-@scenario("chaos", nodes=NODES)
+@scenario("chaos", nodes=NODE_COUNT)
 async def chaos(ctx: ScenarioContext) -> None:
     """Inject faults from a random subset of all fault types (swarm testing)."""
     rng = ctx.cluster.streams.get("chaos/kinds")
@@ -93,7 +93,7 @@ def _choose_compatible_types(rng: random.Random) -> list[type[Fault]]:
     quorum tolerates.
     """
     excluded = _BYZANTINE_FAULTS if rng.random() < 0.5 else _DISK_FAULTS
-    return [kind for kind in GENERATORS if kind not in excluded]
+    return [kind for kind in FAULT_GENERATORS if kind not in excluded]
 
 
 def _register_single_fault(name: str, kind: type[Fault]) -> None:
@@ -112,5 +112,5 @@ def _register_single_fault(name: str, kind: type[Fault]) -> None:
 
 
 for _name, _kind in FAULT_TYPES.items():
-    if _kind in GENERATORS:
+    if _kind in FAULT_GENERATORS:
         _register_single_fault(_name, _kind)

@@ -11,7 +11,7 @@ from sim.faults import Kill, Partition, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "dataset.tar"
-SIZE = 40 * PIECE_BYTES + 5
+FILE_BYTES = 40 * PIECE_BYTES + 5
 
 
 @scenario("delete-partition", nodes=6)
@@ -20,7 +20,7 @@ async def delete_partition(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, _, (offline, *_) = await cluster.locate_record("n0", CID)
-    await cluster.import_content("n0" if offline != "n0" else owner, CID, SIZE)
+    await cluster.import_content("n0" if offline != "n0" else owner, CID, FILE_BYTES)
     await cluster.export(offline, CID)
     injected_at = await ctx.faults.inject(Partition(island=(offline,), for_s=60.0))
     await trio.sleep(45.0)
@@ -42,7 +42,7 @@ async def delete_dead_holder(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, _, (dead, *_) = await cluster.locate_record("n0", CID)
-    await cluster.import_content(dead, CID, SIZE)
+    await cluster.import_content(dead, CID, FILE_BYTES)
     await ctx.faults.inject(Kill(node=dead))
     await trio.sleep(30.0)
     await cluster.delete(owner, CID)
@@ -51,7 +51,7 @@ async def delete_dead_holder(ctx: ScenarioContext) -> None:
     await _expect_copy_dropped(cluster, dead)
     for name in cluster.running_names():
         await _check_not_found(cluster, name)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export(dead, CID)
 
 
@@ -60,10 +60,10 @@ async def import_again(ctx: ScenarioContext) -> None:
     """Import a task again immediately after deleting it, then export it."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.delete("n1", CID)
     with trio.move_on_after(3.0) as timeout:
-        await cluster.import_content("n2", CID, SIZE)
+        await cluster.import_content("n2", CID, FILE_BYTES)
     if timeout.cancelled_caught:
         cluster.report_violation("the import of a deleted task timed out")
         return
@@ -75,7 +75,7 @@ async def delete_last_copies(ctx: ScenarioContext) -> None:
     """Delete the last two local copies concurrently; exactly one deletion must succeed."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export("n1", CID)
     await trio.sleep(5.0)  # Let the replicas learn of both copies.
     refused: list[str] = []
@@ -92,7 +92,7 @@ async def delete_last_copies(ctx: ScenarioContext) -> None:
     if len(refused) != 1:
         cluster.report_violation(f"expected 1 refused deletion, got {len(refused)}: {refused}")
     child = await cluster.export("n2", CID)
-    final_checks.check_no_duplicate_fetch(cluster, child, SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, child, FILE_BYTES)
     final_checks.check_sources(cluster, child, refused)
 
 

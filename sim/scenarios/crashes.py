@@ -16,8 +16,8 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.export_faults import busiest_parent, export_with_fault
 
 CID = "report.csv"
-SIZE = 64 * PIECE_BYTES + 17
-LARGE_SIZE = 240 * PIECE_BYTES + 17
+FILE_BYTES = 64 * PIECE_BYTES + 17
+LARGE_FILE_BYTES = 240 * PIECE_BYTES + 17
 
 
 @scenario("owner-death")
@@ -25,10 +25,10 @@ async def owner_death(ctx: ScenarioContext) -> None:
     """Kill the owner between import and stat."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, _, (holder, *_) = await _import_on_non_replica(ctx, SIZE)
+    owner, _, (holder, *_) = await _import_on_non_replica(ctx, FILE_BYTES)
     await ctx.faults.inject(Kill(node=owner))
     for name in [node for node in cluster.running_names() if node != holder][:2]:
-        await _check_available(cluster, name, SIZE)
+        await _check_available(cluster, name, FILE_BYTES)
 
 
 @scenario("owner-power-loss")
@@ -36,13 +36,13 @@ async def owner_power_loss(ctx: ScenarioContext) -> None:
     """Cut the owner's power after an import, then restart it."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, _, (holder, *_) = await _import_on_non_replica(ctx, SIZE)
+    owner, _, (holder, *_) = await _import_on_non_replica(ctx, FILE_BYTES)
     await ctx.faults.inject(PowerLoss(node=owner))
     child = next(node for node in cluster.running_names() if node != holder)
-    await _check_available(cluster, child, SIZE)
+    await _check_available(cluster, child, FILE_BYTES)
     await ctx.faults.inject(Restart(node=owner))
     await cluster.wait_converged(ctx.nodes)
-    await _check_available(cluster, owner, SIZE)
+    await _check_available(cluster, owner, FILE_BYTES)
 
 
 @scenario("owner-and-replica-death", nodes=6)
@@ -50,11 +50,11 @@ async def owner_and_replica_death(ctx: ScenarioContext) -> None:
     """Kill the owner and one replica between import and stat."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (holder, *_) = await _import_on_non_replica(ctx, SIZE)
+    owner, replicas, (holder, *_) = await _import_on_non_replica(ctx, FILE_BYTES)
     await ctx.faults.inject(Kill(node=owner))
     await ctx.faults.inject(Kill(node=replicas[0]))
     child = next(node for node in cluster.running_names() if node != holder)
-    await _check_available(cluster, child, SIZE)
+    await _check_available(cluster, child, FILE_BYTES)
 
 
 @scenario("owner-death-during-export", nodes=6)
@@ -62,14 +62,14 @@ async def owner_death_during_export(ctx: ScenarioContext) -> None:
     """Kill the owner and one replica during an export; no piece may be fetched twice."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (_, child, *_) = await _import_on_non_replica(ctx, LARGE_SIZE)
+    owner, replicas, (_, child, *_) = await _import_on_non_replica(ctx, LARGE_FILE_BYTES)
 
     async def inject_fault(_sources: dict[str, int]) -> None:
         await ctx.faults.inject(Kill(node=owner))
         await ctx.faults.inject(Kill(node=replicas[0]))
 
     result = await export_with_fault(cluster, child, CID, inject_fault)
-    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_FILE_BYTES)
 
 
 @scenario("parent-death", nodes=6)
@@ -77,7 +77,7 @@ async def parent_death(ctx: ScenarioContext) -> None:
     """Kill one of two parents during an export; no piece may be fetched twice."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    _, replicas, (holder, *others) = await _import_on_non_replica(ctx, LARGE_SIZE)
+    _, replicas, (holder, *others) = await _import_on_non_replica(ctx, LARGE_FILE_BYTES)
     second, child = others[0], others[1] if len(others) > 1 else replicas[-1]
     await cluster.export(second, CID)
 
@@ -85,7 +85,7 @@ async def parent_death(ctx: ScenarioContext) -> None:
         await ctx.faults.inject(Kill(node=busiest_parent(cluster, sources)))
 
     result = await export_with_fault(cluster, child, CID, inject_fault)
-    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_FILE_BYTES)
     final_checks.check_sources(cluster, result, (holder, second))
 
 
@@ -112,11 +112,11 @@ async def owner_death_while_forming(ctx: ScenarioContext) -> None:
     assert await cluster.expect_eventually("some node is not the owner", has_non_owner, 30.0)
     holder = cluster.streams.get("scenario").choice(non_owners)
     cluster.metrics["schedulers"] = len(cluster.node(holder).ring(None).schedulers)
-    await cluster.import_content(holder, CID, SIZE)
+    await cluster.import_content(holder, CID, FILE_BYTES)
     owner, replicas, _ = await cluster.locate_record(holder, CID)
     await ctx.faults.inject(Kill(node=owner if owner != holder else replicas[0]))
     for name in [node for node in cluster.running_names() if node != holder][:2]:
-        await _check_available(cluster, name, SIZE)
+        await _check_available(cluster, name, FILE_BYTES)
 
 
 @scenario("parents-die-in-turn", nodes=6)
@@ -125,7 +125,7 @@ async def parents_die_in_turn(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     parents = ["n0", "n1", "n2"]
-    await cluster.import_content("n0", CID, LARGE_SIZE)
+    await cluster.import_content("n0", CID, LARGE_FILE_BYTES)
     for name in parents[1:]:
         await cluster.export(name, CID)
     done_bytes = 0
@@ -143,13 +143,13 @@ async def parents_die_in_turn(ctx: ScenarioContext) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(export)
         for turn, name in enumerate(parents):
-            while done_bytes * (len(parents) + 1) < (turn + 1) * LARGE_SIZE:
+            while done_bytes * (len(parents) + 1) < (turn + 1) * LARGE_FILE_BYTES:
                 progressed = trio.Event()
                 await progressed.wait()
             assert not done, "the export finished before the fault was injected"
             await ctx.faults.inject(Kill(node=name))
             nursery.start_soon(_restart_later, ctx, name)
-    final_checks.check_no_duplicate_fetch(cluster, done[0], LARGE_SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, done[0], LARGE_FILE_BYTES)
     final_checks.check_sources(cluster, done[0], parents)
 
 
@@ -163,7 +163,7 @@ async def cluster_power_loss(ctx: ScenarioContext) -> None:
     """Cut power to all machines right after an import; the task must survive."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n1", CID, SIZE)
+    await cluster.import_content("n1", CID, FILE_BYTES)
     names = list(cluster.machines)
     async with trio.open_nursery() as nursery:
         for name in names:
@@ -172,7 +172,7 @@ async def cluster_power_loss(ctx: ScenarioContext) -> None:
         for name in names:
             nursery.start_soon(ctx.faults.inject, Restart(node=name))
     await cluster.wait_converged(ctx.nodes)
-    await _check_available(cluster, names[-1], SIZE)
+    await _check_available(cluster, names[-1], FILE_BYTES)
 
 
 @scenario("import-death")
@@ -192,13 +192,13 @@ async def import_death(ctx: ScenarioContext) -> None:
     await final_checks.check_store(cluster, victim)
     if any(not task.complete for task in cluster.node(victim).list_tasks()):
         cluster.report_violation(f"{victim} lists an incomplete task")
-    await cluster.import_content(victim, CID, LARGE_SIZE)
-    await _check_available(cluster, other, LARGE_SIZE)
+    await cluster.import_content(victim, CID, LARGE_FILE_BYTES)
+    await _check_available(cluster, other, LARGE_FILE_BYTES)
 
 
 async def _import_until_killed(cluster: SimCluster, victim: str) -> None:
     with suppress(NodeKilled):
-        await cluster.import_content(victim, CID, LARGE_SIZE)
+        await cluster.import_content(victim, CID, LARGE_FILE_BYTES)
 
 
 def _get_owner(cluster: SimCluster, name: str) -> str | None:

@@ -16,9 +16,9 @@ from sim.cluster.machine import NodeKilled
 from sim.faults import AnyFault, Kill, OldSnapshot, Partition, Pause, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
-SIZE = 2000
+FILE_BYTES = 2000
 FAILURE_MODES = ("spared", "partitioned", "paused", "offline", "wiped", "wiped", "rolled back")
-PROBE_INTERVAL_S = 0.3
+CHECK_INTERVAL_S = 0.3
 STORM_DURATION_S = 11.0
 """The period during which faults are injected."""
 DELETE_TIMEOUT_S = 5.0
@@ -27,7 +27,7 @@ PROPAGATION_TIMEOUT_S = 8.0
 
 
 @dataclass
-class _Storm:
+class _DeleteStormState:
     """The random choices and expected outcome of one run."""
 
     ctx: ScenarioContext
@@ -73,7 +73,7 @@ async def delete_storm(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     storm = await _plan_storm(ctx, rng)
     names = [*storm.healthy, *storm.faulty]
-    await _import(storm, rng.choice(names))
+    await _import_next_generation(storm, rng.choice(names))
     for holder in names:
         if rng.random() < 0.5:
             await cluster.export(holder, storm.cid)
@@ -89,7 +89,7 @@ async def delete_storm(ctx: ScenarioContext) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(inject_faults, storm)
         probing = trio.CancelScope()
-        nursery.start_soon(_probe, storm, probing)
+        nursery.start_soon(_check_stays_deleted, storm, probing)
         await _delete_and_reimport(storm)
         await trio.sleep_until(_storm_start_time(cluster) + STORM_DURATION_S)
         probing.cancel()
@@ -101,34 +101,34 @@ async def delete_storm(ctx: ScenarioContext) -> None:
     cluster.metrics["healthy nodes"] = len(storm.healthy)
 
 
-async def _plan_storm(ctx: ScenarioContext, rng: random.Random) -> _Storm:
+async def _plan_storm(ctx: ScenarioContext, rng: random.Random) -> _DeleteStormState:
     """Choose the task and the faulty nodes.
 
     Half of the runs use a content-addressed task. Independently, half target only the replicas.
     """
-    content = rng.randbytes(SIZE)
+    content = rng.randbytes(FILE_BYTES)
     cid = rng.choice(("report", f"sha256:{hashlib.sha256(content).hexdigest()}"))
     names = sorted(ctx.cluster.machines)
     owner, replicas, _ = await ctx.cluster.locate_record(names[0], cid)
     rng.shuffle(names)
     faulty = rng.choice(([owner, *replicas], names[2:]))
     healthy = [name for name in names if name not in faulty]
-    return _Storm(ctx, rng, cid, content, healthy, faulty)
+    return _DeleteStormState(ctx, rng, cid, content, healthy, faulty)
 
 
 def _storm_start_time(cluster: SimCluster) -> float:
     return cluster.metrics.setdefault("storm start s", round(cluster.clock.now, 3))
 
 
-async def _import(storm: _Storm, name: str) -> None:
+async def _import_next_generation(storm: _DeleteStormState, name: str) -> None:
     """Import the next generation of the task, always with the same content."""
     storm.is_deleted = False
     with suppress(NodeKilled):
-        await storm.cluster.import_content(name, storm.cid, SIZE, content=storm.content)
+        await storm.cluster.import_content(name, storm.cid, FILE_BYTES, content=storm.content)
         storm.is_reimported = name in storm.healthy
 
 
-async def _delete_and_reimport(storm: _Storm) -> None:
+async def _delete_and_reimport(storm: _DeleteStormState) -> None:
     """Delete the task once or twice from healthy nodes, sometimes importing it again."""
     rng, cluster = storm.rng, storm.cluster
     await trio.sleep(rng.uniform(0.0, 3.0))
@@ -144,16 +144,16 @@ async def _delete_and_reimport(storm: _Storm) -> None:
         await trio.sleep(rng.uniform(0.0, 4.0))
         if rng.random() < 0.4 and not storm.has_rolled_back_node():
             with suppress(GossipcacheError):
-                await _import(storm, rng.choice(storm.healthy))
+                await _import_next_generation(storm, rng.choice(storm.healthy))
 
 
-async def _fail_independently(storm: _Storm) -> None:
+async def _fail_independently(storm: _DeleteStormState) -> None:
     async with trio.open_nursery() as nursery:
         for name in storm.faulty:
             nursery.start_soon(_fail_node, storm, name)
 
 
-async def _wipe_or_roll_back(storm: _Storm) -> None:
+async def _wipe_or_roll_back(storm: _DeleteStormState) -> None:
     """Wipe or roll back the disks of all faulty nodes at the same instant."""
     rng, inject = storm.rng, storm.ctx.faults.inject
     fail_after_s = rng.uniform(1.0, 6.0)
@@ -162,10 +162,12 @@ async def _wipe_or_roll_back(storm: _Storm) -> None:
             if rng.random() < 0.4:
                 nursery.start_soon(inject, OldSnapshot(node=name, after_s=fail_after_s))
             else:
-                nursery.start_soon(_wipe, storm, name, fail_after_s, rng.choice((0.1, 0.5, 3.0)))
+                nursery.start_soon(
+                    _wipe_node, storm, name, fail_after_s, rng.choice((0.1, 0.5, 3.0))
+                )
 
 
-async def _isolate_pair(storm: _Storm) -> None:
+async def _isolate_pair(storm: _DeleteStormState) -> None:
     """Partition or pause two faulty nodes together, so that their state becomes stale."""
     rng, inject = storm.rng, storm.ctx.faults.inject
     pair, duration_s = storm.faulty[:2], rng.uniform(0.5, 9.0)
@@ -176,14 +178,16 @@ async def _isolate_pair(storm: _Storm) -> None:
         await inject(Pause(node=name, for_s=duration_s))
 
 
-async def _wipe(storm: _Storm, name: str, fail_after_s: float, duration_s: float) -> None:
+async def _wipe_node(
+    storm: _DeleteStormState, name: str, fail_after_s: float, duration_s: float
+) -> None:
     await trio.sleep_until(_storm_start_time(storm.cluster) + fail_after_s)
     await storm.ctx.faults.inject(Kill(node=name))
     await trio.sleep(duration_s)
     await storm.ctx.faults.inject(Restart(node=name, wiped=True))
 
 
-async def _fail_node(storm: _Storm, name: str) -> None:
+async def _fail_node(storm: _DeleteStormState, name: str) -> None:
     """Inject at most one randomly chosen failure into a node."""
     rng, inject = storm.rng, storm.ctx.faults.inject
     kind = rng.choice(FAILURE_MODES)
@@ -205,15 +209,15 @@ async def _fail_node(storm: _Storm, name: str) -> None:
     await inject(fault)
 
 
-async def _probe(storm: _Storm, scope: trio.CancelScope) -> None:
+async def _check_stays_deleted(storm: _DeleteStormState, scope: trio.CancelScope) -> None:
     """Check repeatedly that healthy nodes cannot find a deleted generation."""
     with scope:
         while True:
-            await trio.sleep(PROBE_INTERVAL_S)
+            await trio.sleep(CHECK_INTERVAL_S)
             await _check_not_found(storm, storm.rng.choice(storm.healthy))
 
 
-async def _check_not_found(storm: _Storm, name: str) -> None:
+async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
     dead = storm.dead_generation
     if not dead or storm.has_rolled_back_node():
         return
@@ -227,7 +231,7 @@ async def _check_not_found(storm: _Storm, name: str) -> None:
             )
 
 
-async def _check_final_state(storm: _Storm, name: str) -> None:
+async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
     """Check that a node neither stores nor finds a deleted generation after recovery."""
     cluster = storm.cluster
     stored = cluster.node(name).services.store.find(storm.task_id)

@@ -14,7 +14,7 @@ from sim.faults import Kill, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "site"
-STREAM_SIZE = 60 * PIECE_BYTES + 11
+STREAM_BYTES = 60 * PIECE_BYTES + 11
 CHUNK_BYTES = 100_000
 
 
@@ -51,11 +51,11 @@ async def stream_import(ctx: ScenarioContext) -> None:
     if any(not task.complete for task in cluster.node("n1").list_tasks()):
         cluster.report_violation("n1 lists an incomplete task")
     await _import_stream(cluster)
-    final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n2", CID), STREAM_SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n2", CID), STREAM_BYTES)
 
 
 async def _import_stream(cluster: SimCluster) -> None:
-    await cluster.import_stream("n1", CID, STREAM_SIZE, chunk_bytes=CHUNK_BYTES, interval_s=0.01)
+    await cluster.import_stream("n1", CID, STREAM_BYTES, chunk_bytes=CHUNK_BYTES, interval_s=0.01)
 
 
 def _build_tree(cluster: SimCluster) -> Tree:

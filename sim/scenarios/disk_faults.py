@@ -20,7 +20,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.storage.disk import SimDisk
 
 CID = "weights.bin"
-SIZE = 48 * PIECE_BYTES + 3
+FILE_BYTES = 48 * PIECE_BYTES + 3
 
 
 @scenario("bit-rot")
@@ -28,15 +28,15 @@ async def bit_rot(ctx: ScenarioContext) -> None:
     """Corrupt one of two copies on disk, twice; no export may contain a wrong byte."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export("n1", CID)
-    data = _find_data_file(cluster.machines["n0"], SIZE)
+    data = _find_data_file(cluster.machines["n0"], FILE_BYTES)
     rng = cluster.streams.get("scenario")
-    await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(SIZE)))
+    await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(FILE_BYTES)))
     result = await cluster.export("n2", CID)
-    final_checks.check_no_duplicate_fetch(cluster, result, SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, result, FILE_BYTES)
     # Serving n2 may have triggered a repair, so corrupt the file again.
-    await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(SIZE)))
+    await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(FILE_BYTES)))
     await cluster.export("n0", CID)
 
 
@@ -45,8 +45,8 @@ async def disk_full(ctx: ScenarioContext) -> None:
     """Fill a child's disk; the export must fail, then succeed once space is freed."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
-    await ctx.faults.inject(DiskFull(node="n1", free_bytes=SIZE // 2, for_s=20.0))
+    await cluster.import_content("n0", CID, FILE_BYTES)
+    await ctx.faults.inject(DiskFull(node="n1", free_bytes=FILE_BYTES // 2, for_s=20.0))
     try:
         await cluster.export("n1", CID)
         cluster.report_violation("an export to a full disk succeeded")
@@ -62,7 +62,7 @@ async def child_power_loss(ctx: ScenarioContext) -> None:
     """Cut a child's power right after a synced export; the output must be intact."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     machine = cluster.machines["n1"]
     machine.disk.make_dirs(DATA_DIR)
     machine.disk.sync_dir(DATA_DIR.parent)
@@ -87,7 +87,7 @@ async def child_killed_after_export(ctx: ScenarioContext) -> None:
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export("n1", CID)
     await ctx.faults.inject(Kill(node="n1"))
     await ctx.faults.inject(Restart(node="n1"))
@@ -102,8 +102,8 @@ async def child_power_loss_midway(ctx: ScenarioContext) -> None:
     """Cut a child's power during an export; every checkpointed piece must be on disk."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
-    await ctx.faults.inject(BandwidthCap(node="n0", bytes_per_s=SIZE / 4, for_s=60.0))
+    await cluster.import_content("n0", CID, FILE_BYTES)
+    await ctx.faults.inject(BandwidthCap(node="n0", bytes_per_s=FILE_BYTES / 4, for_s=60.0))
 
     async def export() -> None:
         with suppress(NodeKilled):
@@ -129,7 +129,7 @@ async def child_power_loss_after_export(ctx: ScenarioContext) -> None:
     """Cut a child's power after an unsynced export; the pieces it keeps must be valid."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export("n1", CID)
     await ctx.faults.inject(PowerLoss(node="n1"))
     await ctx.faults.inject(Restart(node="n1"))
@@ -167,7 +167,7 @@ async def quota_keeps_last_copy(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     full = list(cluster.machines)[-1]
     for cid in ("alone", "shared"):
-        await cluster.import_content(full, cid, SIZE)
+        await cluster.import_content(full, cid, FILE_BYTES)
     await cluster.export("n1", "shared")
     await ctx.faults.inject(Kill(node=full))
     machine = cluster.machines[full]

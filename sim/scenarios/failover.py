@@ -15,16 +15,16 @@ from sim.cluster.cluster import SimCluster
 from sim.faults import AnyFault, Kill, Pause
 from sim.harness.scenario import ScenarioContext, scenario
 
-SIZE = 2000
+FILE_BYTES = 2000
 RECORD_REPLICAS = 3
 LOAD_DURATION_S = 6.0
 KILL_AFTER_S = 2.5
-INTERVAL_S = 0.4
+MEAN_REQUEST_INTERVAL_S = 0.4
 MAX_ADDED_LATENCY_S = 0.25
 MAX_HUNG_OWNER_LATENCY_S = 1.0
 REPAIR_TIMEOUT_S = 10.0
 RESTORE_TIMEOUT_S = 20.0
-TASKS = 24
+TASK_COUNT = 24
 
 
 @dataclass
@@ -46,7 +46,7 @@ class _Workload:
         rng = self.cluster.streams.get(f"user/{name}")
         ends_at = self.cluster.clock.now + LOAD_DURATION_S
         for turn in count():
-            await trio.sleep(rng.uniform(0.5, 1.5) * INTERVAL_S)
+            await trio.sleep(rng.uniform(0.5, 1.5) * MEAN_REQUEST_INTERVAL_S)
             if self.cluster.clock.now >= ends_at:
                 return
             kind = ("import", "stat", "export")[turn % 3]
@@ -59,7 +59,7 @@ class _Workload:
     async def time_call(self, kind: str, name: str, cid: str) -> None:
         """Make one call and record its latency or failure."""
         call: dict[str, Callable[[], Awaitable[object]]] = {
-            "import": lambda: self.cluster.import_content(name, cid, SIZE),
+            "import": lambda: self.cluster.import_content(name, cid, FILE_BYTES),
             "stat": lambda: self.cluster.stat(name, cid),
             "export": lambda: self.cluster.export(name, cid),
         }
@@ -137,9 +137,9 @@ async def two_replicas_killed(ctx: ScenarioContext) -> None:
     names = sorted(cluster.machines)
     cluster.streams.get("scenario").shuffle(names)
     killed, others = names[:2], names[2:]
-    cids = [f"task-{number}" for number in range(TASKS)]
+    cids = [f"task-{number}" for number in range(TASK_COUNT)]
     for number, cid in enumerate(cids):
-        await cluster.import_content(others[number % len(others)], cid, SIZE)
+        await cluster.import_content(others[number % len(others)], cid, FILE_BYTES)
     await _kill_and_expect_repair(ctx, killed, cids, REPAIR_TIMEOUT_S)
     await cluster.export(others[0], cids[-1])
 
@@ -153,7 +153,7 @@ async def all_replicas_killed(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, replicas, others = await cluster.locate_record("n0", "report")
-    await cluster.import_content(others[0], "report", SIZE)
+    await cluster.import_content(others[0], "report", FILE_BYTES)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_assert_never_missing, cluster, others[1])
         await _kill_and_expect_repair(ctx, [owner, *replicas], ["report"], RESTORE_TIMEOUT_S)

@@ -21,7 +21,7 @@ from sim.faults import (
 from sim.harness.scenario import ScenarioContext, scenario
 
 HOUR_S = 3600.0
-TRIALS = 20
+TRIAL_COUNT = 20
 MAX_FALSE_DEATHS = 20
 """The limit for 16 nodes. Plain SWIM (2002), without local health awareness, had 1,190."""
 TRIAL_INTERVAL_S = 10.0
@@ -124,7 +124,7 @@ async def _measure_detection_times(
     await cluster.add_converged_nodes(ctx.nodes)
     await trio.sleep(5)
     times_s: list[float] = []
-    for _ in range(TRIALS if ctx.nodes >= 10 else TRIALS // 4):
+    for _ in range(TRIAL_COUNT if ctx.nodes >= 10 else TRIAL_COUNT // 4):
         victim = rng.choice(cluster.running_names())
         await trio.sleep(rng.uniform(0, 2))
         deaths = _track_false_deaths(cluster, {victim})

@@ -11,8 +11,8 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.export_faults import busiest_parent, export_with_fault
 
 CID = "layers.oci"
-SIZE = 40 * PIECE_BYTES + 7
-LARGE_SIZE = 240 * PIECE_BYTES + 7
+FILE_BYTES = 40 * PIECE_BYTES + 7
+LARGE_FILE_BYTES = 240 * PIECE_BYTES + 7
 LEASE_S = 30.0
 
 
@@ -21,7 +21,7 @@ async def wiped_holder(ctx: ScenarioContext) -> None:
     """Wipe a holder's disk; it must not be listed as a holder once its lease expires."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     # The copy is announced to the schedulers only after it has been synced.
     await cluster.export("n1", CID, sync=True)
     await ctx.faults.inject(Kill(node="n1"))
@@ -40,18 +40,20 @@ async def two_parents(ctx: ScenarioContext) -> None:
     """Export from two holders and check that each serves part of the file."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, LARGE_SIZE)
+    await cluster.import_content("n0", CID, LARGE_FILE_BYTES)
     await cluster.export("n1", CID)
     await trio.sleep(LEASE_S + 5.0)  # Let n1's download session expire.
     sent_before = _sent_bytes(cluster, "n0", "n1")
     result = await cluster.export("n2", CID)
-    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_FILE_BYTES)
     if len(result.bytes_by_source) != 2:
         cluster.report_violation("one of the two holders served no data")
     sent = _sent_bytes(cluster, "n0", "n1") - sent_before
-    cluster.metrics["sent to size ratio"] = round(sent / LARGE_SIZE, 3)
-    if sent > 1.2 * LARGE_SIZE:
-        cluster.report_violation(f"the parents sent {sent} bytes for a file of {LARGE_SIZE} bytes")
+    cluster.metrics["sent to size ratio"] = round(sent / LARGE_FILE_BYTES, 3)
+    if sent > 1.2 * LARGE_FILE_BYTES:
+        cluster.report_violation(
+            f"the parents sent {sent} bytes for a file of {LARGE_FILE_BYTES} bytes"
+        )
 
 
 @scenario("stalled-parent")
@@ -59,7 +61,7 @@ async def stalled_parent(ctx: ScenarioContext) -> None:
     """Pause one of two parents during an export; the other must take over within seconds."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, LARGE_SIZE)
+    await cluster.import_content("n0", CID, LARGE_FILE_BYTES)
     await cluster.export("n1", CID, sync=True)
     injected_at = 0.0
 
@@ -70,7 +72,7 @@ async def stalled_parent(ctx: ScenarioContext) -> None:
         )
 
     final_checks.check_no_duplicate_fetch(
-        cluster, await export_with_fault(cluster, "n2", CID, inject_fault), LARGE_SIZE
+        cluster, await export_with_fault(cluster, "n2", CID, inject_fault), LARGE_FILE_BYTES
     )
     elapsed_s = cluster.clock.now - injected_at
     cluster.metrics["export after the stall s"] = round(elapsed_s, 3)
@@ -86,7 +88,7 @@ async def owner_then_parent_death(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, _, (parent, second, child, *_) = await cluster.locate_record("n0", CID)
-    await cluster.import_content(parent, CID, LARGE_SIZE)
+    await cluster.import_content(parent, CID, LARGE_FILE_BYTES)
     await cluster.export(second, CID)
     await ctx.faults.inject(Kill(node=second))
     await cluster.wait_converged(ctx.nodes - 1)
@@ -97,7 +99,7 @@ async def owner_then_parent_death(ctx: ScenarioContext) -> None:
         await ctx.faults.inject(Restart(node=second))
 
     final_checks.check_no_duplicate_fetch(
-        cluster, await export_with_fault(cluster, child, CID, inject_fault), LARGE_SIZE
+        cluster, await export_with_fault(cluster, child, CID, inject_fault), LARGE_FILE_BYTES
     )
 
 

@@ -23,7 +23,7 @@ CIDS = ("first", "second")
 RUN_DURATION_S = 40.0
 FAULT_DURATION_S = 2.5
 """Shorter than the timeout after which schedulers proceed without a majority."""
-TIMEOUT_S = 8.0
+OPERATION_TIMEOUT_S = 8.0
 
 
 @scenario("record-histories", nodes=5)
@@ -78,9 +78,9 @@ async def _run_client(
         content = rng.randbytes(8).hex()
         with suppress(GossipcacheError, NodeKilled, KeyError, AssertionError):
             if writes:
-                await cluster.run_on(name, partial(_write, cid=cid, content=content))
+                await cluster.run_on(name, partial(_write_record, cid=cid, content=content))
             end = cluster.clock.now
-            record = await cluster.run_on(name, partial(_read, cid=cid))
+            record = await cluster.run_on(name, partial(_read_record, cid=cid))
             if not writes:
                 end = cluster.clock.now
             seen = _find_history_entry(record, f"blake3:{content:0>64}" if writes else None)
@@ -107,11 +107,11 @@ def _find_history_entry(
     return record.history[at].version, digests[at].encode(), before.encode()
 
 
-async def _read(node: SimNode, cid: str) -> TaskRecord | None:
-    return await node.services.records.read(derive_task_id(cid, ""), timeout_s=TIMEOUT_S)
+async def _read_record(node: SimNode, cid: str) -> TaskRecord | None:
+    return await node.services.records.read(derive_task_id(cid, ""), timeout_s=OPERATION_TIMEOUT_S)
 
 
-async def _write(node: SimNode, cid: str, content: str) -> None:
+async def _write_record(node: SimNode, cid: str, content: str) -> None:
     services = node.services
 
     def sign(version: int) -> SignedManifest:
@@ -131,9 +131,9 @@ async def _write(node: SimNode, cid: str, content: str) -> None:
         )
         return sign_manifest(manifest, services.identity)
 
-    before = await _read(node, cid)
+    before = await _read_record(node, cid)
     seen = 0 if before is None else before.version
     first = sign(services.records.next_version(seen))
     await services.records.publish(
-        first, sign, condition="any", seen_version=seen, timeout_s=TIMEOUT_S
+        first, sign, condition="any", seen_version=seen, timeout_s=OPERATION_TIMEOUT_S
     )

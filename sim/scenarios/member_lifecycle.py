@@ -25,7 +25,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.member_views import assert_never_dead, get_member_state, is_on_ring
 
 CID = "notes.txt"
-SIZE = 5 * PIECE_BYTES + 3
+FILE_BYTES = 5 * PIECE_BYTES + 3
 
 
 @scenario("leave")
@@ -33,7 +33,7 @@ async def leave(ctx: ScenarioContext) -> None:
     """Stop a node gracefully; all others must promptly mark it as left, never as dead."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     others = [name for name in cluster.machines if name != "n1"]
     async with assert_never_dead(cluster, "n1", others):
         await ctx.faults.inject(Leave(node="n1"))
@@ -81,7 +81,7 @@ async def moved_node(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     moving = list(cluster.machines)[-1]
-    await cluster.import_content(moving, CID, SIZE)
+    await cluster.import_content(moving, CID, FILE_BYTES)
     await ctx.faults.inject(AddressChange(node=moving))
     await cluster.wait_converged(ctx.nodes, within_s=20.0)
     final_checks.check_sources(cluster, await cluster.export("n1", CID, timeout_s=20), (moving,))
@@ -122,7 +122,7 @@ async def power_loss_everywhere(ctx: ScenarioContext) -> None:
     for name in seeds:
         await ctx.faults.inject(Leave(node=name))
     await cluster.wait_converged(len(rest))
-    await cluster.import_content(rest[0], CID, SIZE, copies=2)
+    await cluster.import_content(rest[0], CID, FILE_BYTES, copies=2)
     await trio.sleep(MIN_WRITE_INTERVAL_S + 1.0)
     for name in rest:
         await cluster.kill(name, power_loss=True)
@@ -141,7 +141,7 @@ async def clock_behind(ctx: ScenarioContext) -> None:
     """Restart a node with its clock minutes behind; it must still refute suspicions."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n1", CID, SIZE)
+    await cluster.import_content("n1", CID, FILE_BYTES)
     await ctx.faults.inject(ClockSkew(node="n1", by_s=-200.0, for_s=60.0))
     await cluster.wait_converged(ctx.nodes, within_s=20.0)
     await ctx.faults.inject(Pause(node="n1", for_s=3.0))
@@ -156,7 +156,7 @@ async def clock_month_off(ctx: ScenarioContext) -> None:
     cluster, day_s = ctx.cluster, 24 * 3600.0
     await cluster.start_cluster(ctx.nodes)
     await ctx.faults.inject(ClockStepBack(node="n1", by_s=30 * day_s, for_s=5.0))
-    await cluster.import_content("n1", CID, SIZE, ttl_s=7 * day_s)
+    await cluster.import_content("n1", CID, FILE_BYTES, ttl_s=7 * day_s)
     await trio.sleep(6.0)
     await ctx.faults.inject(ClockStepForward(node="n1", by_s=30 * day_s, for_s=120.0))
     await cluster.run_on("n1", lambda node: node.gc(dry_run=False))

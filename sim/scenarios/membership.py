@@ -11,7 +11,7 @@ from sim.faults import Kill, Loss, Partition, Pause, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "model.bin"
-SIZE = 120 * PIECE_BYTES + 1
+FILE_BYTES = 120 * PIECE_BYTES + 1
 
 
 @scenario("scheduler-join")
@@ -19,7 +19,7 @@ async def scheduler_join(ctx: ScenarioContext) -> None:
     """Add schedulers during an export; no piece may be fetched twice."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     done: list[ExportResult] = []
 
     async def export() -> None:
@@ -30,10 +30,10 @@ async def scheduler_join(ctx: ScenarioContext) -> None:
         for _ in range(3):
             await trio.sleep(0.02)
             await cluster.start(cluster.add_machine().name)
-    final_checks.check_no_duplicate_fetch(cluster, done[0], SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, done[0], FILE_BYTES)
     await cluster.wait_converged(ctx.nodes + 3)
     result = await cluster.export(f"n{ctx.nodes}", CID)
-    final_checks.check_no_duplicate_fetch(cluster, result, SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, result, FILE_BYTES)
 
 
 @scenario("partition-heal", nodes=6)
@@ -41,7 +41,7 @@ async def partition_heal(ctx: ScenarioContext) -> None:
     """Partition two nodes until they are declared dead, then heal the partition."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     island = ("n1", "n2")
     majority = [name for name in cluster.machines if name not in island]
     injected_at = await ctx.faults.inject(Partition(island=island, for_s=60.0))
@@ -57,7 +57,7 @@ async def partition_heal(ctx: ScenarioContext) -> None:
     await trio.sleep_until(injected_at + 60.0)
     await cluster.wait_converged(ctx.nodes)
     for name in island:
-        final_checks.check_no_duplicate_fetch(cluster, await cluster.export(name, CID), SIZE)
+        final_checks.check_no_duplicate_fetch(cluster, await cluster.export(name, CID), FILE_BYTES)
 
 
 @scenario("mass-restart")
@@ -65,7 +65,7 @@ async def mass_restart(ctx: ScenarioContext) -> None:
     """Kill and restart every node; the cluster must reconverge without losing data."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE)
+    await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.import_content("n1", "second", 3 * PIECE_BYTES)
     names = list(cluster.machines)
     for name in names:
@@ -75,7 +75,7 @@ async def mass_restart(ctx: ScenarioContext) -> None:
             nursery.start_soon(ctx.faults.inject, Restart(node=name))
     await cluster.wait_converged(ctx.nodes)
     started = cluster.clock.now
-    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(names[-1], CID), SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(names[-1], CID), FILE_BYTES)
     cluster.metrics["export after restart s"] = round(cluster.clock.now - started, 3)
     await cluster.export(names[-2], "second")
 
@@ -85,9 +85,9 @@ async def lossy_network(ctx: ScenarioContext) -> None:
     """Drop 5% of all packets; exports must finish and no node may be declared dead."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_content("n0", CID, SIZE // 4)
+    await cluster.import_content("n0", CID, FILE_BYTES // 4)
     await ctx.faults.inject(Loss(probability=0.05, for_s=60.0))
-    final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n1", CID), SIZE // 4)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n1", CID), FILE_BYTES // 4)
     all_names = set(cluster.machines)
     for _ in range(60):
         await trio.sleep(1)

@@ -25,8 +25,8 @@ from sim.faults import (
 from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "ledger.db"
-SIZE = 12 * PIECE_BYTES + 1
-SMALL_SIZE = 500
+FILE_BYTES = 12 * PIECE_BYTES + 1
+SMALL_FILE_BYTES = 500
 WRITE_QUORUM = 2
 PARTITION_DURATION_S = 2.2
 """Long enough for a node to join, but too short for one to be declared dead."""
@@ -44,7 +44,7 @@ async def replicas_die(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, replicas, (holder, child, *_) = await cluster.locate_record("n0", CID)
-    await cluster.import_content(holder, CID, SIZE)
+    await cluster.import_content(holder, CID, FILE_BYTES)
     for replica in (owner, *replicas):
         await ctx.faults.inject(Kill(node=replica))
     task_id = derive_task_id(CID, "")
@@ -56,7 +56,7 @@ async def replicas_die(ctx: ScenarioContext) -> None:
         ),
         within_s=RESTORE_TIMEOUT_S,
     )
-    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(child, CID), SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(child, CID), FILE_BYTES)
 
 
 @scenario("asked-while-recovering", nodes=7)
@@ -86,7 +86,7 @@ async def import_cut_off(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(Partition(island=(owner, importer), for_s=2.0))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_assert_unpublished_hidden, cluster, importer)
-        result = await cluster.import_content(importer, CID, SIZE)
+        result = await cluster.import_content(importer, CID, FILE_BYTES)
         nursery.cancel_scope.cancel()
     if result.record_copies < WRITE_QUORUM:
         cluster.report_violation(
@@ -119,14 +119,14 @@ async def stale_ring(ctx: ScenarioContext) -> None:
     cid = next(
         cid
         for cid in (f"table-{number}" for number in range(5000))
-        if not {*_replicas(before, cid)} & {*_replicas(after, cid)}
+        if not {*_get_replicas(before, cid)} & {*_get_replicas(after, cid)}
     )
-    reader = next(n for n in cluster.running_names() if ids[n] not in _replicas(before, cid))
-    await cluster.import_content("n0", cid, SMALL_SIZE)
+    reader = next(n for n in cluster.running_names() if ids[n] not in _get_replicas(before, cid))
+    await cluster.import_content("n0", cid, SMALL_FILE_BYTES)
     await ctx.faults.inject(DatagramsBlocked(node=reader, for_s=20.0))
     for name in joining:
         await cluster.start(name)
-    old = [cluster.name_of(node.hex()) for node in _replicas(before, cid)]
+    old = [cluster.name_of(node.hex()) for node in _get_replicas(before, cid)]
     await cluster.expect_eventually(
         "the new replicas took over",
         lambda: all(_get_record_payload(cluster, name, cid) is None for name in old),
@@ -148,7 +148,7 @@ async def replica_away(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     _, replicas, (importer, *_) = await cluster.locate_record("n0", CID)
-    await cluster.import_content(importer, CID, SIZE)
+    await cluster.import_content(importer, CID, FILE_BYTES)
     injected_at = await ctx.faults.inject(Pause(node=replicas[-1], for_s=2.0))
     await cluster.delete(importer, CID)
     await trio.sleep_until(injected_at + 2.0)
@@ -167,7 +167,7 @@ async def differing_views(ctx: ScenarioContext) -> None:
     await cluster.wait_converged(ctx.nodes + 1)
     cids = [f"shard-{number}" for number in range(24)]
     for cid in cids:
-        await cluster.import_content("n3", cid, SMALL_SIZE)
+        await cluster.import_content("n3", cid, SMALL_FILE_BYTES)
     new_nodes = [cluster.add_machine().name for _ in range(2)]
     injected_at = await ctx.faults.inject(Partition(island=(reader,), for_s=PARTITION_DURATION_S))
     for name in new_nodes:
@@ -210,7 +210,7 @@ async def wiped_replica(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     cids = [f"shard-{number}" for number in range(16)]
     for cid in cids:
-        await cluster.import_content("n0", cid, SMALL_SIZE)
+        await cluster.import_content("n0", cid, SMALL_FILE_BYTES)
     for cid in cids[::2]:
         await cluster.delete("n0", cid)
     for name in ("n0", "n1"):
@@ -231,7 +231,7 @@ async def replicas_power_loss(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, replicas, (holder, *_) = await cluster.locate_record("n0", CID)
-    imported = await cluster.import_content(holder, CID, SIZE)
+    imported = await cluster.import_content(holder, CID, FILE_BYTES)
     await ctx.faults.inject(Kill(node=holder))  # Otherwise it would restore the record.
     replicas = cluster.running_names()
     for name in replicas:
@@ -305,7 +305,7 @@ async def _race_imports(
         cluster.report_violation(f"conflicting imports both succeeded on {done}")
 
 
-def _replicas(ring: Ring, cid: str) -> tuple[NodeId, ...]:
+def _get_replicas(ring: Ring, cid: str) -> tuple[NodeId, ...]:
     return ring.replicas(derive_task_id(cid, ""), 3)
 
 
@@ -323,6 +323,6 @@ def _get_record_payload(cluster: SimCluster, name: str, cid: str) -> bytes | Non
 def _replicas_agree(cluster: SimCluster, cid: str) -> bool:
     """Return whether all replicas of a task hold the same record."""
     ring = cluster.node(cluster.running_names()[-1]).services.membership.ring()
-    names = [cluster.name_of(node.hex()) for node in _replicas(ring, cid)]
+    names = [cluster.name_of(node.hex()) for node in _get_replicas(ring, cid)]
     stored = [_get_record_payload(cluster, name, cid) for name in names]
     return None not in stored and len(set(stored)) == 1

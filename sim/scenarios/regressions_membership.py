@@ -31,7 +31,7 @@ from sim.scenarios.helpers.member_views import get_member, get_member_state
 
 OUTAGE_S = 120.0
 HOUR_S = 3600.0
-SLOW_SWIM = SwimConfig(
+SLOW_SWIM_CONFIG = SwimConfig(
     probe_interval_s=60.0,
     probe_timeout_s=30.0,
     dead_member_ttl_s=HOUR_S,
@@ -160,7 +160,7 @@ async def dead_forgotten(ctx: ScenarioContext) -> None:
     are retained for `dead_member_ttl_s`, 24 hours by default (`MembershipState.mark_dead`).
     """
     cluster = ctx.cluster
-    await cluster.add_converged_nodes(ctx.nodes, swim=SLOW_SWIM)
+    await cluster.add_converged_nodes(ctx.nodes, swim=SLOW_SWIM_CONFIG)
     await trio.sleep(60.0)
     gone = f"n{ctx.nodes - 1}"
     await ctx.faults.inject(PowerLoss(node=gone))

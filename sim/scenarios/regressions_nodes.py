@@ -18,7 +18,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.member_views import get_member_state
 
 CID = "weights.bin"
-SIZE = 5 * PIECE_BYTES + 1
+FILE_BYTES = 5 * PIECE_BYTES + 1
 MAX_LATENCY_S = 2.5
 """The maximum latency of a call whose first-choice replica does not respond."""
 INITIAL_SYNC_S = 20.0
@@ -41,11 +41,11 @@ async def same_name(ctx: ScenarioContext) -> None:
     twin = cluster.add_machine(name="n1").name
     await cluster.start(twin)
     await cluster.wait_converged(ctx.nodes + 1, within_s=10.0)
-    await cluster.import_content(twin, CID, SIZE)
+    await cluster.import_content(twin, CID, FILE_BYTES)
     final_checks.check_sources(cluster, await cluster.export("n1", CID), (twin,))
     await ctx.faults.inject(Kill(node=twin))
     await cluster.wait_converged(ctx.nodes, within_s=15.0)
-    final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n2", CID), SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n2", CID), FILE_BYTES)
 
 
 @scenario("olric-258-hung-member")
@@ -62,10 +62,10 @@ async def hung_member(ctx: ScenarioContext) -> None:
     await trio.sleep(INITIAL_SYNC_S)
     injected_at = await ctx.faults.inject(Pause(node=owner, for_s=12.0))
     started = cluster.clock.now
-    await cluster.import_content(importer, CID, SIZE)
+    await cluster.import_content(importer, CID, FILE_BYTES)
     _check_latency(cluster, "import", started)
     started = cluster.clock.now
-    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(other, CID), SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(other, CID), FILE_BYTES)
     _check_latency(cluster, "export", started)
     await trio.sleep_until(injected_at + 12.0)
     await cluster.wait_converged(ctx.nodes, within_s=20.0)
@@ -82,7 +82,7 @@ async def unable_to_serve(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, _, (holder, other) = await cluster.locate_record("n0", CID)
-    await cluster.import_content(holder, CID, SIZE)
+    await cluster.import_content(holder, CID, FILE_BYTES)
     injected_at = await ctx.faults.inject(StreamsBlocked(node=owner, for_s=30.0))
     await trio.sleep(15.0)
     if any(get_member_state(cluster, name, owner) != "alive" for name in (holder, other)):
@@ -93,13 +93,13 @@ async def unable_to_serve(ctx: ScenarioContext) -> None:
     await cluster.stat(other, CID)
     _check_latency(cluster, "stat", started)
     started = cluster.clock.now
-    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(other, CID), SIZE)
+    final_checks.check_no_duplicate_fetch(cluster, await cluster.export(other, CID), FILE_BYTES)
     _check_latency(cluster, "export", started)
     number = 0
     while (await cluster.locate_record(other, f"{CID}.{number}"))[0] != owner:
         number += 1
     started = cluster.clock.now
-    await cluster.import_content(other, f"{CID}.{number}", SIZE)
+    await cluster.import_content(other, f"{CID}.{number}", FILE_BYTES)
     _check_latency(cluster, "import", started)
     await trio.sleep_until(injected_at + 30.0)
     await cluster.wait_converged(ctx.nodes, within_s=20.0)

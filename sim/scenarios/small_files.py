@@ -11,7 +11,7 @@ from sim.faults import Kill, LyingParent, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 FILE_COUNT = 60
-SIZE = 3000
+FILE_BYTES = 3000
 CIDS = [f"shard-{number:03}" for number in range(FILE_COUNT)]
 BATCH_DURATION_S = 0.02
 """The approximate duration of one batch."""
@@ -33,7 +33,7 @@ async def batch_replica_dies(ctx: ScenarioContext) -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(kill)
-        imported = await cluster.import_many(importer, CIDS, SIZE)
+        imported = await cluster.import_many(importer, CIDS, FILE_BYTES)
     failed = [cid for cid, outcome in imported.items() if isinstance(outcome, GossipcacheError)]
     if failed or len(imported) < FILE_COUNT:
         cluster.report_violation(
@@ -58,7 +58,7 @@ async def batch_importer_dies(ctx: ScenarioContext) -> None:
 
     async def import_all() -> None:
         try:
-            await cluster.import_many(importer, CIDS, SIZE)
+            await cluster.import_many(importer, CIDS, FILE_BYTES)
         except NodeKilled:
             return
 
@@ -76,7 +76,7 @@ async def lying_content(ctx: ScenarioContext) -> None:
     """Make one of two holders serve corrupt small files; every export must still be correct."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    await cluster.import_many("n0", CIDS, SIZE)
+    await cluster.import_many("n0", CIDS, FILE_BYTES)
     await cluster.export_many("n1", CIDS)
     await trio.sleep(1.0)
     await ctx.faults.inject(LyingParent(node="n1", for_s=300.0))
@@ -99,7 +99,7 @@ async def small_delete_race(ctx: ScenarioContext) -> None:
     rng = cluster.streams.get("scenario")
     await cluster.start_cluster(ctx.nodes)
     importer, deleter, dying, *children = rng.sample(cluster.running_names(), ctx.nodes)
-    await cluster.import_many(importer, CIDS, SIZE)
+    await cluster.import_many(importer, CIDS, FILE_BYTES)
     deleted_cids = rng.sample(CIDS, 20)
 
     async def delete(cid: str) -> None:

@@ -7,32 +7,32 @@ import trio
 from gossipcache.model.config import TransferConfig
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.fabric import LinkProfile
-from sim.scenarios.broadcast import LINK_BYTES_PER_S, SCHEDULERS, SEED, WARMUP_S
+from sim.scenarios.broadcast import LINK_BYTES_PER_S, SCHEDULER_COUNT, SEED_NODE, WARMUP_S
 
 PIECE_BYTES = 2**16
 PIECE_WEIGHT = 64
 """Scale factor that makes one piece take as long to send as 4 MiB."""
-GIGABIT = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
-ONE_SLOT = TransferConfig(piece_size_bytes=PIECE_BYTES, max_uploads=1)
+GIGABIT_LINK = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
+ONE_SLOT_CONFIG = TransferConfig(piece_size_bytes=PIECE_BYTES, max_uploads=1)
 SLOW_BYTES_PER_S = 1e6
 """The seed's upload rate, which amounts to 4.2 s per piece."""
-PIECES = 8
+PIECE_COUNT = 8
 PIECES_PER_DISTINCT_FILE = 2
-DISTINCT_FILES_SLACK = 1.1
+DISTINCT_FILES_TIMEOUT_FACTOR = 1.1
 """The export timeout, as a multiple of the minimum time that the seed's link needs."""
-SHARED_FILE_SLACK = 2.0
+SHARED_FILE_TIMEOUT_FACTOR = 2.0
 """The multiple for a shared file, where starved children may request duplicates from the seed."""
 MAX_WASTED_PERCENT = 3.0
 """Allows for a piece that is partly sent when the child cancels its request."""
 
 
-@scenario("broadcast-one-slot", nodes=60, light=True, profile=GIGABIT)
+@scenario("broadcast-one-slot", nodes=60, light=True, profile=GIGABIT_LINK)
 async def broadcast_one_slot(ctx: ScenarioContext) -> None:
     """Broadcast from a slow seed with one upload slot; no busy parent may be dropped."""
-    await _export_from_slow_seed(ctx, ["file"], PIECES, SHARED_FILE_SLACK)
+    await _export_from_slow_seed(ctx, ["file"], PIECE_COUNT, SHARED_FILE_TIMEOUT_FACTOR)
 
 
-@scenario("tasks-one-slot", nodes=40, light=True, profile=GIGABIT)
+@scenario("tasks-one-slot", nodes=40, light=True, profile=GIGABIT_LINK)
 async def tasks_one_slot(ctx: ScenarioContext) -> None:
     """Fetch a different file on each node from one slow holder; no export may fail.
 
@@ -40,7 +40,7 @@ async def tasks_one_slot(ctx: ScenarioContext) -> None:
     silent parent.
     """
     cids = [f"file {number}" for number in range(1, ctx.nodes)]
-    await _export_from_slow_seed(ctx, cids, PIECES_PER_DISTINCT_FILE, DISTINCT_FILES_SLACK)
+    await _export_from_slow_seed(ctx, cids, PIECES_PER_DISTINCT_FILE, DISTINCT_FILES_TIMEOUT_FACTOR)
 
 
 async def _export_from_slow_seed(
@@ -48,15 +48,15 @@ async def _export_from_slow_seed(
 ) -> None:
     """Import `cids` on the seed, then export them on the children in round-robin order."""
     cluster, size = ctx.cluster, pieces * PIECE_BYTES
-    schedulers = min(SCHEDULERS, ctx.nodes)
-    await cluster.add_converged_nodes(ctx.nodes, schedulers=schedulers, transfer=ONE_SLOT)
+    schedulers = min(SCHEDULER_COUNT, ctx.nodes)
+    await cluster.add_converged_nodes(ctx.nodes, schedulers=schedulers, transfer=ONE_SLOT_CONFIG)
     await trio.sleep(WARMUP_S)
     for cid in cids:
-        await cluster.import_content(SEED, cid, size)
+        await cluster.import_content(SEED_NODE, cid, size)
     await trio.sleep(WARMUP_S)
-    cluster.fabric.hosts[cluster.machines[SEED].ip].up_bytes_per_s = SLOW_BYTES_PER_S
+    cluster.fabric.hosts[cluster.machines[SEED_NODE].ip].up_bytes_per_s = SLOW_BYTES_PER_S
     started, bound_s = cluster.clock.now, len(cids) * size * PIECE_WEIGHT / SLOW_BYTES_PER_S
-    children = [name for name in cluster.machines if name != SEED]
+    children = [name for name in cluster.machines if name != SEED_NODE]
 
     async def fetch(number: int, name: str) -> None:
         await cluster.export(name, cids[number % len(cids)], timeout_s=slack * bound_s)
@@ -70,7 +70,7 @@ async def _export_from_slow_seed(
     wasted = 100 * (arrived / (len(children) * size) - 1)
     if wasted > MAX_WASTED_PERCENT:
         cluster.report_violation(f"{wasted:.2f}% of the data was fetched twice")
-    sent = cluster.node(SEED).metrics.value("piece_sent_bytes")
+    sent = cluster.node(SEED_NODE).metrics.value("piece_sent_bytes")
     cluster.metrics |= {
         "last s": round(cluster.clock.now - started, 3),
         "ratio": round((cluster.clock.now - started) / bound_s, 3),

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from sim.storage.inodes import SECTOR_BYTES, Defect, DirInode, FileInode, find_files
 
-_SHIFT_BYTES = 8 * SECTOR_BYTES
+_MISDIRECTION_OFFSET_BYTES = 8 * SECTOR_BYTES
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -70,7 +70,7 @@ class MisdirectedWriteDefect(Defect):
 def _find_wrong_location(
     root: DirInode, inode: FileInode, offset: int, count: int
 ) -> tuple[FileInode, int] | None:
-    for at in (offset + _SHIFT_BYTES, offset - _SHIFT_BYTES):
+    for at in (offset + _MISDIRECTION_OFFSET_BYTES, offset - _MISDIRECTION_OFFSET_BYTES):
         if at >= 0 and at + count <= len(inode.data):
             return inode, at
     for number, other in sorted(find_files(root).items(), reverse=True):

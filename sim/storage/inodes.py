@@ -68,7 +68,7 @@ class FileInode(Inode):
         if self.holes:
             self.holes = _subtract_range(self.holes, range(offset, offset + len(data)))
         change = PendingWrite(offset, data)
-        _apply(self.data, change)
+        _apply_pending_change(self.data, change)
         self.pending.append(change)
         if self.corrupt_ranges:
             self.corrupt_ranges = _subtract_range(
@@ -92,7 +92,7 @@ class FileInode(Inode):
         end = offset + len(data)
         if end > len(self.data):
             self.resize(end)  # The size is metadata, which still reaches the medium.
-        _apply(self.data, PendingWrite(offset, data))
+        _apply_pending_change(self.data, PendingWrite(offset, data))
         self.mark_corrupt(range(offset, end))
 
     def write_bypassing_cache(self, offset: int, data: bytes) -> None:
@@ -121,13 +121,13 @@ class FileInode(Inode):
     def resize(self, size: int) -> None:
         """Truncate or zero-extend the file to `size` bytes."""
         change = PendingResize(size)
-        _apply(self.data, change)
+        _apply_pending_change(self.data, change)
         self.pending.append(change)
 
     def sync(self) -> None:
         """Make all pending changes durable."""
         for change in self.pending:
-            _apply(self.durable, change)
+            _apply_pending_change(self.durable, change)
         self.pending.clear()
 
     def fail_sync(self) -> None:
@@ -141,7 +141,7 @@ class FileInode(Inode):
             if rng is None or rng.random() < 0.5:
                 lost += 1
             else:
-                _apply(self.durable, _maybe_tear(change, rng))
+                _apply_pending_change(self.durable, _maybe_tear_write(change, rng))
         if lost:
             self.holes.clear()
         self.pending.clear()
@@ -327,7 +327,7 @@ def _set_entries(entries: dict[str, Inode], names: tuple[tuple[str, Inode | None
             entries[name] = inode
 
 
-def _apply(content: bytearray, change: PendingWrite | PendingResize) -> None:
+def _apply_pending_change(content: bytearray, change: PendingWrite | PendingResize) -> None:
     size = change.size if isinstance(change, PendingResize) else change.offset
     if len(content) < size:
         content.extend(bytes(size - len(content)))
@@ -349,7 +349,7 @@ def _subtract_range(spans: list[range], removed: range) -> list[range]:
     return left
 
 
-def _maybe_tear(
+def _maybe_tear_write(
     change: PendingWrite | PendingResize, rng: random.Random
 ) -> PendingWrite | PendingResize:
     """Truncate a write at a random sector boundary, with probability 0.5."""

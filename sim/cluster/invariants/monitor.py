@@ -27,7 +27,7 @@ MAX_STREAMS_BASE, MAX_STREAMS_PER_MACHINE = 128, 16
 MAX_QUEUED_DATAGRAMS = 512
 _STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 """Within one incarnation, a member's state may only advance in this order."""
-GOSSIP_WINDOW_S = 10.0
+GOSSIP_RATE_WINDOW_S = 10.0
 MAX_GOSSIP_BYTES_PER_S = 40_000
 """Per-node limit. An idle node sends hundreds of bytes per second, a joining node thousands."""
 
@@ -61,7 +61,7 @@ async def monitor_invariants(cluster: SimCluster) -> None:
         cluster.on_start = on_start
         while True:
             if not cluster.members_only:
-                _check_deleted(cluster)
+                _check_deleted_tasks_absent(cluster)
                 _check_last_copy_kept(cluster, nodes.values())
             for monitored in nodes.values():
                 if not monitored.instance.is_stopping:
@@ -110,7 +110,7 @@ def _check_view_change(
     for member in changed:
         name = cluster.name_of(member.node_id.hex())
         previous = old.get(member.node_id)
-        if previous is not None and _precedence(member) < _precedence(previous):
+        if previous is not None and _member_precedence(member) < _member_precedence(previous):
             what = "incarnation" if member.incarnation < previous.incarnation else "state"
             cluster.report_violation(f"{what} of {name} regressed on {viewer}")
         if previous is None or member.incarnation > previous.incarnation:
@@ -121,7 +121,7 @@ def _check_view_change(
             listener(viewer, name, member)
 
 
-def _precedence(member: Member) -> tuple[int, int]:
+def _member_precedence(member: Member) -> tuple[int, int]:
     return member.incarnation, _STATE_ORDER[member.state]
 
 
@@ -154,7 +154,7 @@ def _own_incarnation(instance: NodeInstance) -> int:
 # Tasks
 
 
-def _check_deleted(cluster: SimCluster) -> None:
+def _check_deleted_tasks_absent(cluster: SimCluster) -> None:
     """Check that no task reappears on a node that confirmed its deletion."""
     deleted = cluster.oracle.model.deleted
     for instance in _running_instances(cluster):
@@ -178,7 +178,7 @@ def _check_last_copy_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) 
     dropped: list[tuple[str, TaskKey]] = []
     for name, monitored in last.items():
         if not monitored.instance.is_stopping:
-            now = _complete_tasks(monitored.instance.node)
+            now = _list_complete_tasks(monitored.instance.node)
             if monitored.instance.disk.is_intact:
                 dropped += [(name, task) for task in monitored.complete if task not in now]
             monitored.complete = now
@@ -188,7 +188,7 @@ def _check_last_copy_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) 
             cluster.report_violation(f"{name} dropped the last complete copy of {task[0]!r}")
 
 
-def _complete_tasks(node: SimNode) -> dict[TaskKey, None]:
+def _list_complete_tasks(node: SimNode) -> dict[TaskKey, None]:
     tasks = [stored for stored in node.services.store.tasks() if stored.complete]
     return {(task.signed.manifest.cid, task.signed.manifest.tag): None for task in tasks}
 
@@ -217,7 +217,7 @@ def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> No
 def _measure_gossip_rate(cluster: SimCluster, monitored: _MonitoredNode) -> float:
     """Return the node's average datagram send rate over the last complete window."""
     elapsed_s = cluster.clock.now - monitored.gossip_since
-    if elapsed_s >= GOSSIP_WINDOW_S:
+    if elapsed_s >= GOSSIP_RATE_WINDOW_S:
         sent = int(monitored.instance.node.metrics.value("datagram_sent_bytes"))
         monitored.gossip_bytes_per_s = (sent - monitored.gossip_bytes) / elapsed_s
         monitored.gossip_bytes, monitored.gossip_since = sent, cluster.clock.now

@@ -48,7 +48,7 @@ from sim.faults.injection import forged_gossip
 from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
 from sim.network.stream import SimStream
 
-ANSWER_TIMEOUT_S = 5.0
+RESPONSE_TIMEOUT_S = 5.0
 _DISCONNECT_TIMEOUT_S = 20.0
 """Time within which a victim must disconnect an attacker."""
 _CBOR_BOMBS = (
@@ -143,7 +143,7 @@ def _wrap_piece_channels(
 async def _inject_garbage_frames(injection: Injection, fault: GarbageFrames) -> HitCounter:
     garbage = injection.cluster.streams.get(f"liar/{fault.node}").randbytes(4096)
     return await _expect_disconnects(
-        injection, fault.node, fault.victim, partial(_send_raw, garbage)
+        injection, fault.node, fault.victim, partial(_send_raw_bytes, garbage)
     )
 
 
@@ -159,7 +159,7 @@ async def _inject_oversized_message(injection: Injection, fault: OversizedMessag
     return await _expect_disconnects(injection, fault.node, fault.victim, sent)
 
 
-async def _send_raw(data: bytes, connection: NodeConnection) -> None:
+async def _send_raw_bytes(data: bytes, connection: NodeConnection) -> None:
     await connection.stream.send_all(data)
 
 

@@ -57,7 +57,7 @@ async def _inject_minted_keys(injection: Injection, fault: MintedKeys) -> HitCou
     )
     before = _sum_metric(injection, "members_unauthorized")
     for target in _other_node_ids(injection, attacker):
-        await cluster.run_on(fault.node, partial(_notify, target, push))
+        await cluster.run_on(fault.node, partial(_send_notification, target, push))
     return lambda: _sum_metric(injection, "members_unauthorized") - before
 
 
@@ -80,7 +80,7 @@ async def _inject_rival_manifest(injection: Injection, fault: RivalManifest) -> 
                 task_id=other.task_id, write_id=b"a rival!", manifest=signed, condition=condition
             )
             requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
-    return await _request_all(injection, attacker, requests)
+    return await _send_requests_to_all(injection, attacker, requests)
 
 
 @fault_handler(ForgedDeletion)
@@ -101,7 +101,7 @@ async def _inject_forged_deletion(injection: Injection, fault: ForgedDeletion) -
             drop = DeleteCopyRequest(tombstone=tombstone.signed, manifest=dead.signed)
             requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
             requests.append((drop, DeleteCopyResponse))
-    return await _request_all(injection, attacker, requests)
+    return await _send_requests_to_all(injection, attacker, requests)
 
 
 @fault_handler(ForgedPolicy)
@@ -118,7 +118,7 @@ async def _inject_forged_policy(injection: Injection, fault: ForgedPolicy) -> Hi
     update = PolicyUpdate(signing_keys=keys, policy=sign_policy(forged, attacker.identity))
     before = _sum_metric(injection, "policy_invalid_signatures")
     for target in _other_node_ids(injection, attacker):
-        await cluster.run_on(fault.node, partial(_notify, target, update))
+        await cluster.run_on(fault.node, partial(_send_notification, target, update))
     return lambda: _sum_metric(injection, "policy_invalid_signatures") - before
 
 
@@ -129,7 +129,7 @@ def _sum_metric(injection: Injection, metric: str) -> int:
     )
 
 
-async def _request_all(
+async def _send_requests_to_all(
     injection: Injection, attacker: SimMachine, requests: list[Request]
 ) -> HitCounter:
     """Send the requests to every other node. Each rejection counts as a hit."""
@@ -161,7 +161,7 @@ async def _read_manifest(injection: Injection, name: str, cid: str) -> SignedMan
     return None if record is None else record.manifest
 
 
-async def _notify(target: NodeId, message: Message, node: SimNode) -> None:
+async def _send_notification(target: NodeId, message: Message, node: SimNode) -> None:
     await node.services.transport.notify(target, message)
 
 

@@ -39,7 +39,7 @@ _SIGNATURE_DOMAINS = (
     TOMBSTONE_DOMAIN,
     ANNOUNCEMENT_DOMAIN,
 )
-_ASSORTED_VALUES: tuple[object, ...] = (
+_MIXED_TYPE_VALUES: tuple[object, ...] = (
     None,
     True,
     0,
@@ -81,12 +81,15 @@ async def _run_attacker(cluster: SimCluster, machine: SimMachine) -> None:
         while machine.is_up:
             number += 1
             await cluster.run_on(
-                machine.name, partial(_exercise_node, cluster, machine, f"{machine.name}-{number}")
+                machine.name,
+                partial(_run_all_operations, cluster, machine, f"{machine.name}-{number}"),
             )
             await trio.sleep(0.2)
 
 
-async def _exercise_node(cluster: SimCluster, machine: SimMachine, cid: str, node: SimNode) -> None:
+async def _run_all_operations(
+    cluster: SimCluster, machine: SimMachine, cid: str, node: SimNode
+) -> None:
     content = cluster.streams.create(cid).randbytes(CONTENT_BYTES)
     cluster.oracle.begin_import((cid, ""), content)
     path, own = machine.put_file(cid, content), TaskQuery(cid)
@@ -179,7 +182,7 @@ def _fuzz_and_resign(value: list[Any], identity: Identity, rng: Random) -> list[
 def choose_extreme_value(value: object, rng: Random) -> object:
     """Return a boundary value of the same type as `value`, or occasionally of another type."""
     if rng.random() < 0.1:
-        return rng.choice(_ASSORTED_VALUES)
+        return rng.choice(_MIXED_TYPE_VALUES)
     match value:
         case bool():
             return not value
@@ -195,4 +198,4 @@ def choose_extreme_value(value: object, rng: Random) -> object:
         case list():
             return rng.choice(([], value[::-1], value * 2, value * 600))
         case _:
-            return rng.choice(_ASSORTED_VALUES)
+            return rng.choice(_MIXED_TYPE_VALUES)

@@ -38,7 +38,7 @@ class FaultCount:
 
 
 @dataclass(slots=True, eq=False)
-class _ArmedFault:
+class _RequestedFault:
     """A requested fault. `fault` is None while it is waiting, or if the plan omits it."""
 
     injection: Injection
@@ -56,11 +56,11 @@ class FaultInjector:
     def __init__(self, cluster: SimCluster, plan: Iterable[AnyFault | None] | None = None) -> None:
         self._cluster = cluster
         self._plan = None if plan is None else deque(plan)
-        self._armed: list[_ArmedFault] = []
+        self._armed: list[_RequestedFault] = []
 
     async def inject(self, fault: AnyFault) -> float:
         """Apply `fault`, or its replacement from the plan, and return the time of injection."""
-        armed = _ArmedFault(Injection(self._cluster))
+        armed = _RequestedFault(Injection(self._cluster))
         self._armed.append(armed)
         planned: AnyFault | None = fault
         if self._plan is not None:

@@ -14,12 +14,12 @@ from sim.faults.injection.process import kill_node, start_node
 from sim.network.fabric import SimHost
 from sim.network.impairment import BurstLossModel, Impairment
 
-_SHORT_QUEUE_S = 0.05
+_BANDWIDTH_CAP_QUEUE_S = 0.05
 _OUTSIDER_IP = "10.8.0.1"
-_SLOW_REQUEST = b"GET /gossipcache HTTP/1.1\r\nX-Slowly: " + b"a" * 4096
+_SLOW_LORIS_REQUEST = b"GET /gossipcache HTTP/1.1\r\nX-Slowly: " + b"a" * 4096
 
 
-def _impair(injection: Injection, for_s: float, *impairments: Impairment) -> HitCounter:
+def _apply_impairments(injection: Injection, for_s: float, *impairments: Impairment) -> HitCounter:
     """Apply impairments for `for_s` seconds. Each affected packet counts as a hit."""
     fabric = injection.cluster.fabric
     for impairment in impairments:
@@ -28,7 +28,7 @@ def _impair(injection: Injection, for_s: float, *impairments: Impairment) -> Hit
     return lambda: sum(impairment.hits for impairment in impairments)
 
 
-def _both_ways(
+def _make_bidirectional(
     injection: Injection, name: str, impairment: Impairment
 ) -> tuple[Impairment, Impairment]:
     """Return copies of `impairment` for a node's outbound and inbound traffic."""
@@ -47,7 +47,7 @@ def _partition_impairments(
 @fault_handler(faults.Partition)
 async def _inject_partition(injection: Injection, fault: faults.Partition) -> HitCounter:
     out, back = _partition_impairments(injection, fault.island)
-    return _impair(injection, fault.for_s, out, *(() if fault.one_way else (back,)))
+    return _apply_impairments(injection, fault.for_s, out, *(() if fault.one_way else (back,)))
 
 
 @fault_handler(faults.PartialPartition)
@@ -56,7 +56,7 @@ async def _inject_partial_partition(
 ) -> HitCounter:
     one, other = injection.addresses_of(fault.one), injection.addresses_of(fault.other)
     cuts = Impairment(one, other, loss=1.0), Impairment(other, one, loss=1.0)
-    return _impair(injection, fault.for_s, *cuts)
+    return _apply_impairments(injection, fault.for_s, *cuts)
 
 
 @fault_handler(faults.FlappingPartition)
@@ -73,12 +73,14 @@ async def _inject_flapping_partition(
     for turn in range(int(fault.for_s / fault.every_s)):
         injection.schedule_action((turn + 0.5) * fault.every_s, partial(set_cut, False))
         injection.schedule_action((turn + 1.0) * fault.every_s, partial(set_cut, True))
-    return _impair(injection, fault.for_s, *cuts)
+    return _apply_impairments(injection, fault.for_s, *cuts)
 
 
 @fault_handler(faults.Isolation)
 async def _inject_isolation(injection: Injection, fault: faults.Isolation) -> HitCounter:
-    return _impair(injection, fault.for_s, *_partition_impairments(injection, (fault.node,)))
+    return _apply_impairments(
+        injection, fault.for_s, *_partition_impairments(injection, (fault.node,))
+    )
 
 
 @fault_handler(faults.DatagramsBlocked)
@@ -86,40 +88,44 @@ async def _inject_datagrams_blocked(
     injection: Injection, fault: faults.DatagramsBlocked
 ) -> HitCounter:
     firewall = Impairment(loss=1.0, carrier="datagram")
-    return _impair(injection, fault.for_s, *_both_ways(injection, fault.node, firewall))
+    return _apply_impairments(
+        injection, fault.for_s, *_make_bidirectional(injection, fault.node, firewall)
+    )
 
 
 @fault_handler(faults.StreamsBlocked)
 async def _inject_streams_blocked(injection: Injection, fault: faults.StreamsBlocked) -> HitCounter:
     firewall = Impairment(loss=1.0, carrier="stream")
-    return _impair(injection, fault.for_s, *_both_ways(injection, fault.node, firewall))
+    return _apply_impairments(
+        injection, fault.for_s, *_make_bidirectional(injection, fault.node, firewall)
+    )
 
 
 @fault_handler(faults.Loss)
 async def _inject_loss(injection: Injection, fault: faults.Loss) -> HitCounter:
     everywhere = Impairment(loss=fault.probability, carrier=fault.carrier)
     if not fault.nodes:
-        return _impair(injection, fault.for_s, everywhere)
+        return _apply_impairments(injection, fault.for_s, everywhere)
     ips = injection.addresses_of(*fault.nodes)
     out, back = replace(everywhere, sources=ips), replace(everywhere, targets=ips)
-    return _impair(injection, fault.for_s, out, back)
+    return _apply_impairments(injection, fault.for_s, out, back)
 
 
 @fault_handler(faults.BurstyLoss)
 async def _inject_bursty_loss(injection: Injection, fault: faults.BurstyLoss) -> HitCounter:
     burst = BurstLossModel(fault.enter, fault.exit, fault.loss)
-    return _impair(injection, fault.for_s, Impairment(burst=burst))
+    return _apply_impairments(injection, fault.for_s, Impairment(burst=burst))
 
 
 @fault_handler(faults.Duplication)
 async def _inject_duplication(injection: Injection, fault: faults.Duplication) -> HitCounter:
-    return _impair(injection, fault.for_s, Impairment(duplication=fault.probability))
+    return _apply_impairments(injection, fault.for_s, Impairment(duplication=fault.probability))
 
 
 @fault_handler(faults.Reordering)
 async def _inject_reordering(injection: Injection, fault: faults.Reordering) -> HitCounter:
     held = Impairment(carrier="datagram", reordering=fault.probability, jitter_s=fault.seconds)
-    return _impair(injection, fault.for_s, held)
+    return _apply_impairments(injection, fault.for_s, held)
 
 
 @fault_handler(faults.Replay)
@@ -129,24 +135,28 @@ async def _inject_replay(injection: Injection, fault: faults.Replay) -> HitCount
         duplication=fault.probability,
         duplicate_delay_s=fault.after_s,
     )
-    return _impair(injection, fault.for_s, caught)
+    return _apply_impairments(injection, fault.for_s, caught)
 
 
 @fault_handler(faults.Corruption)
 async def _inject_corruption(injection: Injection, fault: faults.Corruption) -> HitCounter:
-    return _impair(injection, fault.for_s, Impairment(corruption=fault.probability))
+    return _apply_impairments(injection, fault.for_s, Impairment(corruption=fault.probability))
 
 
 @fault_handler(faults.Delay)
 async def _inject_delay(injection: Injection, fault: faults.Delay) -> HitCounter:
     slow = Impairment(delay_s=fault.seconds)
-    return _impair(injection, fault.for_s, *_both_ways(injection, fault.node, slow))
+    return _apply_impairments(
+        injection, fault.for_s, *_make_bidirectional(injection, fault.node, slow)
+    )
 
 
 @fault_handler(faults.Jitter)
 async def _inject_jitter(injection: Injection, fault: faults.Jitter) -> HitCounter:
     uneven = Impairment(jitter_s=fault.seconds)
-    return _impair(injection, fault.for_s, *_both_ways(injection, fault.node, uneven))
+    return _apply_impairments(
+        injection, fault.for_s, *_make_bidirectional(injection, fault.node, uneven)
+    )
 
 
 @fault_handler(faults.BandwidthCap)
@@ -154,21 +164,23 @@ async def _inject_bandwidth_cap(injection: Injection, fault: faults.BandwidthCap
     shaped = Impairment(
         sources=injection.addresses_of(fault.node),
         bytes_per_s=fault.bytes_per_s,
-        queue_s=_SHORT_QUEUE_S,
+        queue_s=_BANDWIDTH_CAP_QUEUE_S,
     )
-    return _impair(injection, fault.for_s, shaped)
+    return _apply_impairments(injection, fault.for_s, shaped)
 
 
 @fault_handler(faults.Bufferbloat)
 async def _inject_bufferbloat(injection: Injection, fault: faults.Bufferbloat) -> HitCounter:
     shaped = Impairment(sources=injection.addresses_of(fault.node), bytes_per_s=fault.bytes_per_s)
-    return _impair(injection, fault.for_s, shaped)
+    return _apply_impairments(injection, fault.for_s, shaped)
 
 
 @fault_handler(faults.MtuBlackHole)
 async def _inject_mtu_black_hole(injection: Injection, fault: faults.MtuBlackHole) -> HitCounter:
     hole = Impairment(mtu_bytes=fault.mtu_bytes)
-    return _impair(injection, fault.for_s, *_both_ways(injection, fault.node, hole))
+    return _apply_impairments(
+        injection, fault.for_s, *_make_bidirectional(injection, fault.node, hole)
+    )
 
 
 @fault_handler(faults.HalfOpen)
@@ -183,7 +195,7 @@ async def _inject_half_open(injection: Injection, fault: faults.HalfOpen) -> Hit
 @fault_handler(faults.Reset)
 async def _inject_reset(injection: Injection, fault: faults.Reset) -> HitCounter:
     broken = Impairment(sources=injection.addresses_of(fault.node), resets=fault.count)
-    return _impair(injection, fault.for_s, broken)
+    return _apply_impairments(injection, fault.for_s, broken)
 
 
 @fault_handler(faults.SlowLoris)
@@ -207,8 +219,8 @@ async def _send_slowly(
     with trio.move_on_after(fault.for_s), suppress(OSError):
         async with await outsider.dial(address) as stream:
             try:
-                for at in range(len(_SLOW_REQUEST)):
-                    await stream.send_all(_SLOW_REQUEST[at : at + 1])
+                for at in range(len(_SLOW_LORIS_REQUEST)):
+                    await stream.send_all(_SLOW_LORIS_REQUEST[at : at + 1])
                     await trio.sleep(1.0)
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 disconnects.append(1)
@@ -217,7 +229,7 @@ async def _send_slowly(
 @fault_handler(faults.FullBacklog)
 async def _inject_full_backlog(injection: Injection, fault: faults.FullBacklog) -> HitCounter:
     full = Impairment(targets=injection.addresses_of(fault.node), full_backlog=True)
-    return _impair(injection, fault.for_s, full)
+    return _apply_impairments(injection, fault.for_s, full)
 
 
 @fault_handler(faults.AddressChange)

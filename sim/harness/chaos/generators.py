@@ -22,7 +22,7 @@ def generate_fault(
     """
     for candidate in (kind, *pick.shuffled(fallbacks)):
         try:
-            return GENERATORS[candidate](pick)
+            return FAULT_GENERATORS[candidate](pick)
         except NoTarget:
             continue
     return Loss(probability=0.05, for_s=5.0)
@@ -33,7 +33,7 @@ def _resolve_fields(fields: dict[str, Any], pick: FaultPicker) -> dict[str, Any]
     return {name: value(pick) if callable(value) else value for name, value in fields.items()}
 
 
-def _node_fault(
+def _make_node_fault_generator(
     kind: Callable[..., Any], min_s: float, max_s: float, **fields: Any
 ) -> FaultGenerator:
     """Return a generator of timed single-node faults. `fields` may be values or callables."""
@@ -47,7 +47,7 @@ def _node_fault(
     return generate
 
 
-def _network_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
+def _make_network_fault_generator(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     """Return a generator of faults that affect every link."""
 
     def generate(pick: FaultPicker) -> AnyFault:
@@ -58,7 +58,7 @@ def _network_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     return generate
 
 
-def _disk_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
+def _make_disk_fault_generator(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     """Return a generator of one-shot faults on the run's designated bad disk."""
 
     def generate(pick: FaultPicker) -> AnyFault:
@@ -68,7 +68,7 @@ def _disk_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     return generate
 
 
-def _byzantine_fault(kind: Callable[..., Any]) -> FaultGenerator:
+def _make_byzantine_fault_generator(kind: Callable[..., Any]) -> FaultGenerator:
     """Return a generator of timed misbehavior by the run's Byzantine node."""
 
     def generate(pick: FaultPicker) -> AnyFault:
@@ -78,7 +78,7 @@ def _byzantine_fault(kind: Callable[..., Any]) -> FaultGenerator:
     return generate
 
 
-def _targeted_attack(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
+def _make_attack_generator(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     """Return a generator of attacks by the Byzantine node on another node."""
 
     def generate(pick: FaultPicker) -> AnyFault:
@@ -109,7 +109,7 @@ def _generate_old_snapshot(pick: FaultPicker) -> AnyFault:
     return faults.OldSnapshot(node=pick.bad_disk_node(), after_s=pick.seconds(5, 15))
 
 
-GENERATORS: dict[type[Fault], FaultGenerator] = {
+FAULT_GENERATORS: dict[type[Fault], FaultGenerator] = {
     # Process faults
     faults.Kill: lambda pick: faults.Kill(node=pick.killable_node()),
     faults.PowerLoss: lambda pick: faults.PowerLoss(
@@ -118,9 +118,9 @@ GENERATORS: dict[type[Fault], FaultGenerator] = {
     faults.Restart: lambda pick: faults.Restart(node=pick.dead_node()),
     faults.OldSnapshot: _generate_old_snapshot,
     faults.Leave: lambda pick: faults.Leave(node=pick.killable_node()),
-    faults.Pause: _node_fault(faults.Pause, 1, 20),
-    faults.Stall: _node_fault(faults.Stall, 8, 20, stall_s=1.0, every_s=2.0),
-    faults.SlowCpu: _node_fault(
+    faults.Pause: _make_node_fault_generator(faults.Pause, 1, 20),
+    faults.Stall: _make_node_fault_generator(faults.Stall, 8, 20, stall_s=1.0, every_s=2.0),
+    faults.SlowCpu: _make_node_fault_generator(
         faults.SlowCpu, 5, 15, step_s=lambda pick: pick.fraction(0.001, 0.02)
     ),
     faults.RollingRestart: lambda pick: faults.RollingRestart(
@@ -142,72 +142,88 @@ GENERATORS: dict[type[Fault], FaultGenerator] = {
     faults.FlappingPartition: lambda pick: faults.FlappingPartition(
         island=pick.minority(), every_s=pick.seconds(1, 6), for_s=20.0
     ),
-    faults.Isolation: _node_fault(faults.Isolation, 2, 30),
-    faults.DatagramsBlocked: _node_fault(faults.DatagramsBlocked, 5, 20),
-    faults.StreamsBlocked: _node_fault(faults.StreamsBlocked, 5, 20),
-    faults.Loss: _network_fault(faults.Loss, probability=lambda pick: pick.fraction(0.02, 0.25)),
-    faults.BurstyLoss: _network_fault(faults.BurstyLoss, enter=0.02, exit=0.2, loss=0.8),
-    faults.Duplication: _network_fault(
+    faults.Isolation: _make_node_fault_generator(faults.Isolation, 2, 30),
+    faults.DatagramsBlocked: _make_node_fault_generator(faults.DatagramsBlocked, 5, 20),
+    faults.StreamsBlocked: _make_node_fault_generator(faults.StreamsBlocked, 5, 20),
+    faults.Loss: _make_network_fault_generator(
+        faults.Loss, probability=lambda pick: pick.fraction(0.02, 0.25)
+    ),
+    faults.BurstyLoss: _make_network_fault_generator(
+        faults.BurstyLoss, enter=0.02, exit=0.2, loss=0.8
+    ),
+    faults.Duplication: _make_network_fault_generator(
         faults.Duplication, probability=lambda pick: pick.fraction(0.05, 0.5)
     ),
-    faults.Reordering: _network_fault(faults.Reordering, probability=0.3, seconds=0.5),
-    faults.Replay: _node_fault(faults.Replay, 5, 15, probability=0.3, after_s=20.0),
-    faults.Corruption: _network_fault(
+    faults.Reordering: _make_network_fault_generator(
+        faults.Reordering, probability=0.3, seconds=0.5
+    ),
+    faults.Replay: _make_node_fault_generator(faults.Replay, 5, 15, probability=0.3, after_s=20.0),
+    faults.Corruption: _make_network_fault_generator(
         faults.Corruption, probability=lambda pick: pick.fraction(0.02, 0.2)
     ),
-    faults.Delay: _node_fault(faults.Delay, 3, 20, seconds=lambda pick: pick.fraction(0.05, 2.0)),
-    faults.Jitter: _node_fault(faults.Jitter, 3, 20, seconds=lambda pick: pick.fraction(0.05, 1.0)),
-    faults.BandwidthCap: _node_fault(faults.BandwidthCap, 5, 15, bytes_per_s=200_000.0),
-    faults.Bufferbloat: _node_fault(faults.Bufferbloat, 5, 15, bytes_per_s=500_000.0),
-    faults.MtuBlackHole: _node_fault(faults.MtuBlackHole, 5, 20, mtu_bytes=1_000),
+    faults.Delay: _make_node_fault_generator(
+        faults.Delay, 3, 20, seconds=lambda pick: pick.fraction(0.05, 2.0)
+    ),
+    faults.Jitter: _make_node_fault_generator(
+        faults.Jitter, 3, 20, seconds=lambda pick: pick.fraction(0.05, 1.0)
+    ),
+    faults.BandwidthCap: _make_node_fault_generator(
+        faults.BandwidthCap, 5, 15, bytes_per_s=200_000.0
+    ),
+    faults.Bufferbloat: _make_node_fault_generator(
+        faults.Bufferbloat, 5, 15, bytes_per_s=500_000.0
+    ),
+    faults.MtuBlackHole: _make_node_fault_generator(faults.MtuBlackHole, 5, 20, mtu_bytes=1_000),
     faults.HalfOpen: lambda pick: faults.HalfOpen(node=pick.node()),
     faults.Reset: lambda pick: faults.Reset(node=pick.node(), count=pick.integer(1, 4)),
-    faults.SlowLoris: _node_fault(faults.SlowLoris, 15, 20, connections=40),
-    faults.FullBacklog: _node_fault(faults.FullBacklog, 10, 20),
+    faults.SlowLoris: _make_node_fault_generator(faults.SlowLoris, 15, 20, connections=40),
+    faults.FullBacklog: _make_node_fault_generator(faults.FullBacklog, 10, 20),
     faults.AddressChange: lambda pick: faults.AddressChange(node=pick.killable_node()),
     # Clock faults
-    faults.ClockSkew: _node_fault(
+    faults.ClockSkew: _make_node_fault_generator(
         faults.ClockSkew, 10, 20, by_s=lambda pick: pick.seconds(-200, 200)
     ),
-    faults.ClockDrift: _node_fault(
+    faults.ClockDrift: _make_node_fault_generator(
         faults.ClockDrift, 10, 20, rate=lambda pick: pick.fraction(-0.5, 1)
     ),
-    faults.ClockStepBack: _node_fault(
+    faults.ClockStepBack: _make_node_fault_generator(
         faults.ClockStepBack, 10, 20, by_s=lambda pick: pick.seconds(1, 7200)
     ),
-    faults.ClockStepForward: _node_fault(
+    faults.ClockStepForward: _make_node_fault_generator(
         faults.ClockStepForward, 10, 20, by_s=lambda pick: pick.seconds(3700, 7200)
     ),
     # Disk faults
-    faults.DiskFull: _node_fault(faults.DiskFull, 10, 20),
-    faults.ReadError: _node_fault(faults.ReadError, 10, 20, count=lambda pick: pick.integer(1, 3)),
-    faults.WriteError: _node_fault(
+    faults.DiskFull: _make_node_fault_generator(faults.DiskFull, 10, 20),
+    faults.ReadError: _make_node_fault_generator(
+        faults.ReadError, 10, 20, count=lambda pick: pick.integer(1, 3)
+    ),
+    faults.WriteError: _make_node_fault_generator(
         faults.WriteError, 10, 20, count=lambda pick: pick.integer(1, 3)
     ),
-    faults.SyncError: _disk_fault(faults.SyncError),
-    faults.TornWrite: _disk_fault(faults.TornWrite),
-    faults.LostWrite: _disk_fault(faults.LostWrite, min_bytes=512),
-    faults.MisdirectedWrite: _disk_fault(faults.MisdirectedWrite, min_bytes=512),
+    faults.SyncError: _make_disk_fault_generator(faults.SyncError),
+    faults.TornWrite: _make_disk_fault_generator(faults.TornWrite),
+    faults.LostWrite: _make_disk_fault_generator(faults.LostWrite, min_bytes=512),
+    faults.MisdirectedWrite: _make_disk_fault_generator(faults.MisdirectedWrite, min_bytes=512),
     faults.BitRot: _generate_bit_rot,
-    faults.SlowSync: _node_fault(
+    faults.SlowSync: _make_node_fault_generator(
         faults.SlowSync, 10, 20, seconds=lambda pick: pick.fraction(0.05, 1)
     ),
-    faults.ReadOnlyDisk: _node_fault(faults.ReadOnlyDisk, 10, 20),
+    faults.ReadOnlyDisk: _make_node_fault_generator(faults.ReadOnlyDisk, 10, 20),
     faults.VanishedFile: _generate_vanished_file,
     # Byzantine faults
-    faults.LyingParent: _byzantine_fault(faults.LyingParent),
-    faults.TruncatedPiece: _byzantine_fault(faults.TruncatedPiece),
-    faults.WrongLength: _byzantine_fault(faults.WrongLength),
-    faults.LyingHave: _byzantine_fault(faults.LyingHave),
-    faults.MutePeer: _byzantine_fault(faults.MutePeer),
-    faults.EndlessPromise: _byzantine_fault(faults.EndlessPromise),
-    faults.GarbageFrames: _targeted_attack(faults.GarbageFrames),
-    faults.CborBomb: _targeted_attack(faults.CborBomb),
-    faults.OversizedMessage: _targeted_attack(faults.OversizedMessage),
-    faults.BadSignature: _targeted_attack(faults.BadSignature),
-    faults.ForgedSuspicion: _targeted_attack(faults.ForgedSuspicion),
-    faults.ForgedIncarnation: _targeted_attack(faults.ForgedIncarnation),
-    faults.FalseWitnesses: _targeted_attack(faults.FalseWitnesses),
+    faults.LyingParent: _make_byzantine_fault_generator(faults.LyingParent),
+    faults.TruncatedPiece: _make_byzantine_fault_generator(faults.TruncatedPiece),
+    faults.WrongLength: _make_byzantine_fault_generator(faults.WrongLength),
+    faults.LyingHave: _make_byzantine_fault_generator(faults.LyingHave),
+    faults.MutePeer: _make_byzantine_fault_generator(faults.MutePeer),
+    faults.EndlessPromise: _make_byzantine_fault_generator(faults.EndlessPromise),
+    faults.GarbageFrames: _make_attack_generator(faults.GarbageFrames),
+    faults.CborBomb: _make_attack_generator(faults.CborBomb),
+    faults.OversizedMessage: _make_attack_generator(faults.OversizedMessage),
+    faults.BadSignature: _make_attack_generator(faults.BadSignature),
+    faults.ForgedSuspicion: _make_attack_generator(faults.ForgedSuspicion),
+    faults.ForgedIncarnation: _make_attack_generator(faults.ForgedIncarnation),
+    faults.FalseWitnesses: _make_attack_generator(faults.FalseWitnesses),
     faults.ExtremeValues: lambda pick: faults.ExtremeValues(
         keys=pick.integer(1, 4), share=pick.fraction(0.02, 0.3), for_s=pick.seconds(5, 15)
     ),

@@ -21,8 +21,8 @@ from sim.runner.report.events import (
 from sim.runner.report.selection import DiagramSelection
 from sim.runner.shrinking.candidates import referenced_nodes
 
-LANE_PX = 18
-TOP_PX = 22
+LABEL_LANE_HEIGHT_PX = 18
+TOP_MARGIN_PX = 22
 _MIN_ROW_PX, _MAX_ROW_PX, _ROWS_PX = 16, 52, 720
 _GOSSIP_KINDS = {"ping", "ack", "nack", "gossip", "indirect ping", "link-ping", "link-pong"}
 _PIECE_KINDS = {"piece", "request_piece"}
@@ -60,7 +60,7 @@ class Diagram:
         self._ended_s = ended_s
         rows = max(1, len(selection.nodes))
         self.row_px = max(_MIN_ROW_PX, min(_MAX_ROW_PX, _ROWS_PX // rows))
-        self._first_row_px = TOP_PX + LANE_PX * len(faults) + self.row_px / 2
+        self._first_row_px = TOP_MARGIN_PX + LABEL_LANE_HEIGHT_PX * len(faults) + self.row_px / 2
         self._rows = {
             name: round(self._first_row_px + self.row_px * number, 1)
             for number, name in enumerate(selection.nodes)
@@ -89,7 +89,7 @@ class Diagram:
         for at_s, text in self._violations[:1]:
             yield DiagramLabel(at_s, 2, text, "wrong", at_s)
         for lane, fault in enumerate(self._faults):
-            lane_px = TOP_PX + LANE_PX * lane
+            lane_px = TOP_MARGIN_PX + LABEL_LANE_HEIGHT_PX * lane
             yield DiagramLabel(
                 fault.at_s, lane_px, format_fault(fault), "fault", self._fault_end_s(fault)
             )
@@ -103,17 +103,19 @@ class Diagram:
     def _fault_shapes(self) -> Iterator[str]:
         for lane, fault in enumerate(self._faults):
             ends_s = self._fault_end_s(fault)
-            kind, title = _fault_class(fault), f"{fault.at_s:.3f} s: {format_fault(fault)}"
-            y_px = TOP_PX + LANE_PX * lane
+            kind, title = _fault_css_class(fault), f"{fault.at_s:.3f} s: {format_fault(fault)}"
+            y_px = TOP_MARGIN_PX + LABEL_LANE_HEIGHT_PX * lane
             names = [f"n{number}" for number in referenced_nodes(fault)]
             rows_px = [self._rows[name] for name in names if name in self._rows]
             if ends_s > fault.at_s:
-                yield _svg_rect(f"band {kind}", fault.at_s, ends_s, y_px + 2, LANE_PX - 4, title)
+                yield _svg_rect(
+                    f"band {kind}", fault.at_s, ends_s, y_px + 2, LABEL_LANE_HEIGHT_PX - 4, title
+                )
                 for row in rows_px:
                     top, height = row - self.row_px * 0.45, self.row_px * 0.9
                     yield _svg_rect(f"shade {kind}", fault.at_s, ends_s, top, height, title)
             else:
-                lowest = max(rows_px, default=y_px + LANE_PX)
+                lowest = max(rows_px, default=y_px + LABEL_LANE_HEIGHT_PX)
                 yield _svg_path(f"drop {kind}", f"M{_format_ms(fault.at_s)},{y_px}V{lowest}", title)
                 for row in rows_px:
                     path_data = f"{row - self.row_px * 0.4:.1f}V{row + self.row_px * 0.4:.1f}"
@@ -142,7 +144,7 @@ class Diagram:
             f"L{_format_ms(message.arrived_s)},{self._rows[message.target]}"
         )
         return _svg_path(
-            f"m {_message_class(message)}",
+            f"m {_message_css_class(message)}",
             path_data,
             f"{message.sent_s:.4f} s {format_message(message)}",
         )
@@ -165,7 +167,7 @@ class Diagram:
             )
 
 
-def _message_class(message: MessageEvent) -> str:
+def _message_css_class(message: MessageEvent) -> str:
     if message.kind in _GOSSIP_KINDS:
         return "g q" if message.is_routine else "g"
     if message.kind in _PIECE_KINDS:
@@ -173,7 +175,7 @@ def _message_class(message: MessageEvent) -> str:
     return "c bad" if message.kind in _FAILURE_KINDS else "c"
 
 
-def _fault_class(fault: AnyFault) -> str:
+def _fault_css_class(fault: AnyFault) -> str:
     kind = fault_kind(fault)
     return "ends" if kind in _STOP_FAULT_KINDS else "starts" if kind == "restart" else "other"
 

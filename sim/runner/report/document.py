@@ -20,9 +20,9 @@ from sim.runner.report.events import format_fault, last_events
 from sim.runner.report.selection import DiagramSelection, select_events
 
 _ASSETS_DIR = Path(__file__).parent
-_TIMESTAMPED = re.compile(r"^(\d+\.\d+) s: (.*)$", re.DOTALL)
+_TIMESTAMPED_VIOLATION_RE = re.compile(r"^(\d+\.\d+) s: (.*)$", re.DOTALL)
 _ZOOM_PRESETS = (("10 s", 10.0), ("3 s", 3.0), ("1 s", 1.0), ("0.3 s", 0.3), ("0.1 s", 0.1))
-_LEAD_S = 6.0
+_VIOLATION_LEAD_IN_S = 6.0
 """Time shown before the violation when no fault precedes it."""
 _LAST_EVENT_COUNT = 30
 _LEGEND = (
@@ -66,14 +66,14 @@ def _parse_schedule(report: RunReport) -> list[AnyFault | None]:
 
 
 def _split_timestamp(violation: str, ended_s: float) -> tuple[float, str]:
-    found = _TIMESTAMPED.match(violation)
+    found = _TIMESTAMPED_VIOLATION_RE.match(violation)
     return (float(found[1]), found[2]) if found else (ended_s, violation)
 
 
 def _initial_view_start_s(faults: list[AnyFault], focus_s: float) -> float:
     """Return the start of the initial viewport: the first fault before the violation."""
     before = [fault.at_s for fault in faults if fault.at_s < focus_s]
-    return min(before, default=max(0.0, focus_s - _LEAD_S))
+    return min(before, default=max(0.0, focus_s - _VIOLATION_LEAD_IN_S))
 
 
 def _render_header(report: RunReport, title: str, file: Path) -> Iterator[str]:

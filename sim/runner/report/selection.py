@@ -14,8 +14,8 @@ from sim.runner.shrinking.candidates import referenced_nodes
 MAX_NODES = 40
 MAX_MESSAGES = 6000
 """Each message adds about 150 bytes to the report."""
-MAX_VIEWS = 3000
-_NODE_NAME = re.compile(r"\bn(\d+)\b")
+MAX_VIEW_CHANGES = 3000
+_NODE_NAME_RE = re.compile(r"\bn(\d+)\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ def select_events(
     """
     all_nodes = sorted({event.node for event in event_log.processes}, key=_node_sort_key)
     named = {f"n{number}" for fault in faults for number in referenced_nodes(fault)}
-    named |= {f"n{number}" for item in violations for number in _NODE_NAME.findall(item)}
+    named |= {f"n{number}" for item in violations for number in _NODE_NAME_RE.findall(item)}
     named |= {operation.node for operation in event_log.operations}
     nodes = sorted(all_nodes, key=lambda name: (name not in named, _node_sort_key(name)))[
         :MAX_NODES
@@ -54,7 +54,7 @@ def select_events(
     views = sorted(
         (item for item in event_log.views if item.viewer in shown),
         key=lambda item: (item.member not in shown, abs(item.at_s - focus_s)),
-    )[:MAX_VIEWS]
+    )[:MAX_VIEW_CHANGES]
     left_out = Counter(item.kind for item in event_log.messages)
     left_out.subtract(item.kind for item in kept)
     return DiagramSelection(
@@ -68,5 +68,5 @@ def select_events(
 
 
 def _node_sort_key(name: str) -> tuple[int, str]:
-    found = _NODE_NAME.fullmatch(name)
+    found = _NODE_NAME_RE.fullmatch(name)
     return (int(found[1]) if found else -1, name)

@@ -10,7 +10,7 @@ import msgspec
 
 from sim.faults import AnyFault
 
-_NODE_NAME = re.compile(r"n(\d+)")
+_NODE_NAME_RE = re.compile(r"n(\d+)")
 _MAGNITUDE_SUFFIXES = ("_s", "seconds", "_bytes", "offset", "count", "times")
 """Suffixes of fields for which a smaller value is simpler. Other numbers are only rounded."""
 _MIN_MAGNITUDE = 0.05
@@ -33,8 +33,8 @@ def simplify_fault(fault: AnyFault) -> Iterator[AnyFault]:
 def referenced_nodes(fault: AnyFault) -> list[int]:
     """Return the sorted indexes of the nodes that `fault` refers to."""
     fields: dict[str, Any] = msgspec.to_builtins(fault)
-    texts = [text for value in fields.values() for text in _strings_in(value)]
-    return sorted({int(found[1]) for text in texts if (found := _NODE_NAME.fullmatch(text))})
+    texts = [text for value in fields.values() for text in _find_strings(value)]
+    return sorted({int(found[1]) for text in texts if (found := _NODE_NAME_RE.fullmatch(text))})
 
 
 def renumber_nodes(fault: AnyFault, numbers: Mapping[int, int]) -> AnyFault:
@@ -78,7 +78,7 @@ def _round_to_one_digit(value: float) -> float:
     return type(value)(f"{value:.1g}") if isinstance(value, float) else int(float(f"{value:.1g}"))
 
 
-def _strings_in(value: Any) -> list[str]:
+def _find_strings(value: Any) -> list[str]:
     if isinstance(value, list | tuple):
         return [text for text in value if isinstance(text, str)]
     return [value] if isinstance(value, str) else []
@@ -87,6 +87,6 @@ def _strings_in(value: Any) -> list[str]:
 def _renumber_value(value: Any, numbers: Mapping[int, int]) -> Any:
     if isinstance(value, list | tuple):
         return [_renumber_value(item, numbers) for item in value]
-    if isinstance(value, str) and (found := _NODE_NAME.fullmatch(value)):
+    if isinstance(value, str) and (found := _NODE_NAME_RE.fullmatch(value)):
         return f"n{numbers.get(int(found[1]), int(found[1]))}"
     return value

@@ -111,7 +111,7 @@ class Shrinker:
         yield from self._try_cases([self.best.keep_only([])])
         while len(indexes := self.best.fault_indexes) > 1:
             # Try later faults first, because they are closer to the violation.
-            chunks = list(reversed(_split(indexes, parts)))
+            chunks = list(reversed(_split_into_chunks(indexes, parts)))
             if (yield from self._try_cases(self.best.keep_only(chunk) for chunk in chunks)):
                 parts = 2
             elif (yield from self._try_cases(self._complements(chunks))):
@@ -155,7 +155,7 @@ class Shrinker:
         return False
 
 
-def _split(indexes: list[int], parts: int) -> list[list[int]]:
+def _split_into_chunks(indexes: list[int], parts: int) -> list[list[int]]:
     """Split `indexes` into `parts` contiguous chunks of nearly equal length."""
     ends = [len(indexes) * part // parts for part in range(parts + 1)]
     return [indexes[start:end] for start, end in pairwise(ends)]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 
-_TIMESTAMP = re.compile(r"^\d+(\.\d+)? s: ")
-_WAITING = re.compile(r"; waiting: .*", re.DOTALL)
-_QUOTED = re.compile(r"'[^']*'|\"[^\"]*\"")
-_BRACKETED = re.compile(r"\([^()]*\)|\[[^][]*\]|\{[^{}]*\}")
-_HEX = re.compile(r"\b(?=[0-9a-f]*\d)[0-9a-f]{8,}\b")
-_NODE = re.compile(r"\bn\d+\b")
-_NUMBER = re.compile(r"\d+(\.\d+)?")
+_TIMESTAMP_PREFIX_RE = re.compile(r"^\d+(\.\d+)? s: ")
+_WAITING_TASKS_RE = re.compile(r"; waiting: .*", re.DOTALL)
+_QUOTED_TEXT_RE = re.compile(r"'[^']*'|\"[^\"]*\"")
+_BRACKETED_TEXT_RE = re.compile(r"\([^()]*\)|\[[^][]*\]|\{[^{}]*\}")
+_HEX_ID_RE = re.compile(r"\b(?=[0-9a-f]*\d)[0-9a-f]{8,}\b")
+_NODE_NAME_RE = re.compile(r"\bn\d+\b")
+_NUMBER_RE = re.compile(r"\d+(\.\d+)?")
 
 
 def violation_signature(violation: str) -> str:
@@ -21,9 +21,9 @@ def violation_signature(violation: str) -> str:
     >>> violation_signature("12.500 s: deleted task 'report.csv' reappeared on n3")
     'deleted task … reappeared on n'
     """
-    text = _WAITING.sub("", _TIMESTAMP.sub("", violation))
-    text = _QUOTED.sub("…", text)
-    while (shorter := _BRACKETED.sub("…", text)) != text:
+    text = _WAITING_TASKS_RE.sub("", _TIMESTAMP_PREFIX_RE.sub("", violation))
+    text = _QUOTED_TEXT_RE.sub("…", text)
+    while (shorter := _BRACKETED_TEXT_RE.sub("…", text)) != text:
         text = shorter
-    text = _NUMBER.sub("#", _NODE.sub("n", _HEX.sub("…", text)))
+    text = _NUMBER_RE.sub("#", _NODE_NAME_RE.sub("n", _HEX_ID_RE.sub("…", text)))
     return " ".join(text.split())

@@ -12,7 +12,7 @@ from sim.faults import (
     MintedKeys,
     RivalManifest,
 )
-from sim.harness.chaos.generators import GENERATORS
+from sim.harness.chaos.generators import FAULT_GENERATORS
 from sim.harness.registry import run_scenario
 from sim.runner.discovery import find_scenario
 
@@ -21,8 +21,8 @@ STRICT_POLICY_FAULTS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
 
 
 def test_every_fault_type_has_generator() -> None:
-    assert set(GENERATORS) == set(FAULT_TYPES.values()) - STRICT_POLICY_FAULTS
-    assert len(GENERATORS) >= 50
+    assert set(FAULT_GENERATORS) == set(FAULT_TYPES.values()) - STRICT_POLICY_FAULTS
+    assert len(FAULT_GENERATORS) >= 50
 
 
 def test_chaos_run_replays_from_its_schedule() -> None:
