@@ -198,7 +198,7 @@ def test_invalid_chunks_are_rejected() -> None:
     with pytest.raises(IntegrityError, match="truncated"):
         cut.finish()
     for wrong in (b"-5\r\n", b"0x5\r\n", b"five\r\n", b"5" * 2000):
-        with pytest.raises(UsageError, match="length"):
+        with pytest.raises(UsageError, match="chunk header"):
             AwsChunkedDecoder(None).decode(wrong)
 
 
