@@ -58,7 +58,10 @@ class TcpEndpoint:
 
 
 class ControlServer:
-    """The listeners of a node's control API. For `low_limits`, see `NodeStatus`."""
+    """The server that accepts connections to a node's control API.
+
+    See `NodeStatus` for the meaning of `low_limits`.
+    """
 
     def __init__(
         self,
@@ -102,7 +105,7 @@ class ControlServer:
     async def _start_unix(
         self, nursery: trio.Nursery, listener: trio.SocketListener, max_connections: int
     ) -> None:
-        """Start serving a Unix socket, with `max_connections` per user."""
+        """Start serving a Unix socket, allowing each user up to `max_connections` connections."""
         server = HttpServer(self.api.handle, self.api.send_error, max_connections)
         await nursery.start(partial(server.serve, listener, is_unix_socket=True))
 
@@ -195,7 +198,7 @@ def _max_local_connections() -> int:
 
 
 def _listen_shared(path: Path) -> trio.SocketListener:
-    """Listen on a socket open to the group of its directory, replacing a stale socket if any."""
+    """Listen on a socket that its directory's group can access, replacing any stale socket."""
     try:
         if path.is_socket():
             with suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:

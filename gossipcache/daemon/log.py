@@ -174,7 +174,7 @@ class LineWriter:
 
 @dataclass(slots=True)
 class _RepeatedEvent:
-    """An event that was written at `since`, and its suppressed repeats."""
+    """An event that was logged at time `since`, with a count of its suppressed duplicates."""
 
     since: float
     count: int = 0

@@ -73,7 +73,11 @@ class RecoverParams(NamedTuple):
 
 
 class ListParams(NamedTuple):
-    """Parameters for listing this node's tasks, or with `all` one page of the cluster's."""
+    """Parameters for listing tasks.
+
+    By default, only this node's tasks are listed. With `all`, the response is one page of the tasks
+    in the whole cluster.
+    """
 
     prefix: str = ""
     all: bool = False
@@ -102,7 +106,7 @@ class StopParams(NamedTuple):
 
 
 class OptionalTaskParams(NamedTuple):
-    """Parameters of a route that can be narrowed to one task."""
+    """Parameters for a route that optionally applies to a single task."""
 
     task: TaskQuery | None = None
 
@@ -258,7 +262,11 @@ def parse_params(
 
 
 def check_limits(request_type: type, limits: Limits) -> None:
-    """Raise `TypeError` unless `limits` names only real fields and bounds all numbers and bytes."""
+    """Check that `limits` is consistent with the fields of `request_type`.
+
+    Raises `TypeError` if it names a field that does not exist, or if an int, float or bytes field
+    has no limit.
+    """
     types = {field.name: field.type for field in _iter_leaf_fields(request_type)}
     if unknown := sorted(limits.keys() - types.keys()):
         raise TypeError(f"{request_type.__name__} has no field {unknown[0]!r}")

@@ -197,7 +197,7 @@ async def _serve(
 
 
 async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
-    """Wait briefly for the node to join, so that whoever started it learns the outcome."""
+    """Report that the node is ready, after waiting briefly to see whether it joins the cluster."""
     await node.wait_for_join(JOIN_WARNING_DELAY_S)
     if not node.services.membership.join_attempted.is_set():
         for problem in node.problems():
@@ -213,7 +213,7 @@ async def _write_running_node(home: Home, running: RunningNode) -> None:
 async def _enforce_shutdown_deadline(
     stopping: trio.Event, serving: trio.Event, cancel_scope: trio.CancelScope
 ) -> None:
-    """On a stop request, start the forced-exit timer and cancel a startup that is in progress."""
+    """Wait for a stop request, then start the forced-exit timer and cancel any ongoing startup."""
     await stopping.wait()
     _force_exit_after(FORCE_EXIT_TIMEOUT_S)
     if not serving.is_set():

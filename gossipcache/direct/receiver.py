@@ -136,7 +136,7 @@ class PartialDownload:
         self.file.truncate(min(self.file.size(), size))
 
     def write(self, offset: int, data: memoryview) -> None:
-        """Write `data` over whatever an earlier attempt left there, keeping zeros sparse."""
+        """Write `data` over any data from an earlier attempt, leaving holes for runs of zeros."""
         if offset + len(data) > (size := self.file.size()):
             self.file.truncate(offset + len(data))
         write_sparse(
@@ -163,7 +163,10 @@ class PartialDownload:
 
 
 def _locate_files(listing: bytes) -> dict[bytes, range]:
-    """Map each path to the offsets of its bytes in the content; empty without a valid listing."""
+    """Map each file's path to its byte range in the content.
+
+    The result is empty if there is no valid listing.
+    """
     extents, start = {}, len(listing)
     with suppress(ProtocolError):
         for entry in decode_listing(listing).files():
@@ -343,7 +346,7 @@ def _check_complete(message: EndOfTransfer, position: int, offer: TransferOffer)
 
 
 def _check_tree_conflicts(listing: Listing, target: PurePath, options: OutputOptions) -> None:
-    """Raise `Conflict` if files at `target` are in the way of those in `listing`."""
+    """Raise `Conflict` if existing files at `target` conflict with the entries in `listing`."""
     if os.path.isdir(target):
         reserve_tree(OsDisk(), listing, target, options, token=os.urandom(8).hex())[0].close()
 
@@ -354,7 +357,10 @@ async def _receive_parts(
     download: PartialDownload,
     progress: RawProgressCallback,
 ) -> int:
-    """Report the parts that we hold and receive the others. Return the number of bytes reused."""
+    """Tell the sender which parts we already have, and receive the rest.
+
+    Returns the number of bytes that did not need to be sent again.
+    """
     held_bytes = download.file.size()
     held = range(offer.listing_size, held_bytes, PART_BYTES)
     await peer.send(ResumeOffset(parts=len(held)))
@@ -400,7 +406,10 @@ def _refuse_directory(path: str) -> None:
 def _resolve_output_path(
     offer: TransferOffer, output: str | None, *, overwrite: bool, merge: bool
 ) -> str:
-    """Choose and validate the output path. As with cp(1), an existing directory is the parent."""
+    """Choose and validate the output path.
+
+    As with cp(1), if the destination is an existing directory, the output is placed inside it.
+    """
     name = decode_path(offer.name)
     if "/" in name or "\0" in name or name in (".", ".."):
         raise ProtocolError(f"invalid file name from the sender: {name!r}")

@@ -266,9 +266,9 @@ def _client_key_path(code: TransferCode, home: str) -> str:
 
 
 def _load_client_key(path: str) -> bytes:
-    """Return the key seed that an earlier process saved at `path`, or save a new one there.
+    """Load the key seed saved at `path`, or generate and save a new one.
 
-    If the file is unusable, the new key serves this process only.
+    If the file cannot be used, the new key lasts only as long as this process.
     """
     seed = os.urandom(SEED_BYTES)
     with (

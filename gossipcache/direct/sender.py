@@ -160,9 +160,10 @@ class SourceReader:
         return piece_digest(buffer) == digest
 
     def iter_parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
-        """Yield each of `offsets` with its part, while a thread reads ahead.
+        """Yield the offset and data of each requested part, reading ahead in a worker thread.
 
-        Raises `SourceChanged`, also after the last part if a file has changed since it was read.
+        Raises `SourceChanged` if a file is modified. The files are checked again after the last
+        part.
         """
         buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
         previous: tuple[int, memoryview] | None = None

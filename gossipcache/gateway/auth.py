@@ -55,7 +55,10 @@ def parse_token_file(text: str, name: str) -> tuple[tuple[Permission, str], ...]
 
 
 class AccessPolicy:
-    """The access rules of the gateway at `address`; `tokens` is None if none are required."""
+    """The access rules for the gateway that listens on `address`.
+
+    `tokens` is None if the gateway does not require authentication.
+    """
 
     def __init__(self, tokens: Sequence[tuple[Permission, str]] | None, address: Address) -> None:
         self.tokens = tokens
@@ -63,7 +66,7 @@ class AccessPolicy:
         self._address = address
 
     def check_site(self, request: HttpRequest, *, allow_links: bool = False) -> None:
-        """Raise `NotPermitted` if a page of another site may have sent the request."""
+        """Raise `NotPermitted` if the request may be a cross-site request from a browser."""
         # A rebound host name gets no credentials, so with tokens we accept any, such as a proxy's.
         if self.tokens is None:
             check_host(request, self._address)
@@ -92,21 +95,24 @@ class AccessPolicy:
 
 
 def has_credentials(request: HttpRequest) -> bool:
-    """Return whether the request has an Authorization header or a signed URL, valid or not."""
+    """Return whether the request has an Authorization header or a signed URL.
+
+    The credentials are not validated.
+    """
     return "authorization" in request.headers or any(
         name.lower().endswith("signature") for name in request.query
     )
 
 
 def require_token(granted: Permission | None) -> Permission:
-    """Return `given`, or raise `Unauthenticated` if the request has no valid token."""
+    """Return the granted permission, or raise `Unauthenticated` if there is no valid token."""
     if granted is None:
         raise Unauthenticated("missing or invalid token", "pass a token as the password")
     return granted
 
 
 def check_permission(granted: Permission, needed: Permission) -> None:
-    """Raise `NotPermitted` if `given` does not include `needed`."""
+    """Raise `NotPermitted` if the granted permission does not include the required one."""
     if PERMISSIONS.index(granted) < PERMISSIONS.index(needed):
         raise NotPermitted(
             f"permission denied: the token grants {granted} access, but {needed} is required",

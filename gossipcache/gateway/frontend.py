@@ -73,11 +73,11 @@ class Frontend:
         self.collector = context.collector
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run background tasks until cancelled; there are none by default."""
+        """Run background tasks until cancelled. The default implementation has none."""
         task_status.started()
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
-        """Return the permission that the request requires, by default according to its method."""
+        """Return the permission that the request needs. By default, this depends on its method."""
         return "read" if request.method in READ_METHODS else "write"
 
     def get_granted_permission(self, request: HttpRequest) -> Permission | None:
@@ -97,7 +97,7 @@ class Frontend:
         raise NotFound(f"no such path: /{exchange.request.path[0]}", PATHS_HINT)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Send an error response, before any other part of the response has been sent."""
+        """Send an error response. This is called only if the response has not started yet."""
         headers = [("content-type", "text/plain; charset=utf-8"), *build_challenge_headers(error)]
         await exchange.respond(status_for_error(error), f"{error}\n".encode(), headers)
 
@@ -142,7 +142,7 @@ class Frontend:
         return "none" if current is None else current.version
 
     def now(self) -> float:
-        """Return the schedulers' time, on which all gateways agree, in seconds since 1970."""
+        """Return the cluster time as a Unix timestamp, so that all gateways use the same clock."""
         return self.node.services.records.clock.now()
 
 
@@ -156,7 +156,7 @@ def matches_etag(header: str | None, etag: str | None) -> bool:
 
 
 def is_modified_since(header: str | None, value: Value) -> bool | None:
-    """Compare `value` with the HTTP date in `header`; return None if there is no header.
+    """Return whether `value` was modified after the date in `header`, or None if it is absent.
 
     Raises `UsageError` if the date is invalid, since ignoring it would drop a condition.
     """

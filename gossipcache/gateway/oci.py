@@ -65,7 +65,7 @@ class _Descriptor(msgspec.Struct, rename="camel"):
 
 
 class OciManifest(msgspec.Struct, rename="camel"):
-    """The fields that we use of an image manifest or index."""
+    """The subset of an image manifest or index that the registry uses."""
 
     media_type: str = ""
     config: _Descriptor | None = None
@@ -194,7 +194,10 @@ class RegistryFrontend(Frontend):
         await exchange.respond(201, b"", headers)
 
     async def _retain_blobs(self, digests: Sequence[str], manifest: str) -> None:
-        """Protect the blobs that `manifest` uses; raise `RegistryError` if one is missing."""
+        """Protect the blobs that `manifest` references from garbage collection.
+
+        Raises `RegistryError` if any of them is missing.
+        """
         found = await self.blobs.find_all(map(_parse_digest, digests))
         missing = [digest for digest in digests if digest not in found]
         try:
@@ -363,7 +366,7 @@ class RegistryFrontend(Frontend):
 
 
 def _build_referrers_cid(repository: str, subject: str) -> str:
-    """Return the cid that lists the referrers of `subject`, tagged by their digests."""
+    """Return the cid under which the referrers of `subject` are stored, with digests as tags."""
     return f"oci-referrers/{repository.partition('/')[2]}@{subject}"
 
 

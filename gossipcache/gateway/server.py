@@ -57,7 +57,7 @@ class Gateway:
         self._fallback = Frontend(context)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the background tasks, which must have started before the first request."""
+        """Run the background tasks. Start this before handling any requests."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._blobs.run)
             for frontend in self._frontends.values():
@@ -75,7 +75,7 @@ class Gateway:
         await frontend.result(exchange)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Send an error response, or abort the connection if it is too late for that."""
+        """Send an error response, or abort the connection if a response has already started."""
         if exchange.response_started and not exchange.is_ndjson:
             raise trio.BrokenResourceError("the response has already started")
         await self._select_frontend(exchange.request).send_error(exchange, error)

@@ -166,7 +166,11 @@ class AntiEntropy:
             self._emit(StartJoin(seed))
 
     def _rejoin_saved_members(self, now: float, *, is_alone: bool) -> None:
-        """Contact missing saved members: all of them while alone, otherwise one occasionally."""
+        """Try to contact the members from the previous run that we have not heard from yet.
+
+        If this node is alone, it contacts all of them. Otherwise it occasionally contacts one at
+        random, until the saved list expires.
+        """
         self._missing_members = {member.node_id: member for member in self.missing_members}
         if not is_alone and now > self._missing_members_expire_at:
             self._missing_members.clear()
@@ -185,9 +189,10 @@ class AntiEntropy:
                 self._emit(StartPushPull(member.node_id))
 
     def _retry_dead_member(self, now: float) -> None:
-        """Probe a random dead scheduler, at a rate independent of the cluster size.
+        """Occasionally probe a random dead scheduler to see whether it has recovered.
 
-        Peers leave this to the schedulers unless they know no live one.
+        The total rate of these probes does not depend on the cluster size. A peer sends them only
+        if it knows of no live scheduler.
         """
         if not self._table.me.is_scheduler and self._table.live_count > 1:
             return

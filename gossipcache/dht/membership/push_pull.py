@@ -123,7 +123,7 @@ class PushPull:
             self._mark_joined()
 
     async def sync(self, node: NodeId) -> None:
-        """Run a push/pull with a member. Failures are left for the next sync to repair."""
+        """Run a push/pull with a member. If it fails, a later sync will make up for it."""
         if len(self._in_flight) < MAX_CONCURRENT_SYNCS:
             await self._push_pull(node)
 
@@ -235,7 +235,7 @@ class PushPull:
     # Join status
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
-        """Return the duplicate keys detected, or else the reason why we have not joined."""
+        """Return any duplicate key errors, or else the reason that this node has not joined."""
         now = trio.current_time()
         conflicts = [
             DuplicateNodeKey(message)

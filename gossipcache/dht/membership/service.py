@@ -346,7 +346,7 @@ class MembershipService:
         return b"" if self._core is None else self._core.table.digest()
 
     def get_member(self, node_id: NodeId) -> Member | None:
-        """Return the member in whatever state it is, or None if it is unknown."""
+        """Return the member regardless of its state, or None if it is unknown."""
         return None if self._core is None else self._core.table.get(node_id)
 
     def is_alive(self, node_id: NodeId) -> bool:
@@ -391,7 +391,7 @@ class MembershipService:
         return None if member.address.port == 0 else member.address
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
-        """Return current join failures, duplicate keys and loss of contact with the schedulers."""
+        """Return the current problems, such as failed joins, duplicate keys and isolation."""
         if self._core is None:
             return ()
         problems, rejection = self._push_pull.list_problems(), self._push_pull.rejection

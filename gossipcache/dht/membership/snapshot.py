@@ -49,7 +49,10 @@ class MemberSnapshot:
         """The current file contents, or None if the file must be rewritten."""
 
     async def load(self) -> tuple[SavedMember, ...]:
-        """Return the saved members, or none if the file is missing, corrupt or foreign."""
+        """Load the saved members.
+
+        The result is empty if the file is missing or corrupt, or belongs to another cluster.
+        """
         try:
             self._written = await self._env.workers.run(self._read)
             return self._written or ()

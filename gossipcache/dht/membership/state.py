@@ -236,7 +236,7 @@ class MembershipState:
             self._set_suspicion_timer(node, suspicion)
 
     def on_suspicion_timeout(self, node: NodeId, now: float) -> None:
-        """Send the final probe to a suspect, or declare it dead if that was already done."""
+        """Send a final probe to a suspect, or declare it dead if that probe was already sent."""
         current, suspicion = self.table.get(node), self._suspicions.get(node)
         if current is None or suspicion is None:
             return

@@ -1,4 +1,4 @@
-"""Compute how long a suspect has to refute (Lifeguard, LHA-Suspicion)."""
+"""Compute how long a suspected member has to refute the suspicion (Lifeguard, LHA-Suspicion)."""
 
 from __future__ import annotations
 
@@ -77,10 +77,11 @@ class Suspicion:
         self._final_probe_at = now
 
     def next_timeout(self, me: NodeId) -> float:
-        """Return when the final probe is due or, once it is sent, the declaration of death.
+        """Return the time at which to send the final probe, or to declare the suspect dead.
 
         A node that observed the failure itself probes early enough to finish by the deadline. A
-        node that only heard about it waits until the deadline, to let the others go first.
+        node that only heard about the failure waits until the deadline, so that the others probe
+        first.
         """
         deadline = self.deadline()
         if self._refused_at is not None:

@@ -402,7 +402,7 @@ class Acceptor:
         )
 
     def install_copies(self, pages: Iterable[StateTransferResponse]) -> None:
-        """Replace the records that we are not ready for with transferred ones, and become ready."""
+        """Install the transferred copies of records that are not ready yet, and mark them ready."""
         candidates: dict[TaskId, list[Register]] = {}
         floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
         for page in pages:
@@ -445,7 +445,10 @@ def is_continuous_replica(
 
 
 def _merge_registers(registers: Sequence[Register]) -> Register:
-    """Pick the winning register, adding writes that lost in a partition to its history."""
+    """Choose the winning register, and add writes that were overridden to its history.
+
+    Such writes occur when both sides of a partition change the same record.
+    """
     best, *losers = rank_by_lineage(registers)
     if (
         len({candidate.value for candidate in registers}) == 1

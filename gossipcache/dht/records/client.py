@@ -163,7 +163,10 @@ class RecordClient:
             await self._server.run(task_status)
 
     async def wait_synced(self) -> None:
-        """Wait until this scheduler is on the ring and holds its records. Peers do not wait."""
+        """Wait until this scheduler has joined the ring and copied its records.
+
+        On a peer, this returns immediately.
+        """
         if self._server is not None:
             await self._server.synced.wait()
 

@@ -78,7 +78,7 @@ class Reconfigurer:
 
     @property
     def is_stable(self) -> bool:
-        """Whether, as far as we know, the ring matches the live schedulers and handoff is done."""
+        """Whether the ring appears to match the live schedulers and all records are handed off."""
         acceptor = self._acceptor
         return (
             acceptor.ring.members == tuple(sorted(self._get_live_schedulers()))
@@ -212,7 +212,7 @@ class Reconfigurer:
             self._stalled_since = None
 
     async def find_missed_writes(self) -> list[TaskId] | None:
-        """Return the records written while this scheduler was down, or since its disk's backup.
+        """Return the records whose writes this scheduler missed due to downtime or a disk restore.
 
         Returns None if a scheduler did not respond or the ring changed meanwhile.
         """

@@ -22,7 +22,7 @@ class _Batch:
 
 
 class WriteAheadLog:
-    """The durable backing of an `Acceptor`. It owns the underlying `Journal`."""
+    """A log that persists the changes of an `Acceptor` in a `Journal`, which it owns."""
 
     def __init__(self, env: Env, path: PurePath, metrics: Metrics, acceptor: Acceptor) -> None:
         self._acceptor = acceptor

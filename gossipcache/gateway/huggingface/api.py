@@ -113,7 +113,11 @@ class _StoredCommit(NamedTuple):
 
 
 class HubFrontend(Frontend):
-    """The fallback front end, because Hub clients require an endpoint without a path prefix."""
+    """The front end for the Hugging Face Hub API.
+
+    It handles every path that no other front end claims, because Hub clients require an endpoint
+    without a path prefix.
+    """
 
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
@@ -129,14 +133,17 @@ class HubFrontend(Frontend):
         await self._mirror.run(task_status=task_status)
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
-        """Treat `paths-info` as a read although it is a POST."""
+        """Return the required permission. `paths-info` is a POST, but needs only read access."""
         with suppress(NotFound):  # The path may not name a repository.
             if request.method == "POST" and _parse_repo_path(request)[1] == "paths-info":
                 return "read"
         return super().get_required_permission(request)
 
     def get_granted_permission(self, request: HttpRequest) -> Permission | None:
-        """Also accept signed upload URLs, because clients send no token with LFS uploads."""
+        """Return the permission granted by the request's token or signed upload URL.
+
+        Signed URLs are needed because clients do not send their token with LFS uploads.
+        """
         is_upload = request.method == "PUT" and request.path[0] == "lfs" and len(request.path) == 2
         if not is_upload or self.access.tokens is None:
             return super().get_granted_permission(request)
@@ -212,7 +219,7 @@ class HubFrontend(Frontend):
                 raise NotFound(f"no such endpoint: {method} {exchange.request.target}", PATHS_HINT)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Send an error, with the headers by which Hub clients classify it."""
+        """Send an error response with the headers that Hub clients use to identify the error."""
         text = str(error)
         line = text.encode("ascii", "replace").decode().replace("\n", " ")[:MAX_ERROR_HEADER_BYTES]
         headers = [JSON, ("x-error-message", line), *build_challenge_headers(error)]
@@ -273,7 +280,7 @@ class HubFrontend(Frontend):
     async def _respond_offloaded(
         self, exchange: Exchange, commit: Commit, build_body: Callable[[], object]
     ) -> None:
-        """Respond with JSON that is built, possibly in a worker thread, from a commit."""
+        """Build a JSON response from a commit, in a worker thread if necessary, and send it."""
         body = await self._offload(
             lambda: msgspec.json.encode(build_body()),
             is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES,
@@ -639,7 +646,7 @@ class _CreateTagRequest(msgspec.Struct):
 
 
 class _CommitLineFields(msgspec.Struct, rename="camel"):
-    """The union of the fields of all kinds of commit line."""
+    """All of the fields that can appear in any line of a commit request."""
 
     path: str = ""
     content: bytes = b""
@@ -754,7 +761,7 @@ def _build_commit_info(commit: Commit) -> dict[str, Any]:
 def _list_directory(
     files: Mapping[str, RepoFile], directory: str, *, recursive: bool
 ) -> dict[str, RepoFile | None]:
-    """Return the entries of a directory by path, with None for subdirectories."""
+    """Map the path of each entry in a directory to its file, or to None for a subdirectory."""
     start = f"{directory}/" if directory else ""
     found: dict[str, RepoFile | None] = {}
     for path, file in files.items():

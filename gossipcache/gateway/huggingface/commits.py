@@ -97,7 +97,7 @@ class Repository:
         return self.id if self.kind == "models" else f"{self.kind}/{self.id}"
 
     def to_upstream(self) -> Repository:
-        """Return the repository as the upstream names it, without our placeholder owner."""
+        """Return the repository under its upstream name, which omits our placeholder owner."""
         return Repository(self.kind, self.id.removeprefix(f"{DEFAULT_OWNER}/"))
 
 
@@ -109,7 +109,7 @@ def compute_git_blob_id(data: bytes) -> str:
 
 
 def start_git_hash(size: int) -> hashlib._Hash:
-    """Return a hash that yields the git blob id of the `size` bytes that are fed to it."""
+    """Return a hash object that computes the Git blob ID of `size` bytes of content."""
     return hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
 
 

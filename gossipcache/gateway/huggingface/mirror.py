@@ -1,11 +1,11 @@
 """Mirror the repositories of a Hugging Face Hub without trusting peers.
 
-A commit's listing holds the hashes of its files, and nothing proves the listing itself. So a
-gateway takes a revision only from the origin, or from a name that this node or a scheduler has
-published. Schedulers record the origin's responses under the repository's name, for all gateways.
-Every other node records them under a name of its own.
+A commit's listing contains the hashes of its files, but the listing itself cannot be verified. A
+gateway therefore accepts a revision only from the upstream Hub, or from a ref published by this
+node or by a scheduler. Schedulers cache upstream responses under the repository's name, where all
+gateways can use them. Other nodes cache them under a name specific to that node.
 
-Files may come from any node, because each is checked against the listing before it is served.
+Files may come from any node, because each is verified against the listing before it is served.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ T = TypeVar("T")
 
 
 class Revision(NamedTuple):
-    """What a branch, tag or commit id points to."""
+    """The target of a branch, tag or commit ID."""
 
     value: Value
     version: str | None = None
@@ -75,7 +75,10 @@ class _Refresh:
 
 
 class HubMirror:
-    """A cache of the origin's revisions and files. Without an origin, every name is trusted."""
+    """A cache of the revisions and files of the upstream Hub.
+
+    If no upstream is configured, refs from all nodes are trusted.
+    """
 
     def __init__(self, context: FrontendContext, origin: UpstreamHub | None) -> None:
         self._node = context.node
@@ -98,9 +101,9 @@ class HubMirror:
     # Revisions
 
     async def resolve(self, repository: Repository, revision: str) -> Revision | None:
-        """Return what a revision points to, or None if it does not exist.
+        """Resolve a revision, or return None if it does not exist.
 
-        Raise the errors of `UpstreamHub.fetch_commit` if the origin has to be queried.
+        If the upstream has to be queried, errors from `UpstreamHub.fetch_commit` propagate.
         """
         origin = self._origin
         if origin is None:
@@ -120,7 +123,7 @@ class HubMirror:
         return known or await self._record_revision(repository, revision, Revision(value))
 
     async def find_stored(self, repository: Repository, revision: str) -> Revision | None:
-        """Return a revision as the cluster stores it, or None if the origin takes precedence."""
+        """Return the revision stored in the cluster, or None if the upstream takes precedence."""
         if self._origin is not None:
             if (known := await self._find_trusted_revision(repository, revision)) is not None:
                 return known
@@ -148,7 +151,7 @@ class HubMirror:
     async def _find_trusted_revision(
         self, repository: Repository, revision: str
     ) -> Revision | None:
-        """Return a trusted upload, or else the latest recorded response of the origin."""
+        """Return a trusted upload if there is one, or else the latest cached upstream response."""
         shared = _to_revision(await self._refs.find_trusted(repository.cid, revision))
         if shared is not None and not self._is_stale(shared.value):
             return shared
@@ -162,9 +165,10 @@ class HubMirror:
     async def _record_revision(
         self, repository: Repository, revision: str, found: Revision
     ) -> Revision:
-        """Store a response of the origin, for all gateways if possible, and return it as stored.
+        """Cache an upstream response, sharing it with all gateways if possible.
 
-        Raise `PreconditionFailed` if the repository's name no longer has `found.version`.
+        Returns the stored revision. Raises `PreconditionFailed` if the repository's ref has changed
+        since `found.version`.
         """
         put = partial(self._refs.put, value=found.value, tag=revision)
         if found.version is not None and self._is_scheduler:
@@ -177,7 +181,10 @@ class HubMirror:
     async def _refresh(
         self, origin: UpstreamHub, repository: Repository, revision: str, known: Revision
     ) -> Revision:
-        """Follow a branch of the origin. Return `known` if the origin is slow or fails."""
+        """Check the upstream for a newer commit on a branch.
+
+        Falls back to `known` if the upstream is slow or returns an error.
+        """
         key = repository, revision
 
         async def update(refresh: _Refresh) -> None:
@@ -215,7 +222,7 @@ class HubMirror:
     async def _fetch_revision(
         self, origin: UpstreamHub, repository: Repository, revision: str, known: Value | None = None
     ) -> Value:
-        """Store the listing that the origin has at a revision, unless it is the `known` one."""
+        """Fetch a revision from the upstream, and store its listing if it differs from `known`."""
         commit = await origin.fetch_commit(repository.to_upstream(), revision)
         if known is not None and known.metadata["commit"] == commit.id:
             return known  # Other fields, such as the download count, change all the time.
@@ -239,9 +246,10 @@ class HubMirror:
         )
 
     async def _is_absent(self, origin: UpstreamHub, repository: Repository) -> bool:
-        """Return whether the origin lacks a repository, so that peers may use its name.
+        """Return whether a repository is missing upstream, in which case peers may use its name.
 
-        We record that it does, so that their uploads stay available during an outage.
+        The absence is recorded, so that uploads from peers remain available while the upstream is
+        down.
         """
         cid = self._build_private_cid(repository, "absent")
         known = await self._refs.find_trusted(cid)
@@ -281,10 +289,11 @@ class HubMirror:
     # Files
 
     def must_verify(self, file: RepoFile) -> bool:
-        """Return whether `file` has to be served by `send_file`.
+        """Return whether `file` must be verified and served by `send_file`.
 
-        That includes uploads if there is an origin: a scheduler's upload replaces a public model,
-        but a peer may have published a false manifest for one of its files.
+        If an upstream is configured, this applies to uploaded files too. A scheduler's upload can
+        override a public model, and a peer may have published a forged manifest for one of its
+        files.
         """
         return file.size > 0 and (bool(file.source) or self._origin is not None)
 
@@ -296,11 +305,11 @@ class HubMirror:
         file: RepoFile,
         headers: Headers,
     ) -> None:
-        """Respond with a file, or a range of it, once all of it is verified.
+        """Verify a whole file, and then send it or the requested range.
 
-        Aborting a corrupt response before its last byte is not enough, because clients keep what
-        they have received and request the rest. Raise `IntegrityError` and the errors of
-        `UpstreamHub.iter_file`.
+        It is not enough to abort a corrupt response before its last byte, because clients keep what
+        they have received and request the rest. Raises `IntegrityError` if verification fails.
+        Errors from `UpstreamHub.iter_file` propagate.
         """
         digest, etag = file.digest, f'"{file.etag}"'
         if file.source:
@@ -324,7 +333,7 @@ class HubMirror:
             )
 
     async def _fetch_file(self, repository: Repository, path: str, file: RepoFile) -> str:
-        """Get a file from other nodes, or else from the origin, and return its SHA-256 digest."""
+        """Download a file from other nodes or from the upstream, and return its SHA-256 digest."""
         # The name maps a git blob id to a digest. It is no reference, so the file can be evicted.
         name = f"hub/files/{file.etag}"
 
@@ -375,7 +384,7 @@ def _to_revision(ref: Standing | None) -> Revision | None:
 
 
 async def _verify_file(reader: TaskReader, file: RepoFile) -> None:
-    """Raise `IntegrityError` unless the content has its SHA-256 and the file's size and blob id."""
+    """Raise `IntegrityError` if the content's SHA-256, size or Git blob ID is not as expected."""
     if reader.size != file.size:
         raise IntegrityError(f"size mismatch for {file.etag}: expected {file.size} bytes")
     await reader.wait_complete()

@@ -59,7 +59,7 @@ class SingleFlight:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run jobs in the background, so that they survive their client's disconnection."""
+        """Run jobs in the background, so that they continue if their client disconnects."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
@@ -73,10 +73,10 @@ class SingleFlight:
         is_valid: Validator | None = None,
         peer_timeout_s: float = 0.0,
     ) -> Value:
-        """Return the name's value. If there is no valid one, one node runs `work` for a new one.
+        """Return the value of a ref, running `work` on one node to produce it if necessary.
 
-        The claims and values of peers count only for `peer_timeout_s`, so by default not at all.
-        Raise the errors of `work`.
+        Claims and values written by peers are honored only for `peer_timeout_s`, and are ignored by
+        default. Errors from `work` propagate.
         """
         job = self._jobs.get((cid, tag))
         if job is None:

@@ -82,7 +82,7 @@ async def check_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
 
 
 async def _is_public(host: str) -> bool:
-    """Return whether `host` has only global addresses, or resolves only through a proxy."""
+    """Return whether all addresses of `host` are public, or only a proxy can resolve it."""
     try:
         found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
@@ -98,7 +98,10 @@ class UpstreamHub:
         self._client: httpx2.AsyncClient | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep a connection pool open until cancelled; raise `UsageError` without httpx2."""
+        """Keep a connection pool open until cancelled.
+
+        Raises `UsageError` if httpx2 is not installed.
+        """
         try:
             import httpx2  # Optional, and slow to import.
         except ImportError as error:
@@ -117,9 +120,9 @@ class UpstreamHub:
             await trio.sleep_forever()
 
     async def has_repository(self, repository: Repository) -> bool:
-        """Return whether the origin has a public repository of this name.
+        """Return whether the upstream has a public repository with this name.
 
-        Raise `NodeUnreachable`, `Busy` or `NotPermitted` if its response is inconclusive.
+        Raises `NodeUnreachable`, `Busy` or `NotPermitted` if the response is inconclusive.
         """
         path = f"/api/{repository.kind}/{quote(repository.id)}/revision/{MAIN_BRANCH}"
         try:
@@ -129,7 +132,10 @@ class UpstreamHub:
         return True
 
     async def fetch_commit(self, repository: Repository, revision: str) -> Commit:
-        """Fetch the commit at a revision; raise `HubNotFound` or `NodeUnreachable`."""
+        """Fetch the commit that a revision points to.
+
+        Raises `HubNotFound` if it does not exist, and `NodeUnreachable` if the request fails.
+        """
         url = f"/api/{repository.kind}/{quote(repository.id)}"
         about, _ = await self._fetch_json(
             f"{url}/revision/{quote(revision, safe='')}", dict[str, Any]
@@ -234,7 +240,10 @@ class UpstreamHub:
         return NodeUnreachable(f"cannot reach {self.address}: {reason}", hint)
 
     async def _fetch_json(self, url: str, kind: type[T]) -> tuple[T, str]:
-        """Fetch a JSON document, and return it with the URL of the next page or ""."""
+        """Fetch a JSON document, and return it along with the URL of the next page.
+
+        The URL is empty on the last page.
+        """
         data = bytearray()
         async with self._request(url, {}) as response:
             async for part in response.aiter_bytes():

@@ -116,7 +116,7 @@ class S3Frontend(Frontend):
     # Signatures
 
     def get_granted_permission(self, request: HttpRequest) -> Permission | None:
-        """Return the permission of the token that signed or accompanies the request."""
+        """Return the permission granted by the request's signature or token."""
         signer = self._verify_signature(request)
         return super().get_granted_permission(request) if signer is None else signer[0]
 
@@ -465,7 +465,10 @@ class S3Frontend(Frontend):
     # Bodies
 
     async def _receive(self, exchange: Exchange, needed_by: tuple[TaskId, ...]) -> Content:
-        """Verify and store the request body; see `Contents.receive` for the referrers."""
+        """Verify and store the request body.
+
+        See `Contents.receive` for how references to the stored blob are recorded.
+        """
         headers = _get_headers(exchange)
         payload_hash = headers.get("x-amz-content-sha256", "")
         digest = f"sha256:{payload_hash}" if _SHA256.fullmatch(payload_hash) else None
@@ -536,7 +539,7 @@ class S3Frontend(Frontend):
     async def _read_xml(
         self, exchange: Exchange, headers: Mapping[str, str], *names: str
     ) -> list[list[dict[str, str]]]:
-        """Return the elements with each of these names in the request's XML body."""
+        """Parse the XML request body, and return the matching elements for each given name."""
         data = await self._read_document(exchange, headers)
         return await self.node.services.env.workers.run(partial(_parse_xml_records, data, *names))
 
@@ -568,9 +571,10 @@ def _get_headers(exchange: Exchange) -> dict[str, str]:
 
 
 def _evaluate_read_conditions(headers: Mapping[str, str], value: Value, prefix: str = "") -> bool:
-    """Return False if the client already has `value` (RFC 9110, 13.2.2).
+    """Evaluate the conditional headers of a read request (RFC 9110, section 13.2.2).
 
-    Raises `PreconditionFailed` if it requires another value. `prefix` precedes each header's name.
+    Returns False if the client's copy of `value` is up to date, and raises `PreconditionFailed` if
+    a precondition fails. `prefix` is prepended to each header name.
     """
     if (wanted := headers.get(f"{prefix}if-match")) is not None:
         has_changed = not matches_etag(wanted, value.etag)
@@ -664,7 +668,7 @@ def _format_timestamp(at: float) -> str:
 
 
 def _parse_xml_records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
-    """Parse XML, and return for each name the child texts of all elements with that name.
+    """Parse an XML document, and collect the child texts of the elements with the given names.
 
     DTDs are rejected to prevent entity expansion attacks, and all sizes are bounded.
     """

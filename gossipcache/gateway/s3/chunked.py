@@ -35,7 +35,10 @@ class AwsChunkedDecoder:
         self._trailers: dict[str, str] = {}
 
     def decode(self, data: Buffer) -> bytes:
-        """Return the payload in `data`; raise `UsageError` or `IntegrityError` if it is invalid."""
+        """Decode the next part of the body, and return the payload that it contains.
+
+        Raises `UsageError` or `IntegrityError` if the data is invalid.
+        """
         found, rest = [], memoryview(data)
         while rest:
             if self._remaining_bytes:
@@ -130,7 +133,7 @@ CHECKSUM_HEADERS = tuple(name for name in _CHECKSUMS if name.startswith("x-amz-"
 
 
 class Checksums:
-    """The checksums that a request's `headers` carry, or announce as a trailer."""
+    """A verifier for the checksums that a request sends in its headers or trailers."""
 
     def __init__(self, headers: Mapping[str, str]) -> None:
         self._expected = [(name, headers[name]) for name in _CHECKSUMS if name in headers]
@@ -149,7 +152,10 @@ class Checksums:
             hasher.update(data)
 
     def check(self, trailers: Mapping[str, str]) -> None:
-        """Raise `IntegrityError` on a mismatch, or `UsageError` on unexpected `trailers`."""
+        """Compare the computed checksums with those that the client sent.
+
+        Raises `IntegrityError` on a mismatch, and `UsageError` if there are unexpected `trailers`.
+        """
         if trailers.keys() != self._trailers:
             raise UsageError(
                 "invalid trailers: they differ from x-amz-trailer", "list it in x-amz-trailer"

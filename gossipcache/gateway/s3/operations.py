@@ -230,6 +230,6 @@ def _check_allowed(parameters: Iterable[tuple[str, str]], allowed: Allowlist) ->
 
 
 def unsupported_error(feature: str) -> S3Error:
-    """Build the error with which S3 refuses a feature that it lacks."""
+    """Build the S3 error for a feature that is not implemented."""
     message = f"cannot serve the request: {feature} is not supported"
     return S3Error(501, "NotImplemented", message, "send the request without it")

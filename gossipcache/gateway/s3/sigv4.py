@@ -35,7 +35,7 @@ _EMPTY_SHA256 = hashlib.sha256().hexdigest()
 
 @dataclass(frozen=True)
 class SigV4Signature:
-    """A request's Signature Version 4, parsed but not yet verified."""
+    """An AWS Signature Version 4 that has been parsed from a request but not yet verified."""
 
     signature: str
     scope: str
@@ -61,7 +61,7 @@ class SigV4Signature:
 
 @dataclass(frozen=True)
 class SigV2Signature:
-    """A presigned URL's Signature Version 2, which boto3 still generates by default."""
+    """An AWS Signature Version 2 from a presigned URL, which boto3 still generates by default."""
 
     signature: str
     not_before: float
@@ -75,7 +75,11 @@ class SigV2Signature:
 
 
 def move_query_headers(request: HttpRequest) -> HttpRequest:
-    """Return `request` with the headers that a presigned URL carries in its query as headers."""
+    """Return a copy of `request` with header-like query parameters moved into its headers.
+
+    A presigned URL passes `x-amz-*`, Content-MD5 and Content-Type in the query string. If a name
+    appears in both places, the real header takes precedence.
+    """
     moved, pairs = {}, []
     for name, value in request.query_items:
         if name.lower().startswith("x-amz-") or name.lower() in ("content-md5", "content-type"):
