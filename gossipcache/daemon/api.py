@@ -109,19 +109,19 @@ class ApiRoute:
         return params
 
 
-_TIMEOUT: Limits = {"timeout_s": parse_seconds}
-_OPTIONAL_TIMEOUT: Limits = {"timeout_s": parse_optional_seconds}
-_NAME_ONLY: Limits = {"digest": Reserved.DEFAULT, "publisher": Reserved.DEFAULT}
-_BANDWIDTH: Limits = {"upload_rate": parse_bandwidth, "download_rate": parse_bandwidth}
+_TIMEOUT_LIMITS: Limits = {"timeout_s": parse_seconds}
+_OPTIONAL_TIMEOUT_LIMITS: Limits = {"timeout_s": parse_optional_seconds}
+_NAME_ONLY_QUERY_LIMITS: Limits = {"digest": Reserved.DEFAULT, "publisher": Reserved.DEFAULT}
+_BANDWIDTH_LIMITS: Limits = {"upload_rate": parse_bandwidth, "download_rate": parse_bandwidth}
 _NODE_LIMITS: Limits = {
-    **_BANDWIDTH,
+    **_BANDWIDTH_LIMITS,
     "task_upload_rate": parse_bandwidth,
     "task_download_rate": parse_bandwidth,
     "max_uploads": IntRange(1),
 }
-_FETCH_LIMITS: Limits = {**_OPTIONAL_TIMEOUT, "umask": parse_umask}
+_FETCH_LIMITS: Limits = {**_OPTIONAL_TIMEOUT_LIMITS, "umask": parse_umask}
 _IMPORT_LIMITS: Limits = {
-    **_OPTIONAL_TIMEOUT,
+    **_OPTIONAL_TIMEOUT_LIMITS,
     "ttl_s": parse_optional_seconds,
     "copies": IntRange(1, MAX_COPIES),
     "times": Base64Bytes(MAX_PACKED_BYTES),
@@ -145,7 +145,7 @@ ROUTES = (
 
     # The cluster
     ApiRoute("GET", "/v1/members", handlers.list_members, MembersParams,
-             {**_TIMEOUT, "expect": IntRange(1)}, role="user"),
+             {**_TIMEOUT_LIMITS, "expect": IntRange(1)}, role="user"),
     ApiRoute("GET", "/v1/clocks", handlers.measure_clock_offsets, role="user"),
     ApiRoute("GET", "/v1/reach", handlers.check_reachability, role="user"),
     ApiRoute("GET", "/v1/ring", handlers.get_ring, OptionalTaskParams, role="user"),
@@ -173,34 +173,34 @@ ROUTES = (
     ApiRoute("GET", "/v1/followed", handlers.list_followed, role="user"),
 
     # One task
-    ApiRoute("GET", "/v1/tasks/{cid}", handlers.stat_task, StatParams, _TIMEOUT, role="user"),
+    ApiRoute("GET", "/v1/tasks/{cid}", handlers.stat_task, StatParams, _TIMEOUT_LIMITS, role="user"),
     ApiRoute("DELETE", "/v1/tasks/{cid}", handlers.delete_task, DeleteRequest,
-             {**_TIMEOUT, "user": Reserved.CALLER_UID}, role="user"),
-    ApiRoute("GET", "/v1/tasks/{cid}/history", handlers.get_history, HistoryParams, _TIMEOUT,
+             {**_TIMEOUT_LIMITS, "user": Reserved.CALLER_UID}, role="user"),
+    ApiRoute("GET", "/v1/tasks/{cid}/history", handlers.get_history, HistoryParams, _TIMEOUT_LIMITS,
              role="user"),
-    ApiRoute("GET", "/v1/tasks/{cid}/diagnosis", handlers.diagnose_task, TaskQuery, _NAME_ONLY,
+    ApiRoute("GET", "/v1/tasks/{cid}/diagnosis", handlers.diagnose_task, TaskQuery, _NAME_ONLY_QUERY_LIMITS,
              role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/next", handlers.wait_for_version, NextVersionParams,
-             {**_TIMEOUT, "after": IntRange(0)}, role="user"),
+             {**_TIMEOUT_LIMITS, "after": IntRange(0)}, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/files", handlers.list_files, ListFilesParams,
-             _OPTIONAL_TIMEOUT, role="user"),
+             _OPTIONAL_TIMEOUT_LIMITS, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/content", handlers.get_content, ContentParams,
-             _OPTIONAL_TIMEOUT, role="user"),
+             _OPTIONAL_TIMEOUT_LIMITS, role="user"),
     ApiRoute("HEAD", "/v1/tasks/{cid}/content", handlers.get_content, ContentParams,
-             _OPTIONAL_TIMEOUT, role="user"),
+             _OPTIONAL_TIMEOUT_LIMITS, role="user"),
     ApiRoute("POST", "/v1/tasks/{cid}/fetch", handlers.fetch_task, FetchRequest, _FETCH_LIMITS,
              role="user"),
-    ApiRoute("POST", "/v1/tasks/{cid}/push", handlers.push_task, PushRequest, _OPTIONAL_TIMEOUT,
+    ApiRoute("POST", "/v1/tasks/{cid}/push", handlers.push_task, PushRequest, _OPTIONAL_TIMEOUT_LIMITS,
              role="user"),
     ApiRoute("PUT", "/v1/tasks/{cid}/pin", handlers.pin_task, TaskQuery, role="user"),
     ApiRoute("DELETE", "/v1/tasks/{cid}/pin", handlers.unpin_task, TaskQuery, role="user"),
-    ApiRoute("PUT", "/v1/tasks/{cid}/follow", handlers.follow_task, TaskQuery, _NAME_ONLY,
+    ApiRoute("PUT", "/v1/tasks/{cid}/follow", handlers.follow_task, TaskQuery, _NAME_ONLY_QUERY_LIMITS,
              action="follow a file"),
-    ApiRoute("DELETE", "/v1/tasks/{cid}/follow", handlers.unfollow_task, TaskQuery, _NAME_ONLY,
+    ApiRoute("DELETE", "/v1/tasks/{cid}/follow", handlers.unfollow_task, TaskQuery, _NAME_ONLY_QUERY_LIMITS,
              action="unfollow a file"),
     ApiRoute("PUT", "/v1/tasks/{cid}/limits", handlers.change_task_limits, TaskLimitsParams,
-             {**_NAME_ONLY, **_BANDWIDTH}, action="change the limits of a file"),
-    ApiRoute("DELETE", "/v1/tasks/{cid}/limits", handlers.reset_task_limits, TaskQuery, _NAME_ONLY,
+             {**_NAME_ONLY_QUERY_LIMITS, **_BANDWIDTH_LIMITS}, action="change the limits of a file"),
+    ApiRoute("DELETE", "/v1/tasks/{cid}/limits", handlers.reset_task_limits, TaskQuery, _NAME_ONLY_QUERY_LIMITS,
              action="reset the limits of a file"),
 )  # fmt: skip
 

@@ -37,7 +37,7 @@ _CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self';"
     " frame-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
 )
-_HEADERS = [
+_RESPONSE_HEADERS = [
     ("cache-control", "no-cache"),
     ("content-security-policy", _CONTENT_SECURITY_POLICY),
     ("referrer-policy", "same-origin"),  # With "no-referrer", forms would send `Origin: null`.
@@ -104,7 +104,7 @@ class Console(Frontend):
         content_type, data = self._assets.get("index.html" if name == "ui" else name, ("", b""))
         if not content_type:
             raise NotFound(f"no such path: /ui/{name}", "open /ui/")
-        await exchange.respond(200, data, [("content-type", content_type), *_HEADERS])
+        await exchange.respond(200, data, [("content-type", content_type), *_RESPONSE_HEADERS])
 
     async def _download(self, exchange: Exchange) -> None:
         """Respond to the download form with the content of the task that it names."""

@@ -44,7 +44,7 @@ MAX_FILE_BYTES = 16 * 2**20
 BACKUP_COUNT = 4
 """The number of rotated files to keep, as `node.log.1`, `node.log.2` and so on."""
 AUDIT_LOGGER = "gossipcache.audit"
-_WITHOUT_EXCEPTION = {"args": None, "exc_info": None, "exc_text": None}
+_CLEARED_RECORD_ATTRIBUTES = {"args": None, "exc_info": None, "exc_text": None}
 WRITE_RETRY_INTERVAL_S = 1.0
 FLUSH_TIMEOUT_S = 1.0
 """How long an exiting process waits for queued lines to be written."""
@@ -56,10 +56,10 @@ class HumanFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format an event as one line, followed by its indented traceback if it has one."""
         fields = "".join(
-            f" {name}={quote_logfmt(value)}" for name, value in _fields(record).items()
+            f" {name}={quote_logfmt(value)}" for name, value in _get_extra_fields(record).items()
         )
         line = (
-            f"{_timestamp(record)} {record.levelname.lower():7} {_module(record)}:"
+            f"{_format_timestamp(record)} {record.levelname.lower():7} {_get_module_name(record)}:"
             f" {_escape_unprintable(record.getMessage())}{fields}"
         )
         trace = self.formatException(record.exc_info).splitlines() if record.exc_info else ()
@@ -72,14 +72,14 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format an event. Its extra fields cannot override the standard ones."""
         fixed = {
-            "time": _timestamp(record),
+            "time": _format_timestamp(record),
             "level": record.levelname.lower(),
-            "module": _module(record),
+            "module": _get_module_name(record),
             "event": record.getMessage(),
         }
         if record.exc_info:
             fixed["exception"] = self.formatException(record.exc_info)
-        return json.dumps({**_fields(record), **fixed}, default=_stringify)
+        return json.dumps({**_get_extra_fields(record), **fixed}, default=_stringify)
 
 
 class LineWriter:
@@ -199,14 +199,16 @@ class _LogHandler(logging.Handler):
             self._writer.put(self.format(record))
             return
         self._emit_repeat_summaries(record.created)
-        message, fields = record.getMessage(), _fields(record)
+        message, fields = record.getMessage(), _get_extra_fields(record)
         error = record.exc_info[1] if record.exc_info else None
         event = record.pathname, record.lineno, message, repr((fields, error))
         if (repeated := self._repeated.get(event)) is not None:
             repeated.count += 1
             summary = {"msg": message, "fields": {**fields, "repeated": repeated.count}}
             # Drop the exception, because its traceback would keep every frame's locals alive.
-            repeated.last = logging.makeLogRecord(vars(record) | _WITHOUT_EXCEPTION | summary)
+            repeated.last = logging.makeLogRecord(
+                vars(record) | _CLEARED_RECORD_ATTRIBUTES | summary
+            )
             return
         if not self._window_end - RATE_LIMIT_WINDOW_S <= record.created < self._window_end:
             self._counts.clear()
@@ -279,17 +281,17 @@ def _log_thread_exception(error: threading.ExceptHookArgs) -> None:
     )
 
 
-def _fields(record: logging.LogRecord) -> dict[str, object]:
+def _get_extra_fields(record: logging.LogRecord) -> dict[str, object]:
     fields = getattr(record, "fields", None)
     return fields if isinstance(fields, dict) else {}
 
 
-def _timestamp(record: logging.LogRecord) -> str:
+def _format_timestamp(record: logging.LogRecord) -> str:
     seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
     return f"{seconds}.{int(record.msecs):03d}Z"
 
 
-def _module(record: logging.LogRecord) -> str:
+def _get_module_name(record: logging.LogRecord) -> str:
     return record.name.removeprefix("gossipcache.")
 
 

@@ -25,7 +25,7 @@ from gossipcache.system.metrics import (
 
 _BUCKET_LABELS = (*(f"{bound:g}" for bound in HISTOGRAM_BOUNDS_S), "+Inf")
 
-Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
+MetricFamily = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 V = TypeVar("V")
 
 
@@ -44,7 +44,7 @@ class _NodeCollector(Collector):
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
 
-    def collect(self) -> Iterator[Family]:
+    def collect(self) -> Iterator[MetricFamily]:
         """Yield the metric families in the order of `METRICS`."""
         for metric in METRICS:
             name_and_help = metric.full_name, metric.help

@@ -45,7 +45,7 @@ from gossipcache.node.node import Node
 
 READ_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
 PATHS_HINT = "use /cache/PATH for files; docs/how-to/gateways.md has the address for each tool"
-CHALLENGE = ("www-authenticate", 'Basic realm="gossipcache"')
+AUTH_CHALLENGE_HEADER = ("www-authenticate", 'Basic realm="gossipcache"')
 
 
 @dataclass(frozen=True)
@@ -170,4 +170,4 @@ def is_modified_since(header: str | None, value: Value) -> bool | None:
 
 def build_challenge_headers(error: GossipcacheError) -> Headers:
     """Return a `WWW-Authenticate` header if `error` is an authentication failure."""
-    return [CHALLENGE] if isinstance(error, Unauthenticated) else []
+    return [AUTH_CHALLENGE_HEADER] if isinstance(error, Unauthenticated) else []

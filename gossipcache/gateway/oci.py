@@ -34,12 +34,12 @@ from gossipcache.httpd.exchange import (
 )
 from gossipcache.model.ids import derive_task_id
 
-JSON = ("content-type", "application/json")
+JSON_HEADER = ("content-type", "application/json")
 MAX_MANIFEST_BYTES = 4 * 2**20
 MAX_TAGS_PER_PAGE = 10_000
-_REPOSITORY = re.compile(r"[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*")
-_TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
+_REPOSITORY_PATTERN = re.compile(r"[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*")
+_TAG_PATTERN = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
+_DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 ARTIFACT_TYPE = "artifactType"
 """The key under which a referrer's artifact type is stored next to its annotations."""
 _IMAGE_MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
@@ -95,7 +95,7 @@ class RegistryFrontend(Frontend):
         request = exchange.request
         match request.path[1:]:
             case ():
-                await exchange.respond(200, b"{}", [JSON, ("docker-distribution-api-version",
+                await exchange.respond(200, b"{}", [JSON_HEADER, ("docker-distribution-api-version",
                                                            "registry/2.0")])  # fmt: skip
             case (*parts, "manifests", reference) if parts:
                 await self._handle_manifest(exchange, _parse_repository(request, parts), reference)
@@ -126,7 +126,7 @@ class RegistryFrontend(Frontend):
                 status, code = 400, "DIGEST_INVALID"
         body = {"errors": [{"code": code, "message": str(error), "detail": None}]}
         await exchange.respond(
-            status, msgspec.json.encode(body), [JSON, *build_challenge_headers(error)]
+            status, msgspec.json.encode(body), [JSON_HEADER, *build_challenge_headers(error)]
         )
 
     # Manifests and tags
@@ -173,7 +173,7 @@ class RegistryFrontend(Frontend):
         data = await exchange.read_body(MAX_MANIFEST_BYTES)
         manifest = _parse_manifest(data)
         digest = _parse_digest(reference) if ":" in reference else None
-        if digest is None and not _TAG.fullmatch(reference):
+        if digest is None and not _TAG_PATTERN.fullmatch(reference):
             raise RegistryError(400, "MANIFEST_INVALID", f"invalid tag: {reference!r}")
         subject = None if manifest.subject is None else _parse_digest(manifest.subject.digest)
         await self._retain_blobs(
@@ -286,7 +286,7 @@ class RegistryFrontend(Frontend):
         if not tags:
             raise RegistryError(404, "NAME_UNKNOWN", f"no such repository: {name}", "push it")
         later = [tag for tag in tags if tag > last]
-        headers = [JSON]
+        headers = [JSON_HEADER]
         if 0 < count < len(later):
             more = f"/v2/{name}/tags/list?n={count}&last={later[count - 1]}"
             headers.append(("link", f'<{more}>; rel="next"'))
@@ -398,7 +398,7 @@ def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
     equal names in different registries do not collide.
     """
     name = "/".join(parts)
-    if not _REPOSITORY.fullmatch(name):
+    if not _REPOSITORY_PATTERN.fullmatch(name):
         raise RegistryError(
             400, "NAME_INVALID", f"invalid repository name: {name!r}", "use lowercase letters"
         )
@@ -407,7 +407,7 @@ def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
 
 
 def _parse_digest(text: str) -> str:
-    if not _DIGEST.fullmatch(text):
+    if not _DIGEST_PATTERN.fullmatch(text):
         raise RegistryError(400, "DIGEST_INVALID", f"invalid digest: {text!r}", "use sha256:…")
     return text
 

@@ -17,10 +17,10 @@ from gossipcache.gateway.objects.refs import OCTETS, Entry, Value
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.model.ids import derive_task_id
 
-HTML = ("content-type", "text/html; charset=utf-8")
-XML = ("content-type", "application/xml; charset=utf-8")
-METHODS = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS", "PROPFIND", "MKCOL")
-_HEX = frozenset("0123456789abcdef")
+HTML_HEADER = ("content-type", "text/html; charset=utf-8")
+XML_HEADER = ("content-type", "application/xml; charset=utf-8")
+ALLOWED_METHODS = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS", "PROPFIND", "MKCOL")
+_HEX_DIGITS = frozenset("0123456789abcdef")
 
 
 class WebDavFrontend(Frontend):
@@ -51,13 +51,15 @@ class WebDavFrontend(Frontend):
                     raise _file_not_found_error(cid)
                 await exchange.respond(204, b"", [])
             case "OPTIONS":
-                await exchange.respond(200, b"", [("allow", ", ".join(METHODS)), ("dav", "1")])
+                await exchange.respond(
+                    200, b"", [("allow", ", ".join(ALLOWED_METHODS)), ("dav", "1")]
+                )
             case "PROPFIND":
                 await self._handle_propfind(exchange, cid)
             case "MKCOL":
                 await exchange.respond(201, b"", [])
             case _:
-                await exchange.respond(405, b"", [("allow", ", ".join(METHODS))])
+                await exchange.respond(405, b"", [("allow", ", ".join(ALLOWED_METHODS))])
 
     async def _send_content(self, exchange: Exchange, digest: str) -> None:
         content = await self.blobs.find(digest)
@@ -109,7 +111,7 @@ class WebDavFrontend(Frontend):
             if entry.value is not None:
                 about = f"  {entry.value.size} bytes  {_format_http_date(entry.value)}"
             lines.append(f'<a href="./{quote(name)}">{escape(name)}</a>{about}')
-        await exchange.respond(200, "\n".join([*lines, "</pre>", ""]).encode(), [HTML])
+        await exchange.respond(200, "\n".join([*lines, "</pre>", ""]).encode(), [HTML_HEADER])
 
     async def _handle_propfind(self, exchange: Exchange, cid: str) -> None:
         """Handle PROPFIND (RFC 4918, 9.1), always returning all properties."""
@@ -125,7 +127,7 @@ class WebDavFrontend(Frontend):
         else:
             raise _file_not_found_error(cid)
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
-        await exchange.respond(207, f"{text}{''.join(rows)}</D:multistatus>".encode(), [XML])
+        await exchange.respond(207, f"{text}{''.join(rows)}</D:multistatus>".encode(), [XML_HEADER])
 
 
 def _format_properties(entry: Entry) -> str:
@@ -149,7 +151,7 @@ def _format_properties(entry: Entry) -> str:
 
 def _parse_cas_digest(path: tuple[str, ...]) -> str | None:
     """Return the digest in a `/cache/cas/SHA256` path, or None for any other path."""
-    is_content = path[1:-1] == ("cas",) and len(path[-1]) == 64 and _HEX.issuperset(path[-1])
+    is_content = path[1:-1] == ("cas",) and len(path[-1]) == 64 and _HEX_DIGITS.issuperset(path[-1])
     return f"sha256:{path[-1]}" if is_content else None
 
 

@@ -21,7 +21,7 @@ DIGEST_BYTES = 32
 FANOUT = 1024
 MAX_PAGE_BYTES = FANOUT * DIGEST_BYTES
 
-_DOMAIN = b"gossipcache/digest-tree/1"
+_PAGE_HASH_DOMAIN = b"gossipcache/digest-tree/1"
 
 
 def piece_digest(data: Buffer) -> bytes:
@@ -36,7 +36,7 @@ def _digest_of_zeros(size: int) -> bytes:
 
 def page_digest(level: int, page: bytes) -> bytes:
     """Return the digest of a page, as it appears in the next level or as the root."""
-    return blake3(_DOMAIN + bytes([level]) + page).digest()
+    return blake3(_PAGE_HASH_DOMAIN + bytes([level]) + page).digest()
 
 
 def level_count(piece_count: int) -> int:

@@ -18,9 +18,9 @@ from gossipcache.dht.membership.timers import TimerHeap
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
 
-SYNC_PERIODS = 20
+SYNC_PERIOD_INTERVALS = 20
 """The time between routine push/pulls, in probe intervals."""
-RECONNECT_PERIODS = 5
+RECONNECT_PERIOD_INTERVALS = 5
 """The time between attempts to reach dead members and seeds, in probe intervals."""
 MAX_GOSSIP_BACKLOG = 24
 """Above this many updates (a mass join, a healed partition), push/pull converges faster than gossip
@@ -72,7 +72,9 @@ class AntiEntropy:
         self._has_tried_seeds = not seeds
         self._has_digest_matched = False
         """Whether another node's digest has matched ours since the last sync tick."""
-        timers.set("sync-tick", now + rng.random() * SYNC_PERIODS * config.probe_interval_s)
+        timers.set(
+            "sync-tick", now + rng.random() * SYNC_PERIOD_INTERVALS * config.probe_interval_s
+        )
         timers.set("reconnect-tick", now)
 
     def record_seed_node(self, address: Address, node: NodeId) -> None:
@@ -131,7 +133,7 @@ class AntiEntropy:
 
     def on_sync_tick(self, now: float) -> None:
         """Start a push/pull unless a digest has matched since the last tick."""
-        self._timers.set("sync-tick", now + SYNC_PERIODS * self._config.probe_interval_s)
+        self._timers.set("sync-tick", now + SYNC_PERIOD_INTERVALS * self._config.probe_interval_s)
         has_matched, self._has_digest_matched = self._has_digest_matched, False
         if not has_matched:
             self._sync_with_random_member()
@@ -144,7 +146,7 @@ class AntiEntropy:
         """
         phase = self._table.me.phase
         is_alone, is_joining = self._table.is_alone, phase == "joining"
-        interval_s = RECONNECT_PERIODS * self._config.probe_interval_s
+        interval_s = RECONNECT_PERIOD_INTERVALS * self._config.probe_interval_s
         if is_alone or is_joining:
             interval_s = self._config.probe_interval_s
         self._timers.set("reconnect-tick", now + interval_s * (0.75 + self._rng.random() / 2))

@@ -40,7 +40,7 @@ RoleAuthorizer = Callable[[NodeId, frozenset[str], bytes], frozenset[str]]
 Raises `NotPermitted` if the node is not allowed in the cluster.
 """
 
-COUNTER_BITS = 32
+INCARNATION_COUNTER_BITS = 32
 EPOCH_ORIGIN_S = 1_704_067_200
 """Boot epochs count seconds from 2024-01-01, so that 31 bits last until 2092."""
 MAX_INCARNATION = 2**63 - 1
@@ -56,12 +56,12 @@ def boot_incarnation(wall_time: float) -> int:
     The low bits hold the fraction of a second, so even a quick restart yields a higher number.
     """
     since_origin_s = min(max(wall_time - EPOCH_ORIGIN_S, 1.0), float(2**31 - 2))
-    return int(since_origin_s * (1 << COUNTER_BITS))
+    return int(since_origin_s * (1 << INCARNATION_COUNTER_BITS))
 
 
 def next_boot_incarnation(incarnation: int) -> int:
     """Return the first incarnation of the boot epoch that follows `incarnation`."""
-    return ((incarnation >> COUNTER_BITS) + 1) << COUNTER_BITS
+    return ((incarnation >> INCARNATION_COUNTER_BITS) + 1) << INCARNATION_COUNTER_BITS
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Pi
 
 INDIRECT_PROBES = 3
 """How many members are asked to probe a target that missed a direct probe."""
-MAX_RELAYS = 256
+MAX_RELAYED_PINGS = 256
 _NACK_TIMEOUT_FRACTION = 0.8
 """A relay waits this fraction of the probe timeout, so that its nack arrives in time."""
 
@@ -49,7 +49,7 @@ class LocalHealth:
 
 
 @dataclass(slots=True)
-class _Probe:
+class _PendingProbe:
     target: NodeId
     deadline: float
     indirect_timeout_s: float
@@ -92,7 +92,7 @@ class Prober:
         self._writer = writer
         self._rng = rng
         self._emit = emit
-        self._probes: dict[int, _Probe] = {}
+        self._probes: dict[int, _PendingProbe] = {}
         self._sequences: dict[NodeId, int] = {}
         self._relayed_pings: dict[int, _RelayedPing] = {}
 
@@ -156,7 +156,7 @@ class Prober:
     ) -> None:
         """Ping the target of `request` on behalf of `origin`."""
         target = self._table.get(NodeId(request.target))
-        if target is None or not target.is_live or len(self._relayed_pings) >= MAX_RELAYS:
+        if target is None or not target.is_live or len(self._relayed_pings) >= MAX_RELAYED_PINGS:
             self._reply(Nack, source, origin, request.sequence)
             return
         sequence = self._allocate_sequence()
@@ -204,7 +204,7 @@ class Prober:
 
     def _start_direct_probe(self, target: Member, now: float) -> int:
         sequence, config, factor = self._allocate_sequence(), self._config, self._health.multiplier
-        self._probes[sequence] = probe = _Probe(
+        self._probes[sequence] = probe = _PendingProbe(
             target.node_id,
             deadline=now + config.probe_interval_s * factor,
             indirect_timeout_s=(config.probe_interval_s - config.probe_timeout_s) * factor,
@@ -239,7 +239,7 @@ class Prober:
             view=self._table.short_digest(),
         )
 
-    def _finish_probe(self, sequence: int) -> _Probe | None:
+    def _finish_probe(self, sequence: int) -> _PendingProbe | None:
         probe = self._probes.pop(sequence, None)
         if probe is not None:
             del self._sequences[probe.target]

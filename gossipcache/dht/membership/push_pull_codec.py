@@ -113,8 +113,8 @@ def diff_range(membership: MembershipState, request: SyncRangeRequest) -> SyncRa
             if member.is_live:
                 batch.add(member)
             continue
-        ours = _precedence(member.incarnation, member.state)
-        theirs = _precedence(entry.incarnation, entry.state)
+        ours = _get_record_precedence(member.incarnation, member.state)
+        theirs = _get_record_precedence(entry.incarnation, entry.state)
         if ours > theirs:
             batch.add(member)
         elif ours < theirs:
@@ -178,5 +178,5 @@ class _RecordBatch:
         return SyncPush(records=tuple(self.records), accusations=tuple(self.accusations))
 
 
-def _precedence(incarnation: int, state: MemberState) -> tuple[int, bool]:
+def _get_record_precedence(incarnation: int, state: MemberState) -> tuple[int, bool]:
     return incarnation, state in ("dead", "left")

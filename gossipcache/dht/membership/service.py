@@ -81,7 +81,7 @@ M = TypeVar("M", bound=Message)
 _log = logging.getLogger(__name__)
 
 _MAX_INCOMING_DATAGRAM_BYTES = 2048
-_RECEIVE_RETRY_S = 0.01
+_RECEIVE_RETRY_DELAY_S = 0.01
 _FLUSH_POLL_INTERVAL_S = 0.02
 _MAX_CACHED_SENDER_KEYS = 1024
 
@@ -133,7 +133,7 @@ class DatagramTransport:
                 raise
             except OSError:
                 self._metrics.count("datagram_errors")
-                await trio.sleep(_RECEIVE_RETRY_S)
+                await trio.sleep(_RECEIVE_RETRY_DELAY_S)
                 continue
             message = self._decode_datagram(data, source)
             if message is None:

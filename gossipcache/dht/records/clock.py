@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-MAX_UNCONFIRMED_S = 24 * 3600.0
+CLOCK_CONFIRMATION_TIMEOUT_S = 24 * 3600.0
 """How long before we trust a lone scheduler's clock. Without this limit, nothing would ever
 expire in a cluster that has permanently lost its other schedulers."""
 
@@ -30,7 +30,7 @@ class SchedulerClock:
         self._offset_s, self._latest_offset_s = earliest_s - now, latest_s - now
         if is_confirmed:
             self._confirmed_at = now
-        if is_confirmed or now - self._confirmed_at > MAX_UNCONFIRMED_S:
+        if is_confirmed or now - self._confirmed_at > CLOCK_CONFIRMATION_TIMEOUT_S:
             self._confirmed_offset_s = self._offset_s
 
     @property

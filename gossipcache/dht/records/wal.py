@@ -16,7 +16,7 @@ from gossipcache.system.metrics import Metrics
 
 
 @dataclass(eq=False)
-class _Batch:
+class _CommitBatch:
     changes: list[PendingWrite] = field(default_factory=list)
     error: OSError | GossipcacheError | None = None
 
@@ -30,7 +30,7 @@ class WriteAheadLog:
         self._path = path
         self._metrics = metrics
         self._journal: Journal | None = None
-        self._open_batch = _Batch()
+        self._open_batch = _CommitBatch()
         self._lock = trio.Lock()
         self.corrupted = trio.Event()
         """Set when the journal is found to be corrupt. The next `open` moves it aside."""
@@ -62,12 +62,12 @@ class WriteAheadLog:
         with trio.CancelScope(shield=True):
             async with self._lock:
                 if batch is self._open_batch:
-                    self._open_batch = _Batch()
+                    self._open_batch = _CommitBatch()
                     await self._write_batch(batch)
         if batch.error is not None:
             raise batch.error
 
-    async def _write_batch(self, batch: _Batch) -> None:
+    async def _write_batch(self, batch: _CommitBatch) -> None:
         journal = self._journal
         if journal is None:
             batch.error = NotReady("scheduler is stopping")
@@ -78,7 +78,7 @@ class WriteAheadLog:
             except (OSError, GossipcacheError) as error:
                 self._metrics.count("record_journal_failures")
                 # Later changes may depend on the failed ones, so they must be rolled back too.
-                later, self._open_batch = self._open_batch, _Batch()
+                later, self._open_batch = self._open_batch, _CommitBatch()
                 batch.error = later.error = error
                 dependent = [*later.changes, *self._acceptor.pop_pending_writes()]
                 self._acceptor.roll_back([*batch.changes, *dependent])

@@ -48,7 +48,7 @@ from gossipcache.gateway.frontend import (
     build_challenge_headers,
 )
 from gossipcache.gateway.huggingface.commits import (
-    COMMIT_TYPE,
+    COMMIT_MEDIA_TYPE,
     DEFAULT_OWNER,
     MAIN_BRANCH,
     Commit,
@@ -76,7 +76,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_BATCHED_FILE_BYTES
 from gossipcache.system.filesystem import Buffer
 
-JSON = ("content-type", "application/json; charset=utf-8")
+JSON_HEADER = ("content-type", "application/json; charset=utf-8")
 MAX_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
 """A line of a commit request can hold one small file in base64."""
 INLINE_BATCH_BYTES = 16 * 2**20
@@ -93,15 +93,15 @@ MAX_CACHED_COMMITS = 16
 MAX_CACHED_FILES = 200_000
 UPLOAD_URL_LIFETIME_S = 24 * 3600
 _REPO_KINDS = ("models", "datasets", "spaces")
-_ACTION = re.compile(
+_ACTION_PATTERN = re.compile(
     "branch|commits?|info|paths-info|preupload|refs|resolve|revision|tag|tree|xet-write-token"
 )
 """The path segments that can follow a repository id."""
 _RESERVED_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "s3", "spaces", "v2"))
 """Path prefixes that would be ambiguous as the owner of a model."""
-_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
-_COMMIT_ID = re.compile(r"[0-9a-f]{40}")
-_SHA256 = re.compile(r"[0-9a-f]{64}")
+_REPO_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
+_COMMIT_ID_PATTERN = re.compile(r"[0-9a-f]{40}")
+_SHA256_PATTERN = re.compile(r"[0-9a-f]{64}")
 
 T = TypeVar("T")
 RefKind = Literal["heads", "tags"]
@@ -170,7 +170,7 @@ class HubFrontend(Frontend):
                 await self._create_repo(exchange)
             case "DELETE", "api", "repos", "delete":
                 await self._delete_repo(exchange)
-            case "PUT", "lfs", oid if _SHA256.fullmatch(oid):
+            case "PUT", "lfs", oid if _SHA256_PATTERN.fullmatch(oid):
                 await self.blobs.receive(exchange, f"sha256:{oid}")
                 await exchange.respond(200, b"", [])
             case _:
@@ -222,7 +222,7 @@ class HubFrontend(Frontend):
         """Send an error response with the headers that Hub clients use to identify the error."""
         text = str(error)
         line = text.encode("ascii", "replace").decode().replace("\n", " ")[:MAX_ERROR_HEADER_BYTES]
-        headers = [JSON, ("x-error-message", line), *build_challenge_headers(error)]
+        headers = [JSON_HEADER, ("x-error-message", line), *build_challenge_headers(error)]
         if isinstance(error, HubNotFound):
             headers.append(("x-error-code", error.missing))
         await exchange.respond(
@@ -285,7 +285,7 @@ class HubFrontend(Frontend):
             lambda: msgspec.json.encode(build_body()),
             is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES,
         )
-        await exchange.respond(200, body, [JSON])
+        await exchange.respond(200, body, [JSON_HEADER])
 
     async def _send_file(
         self, exchange: Exchange, repository: Repository, revision: str, path: str
@@ -341,7 +341,7 @@ class HubFrontend(Frontend):
         """Send the entries for the requested paths, omitting those that do not exist."""
         data = await exchange.read_body(MAX_REQUEST_BYTES)
         if exchange.request.headers.get("content-type", "").startswith("application/json"):
-            query = _decode(data, _PathsInfoRequest)
+            query = _decode_json_body(data, _PathsInfoRequest)
         else:
             try:
                 form = parse_qsl(data.decode("utf-8", "replace"), max_num_fields=MAX_FILES)
@@ -366,7 +366,7 @@ class HubFrontend(Frontend):
             MAIN_BRANCH: (await self._resolve_revision(repository, MAIN_BRANCH)).value.metadata
         }
         async for name in self._iter_revisions(repository):
-            if name != MAIN_BRANCH and not _COMMIT_ID.fullmatch(name):
+            if name != MAIN_BRANCH and not _COMMIT_ID_PATTERN.fullmatch(name):
                 revision = await self._mirror.find_stored(repository, name)
                 if revision is not None:
                     revisions[name] = revision.value.metadata
@@ -401,7 +401,7 @@ class HubFrontend(Frontend):
     # Writing
 
     async def _create_repo(self, exchange: Exchange) -> None:
-        repository = _decode(await exchange.read_body(), _RepoRequest).repository
+        repository = _decode_json_body(await exchange.read_body(), _RepoRequest).repository
         await self._mirror.check_upload(repository)
         link = {"url": f"{_get_base_url(exchange.request)}/{repository.path}"}
         if await self.refs.find(repository.cid, MAIN_BRANCH) is None:
@@ -414,11 +414,11 @@ class HubFrontend(Frontend):
                 return
         # Clients that pass exist_ok=True read the URL from this response.
         body = {"error": f"{repository.path} already exists"} | link
-        await exchange.respond(409, msgspec.json.encode(body), [JSON])
+        await exchange.respond(409, msgspec.json.encode(body), [JSON_HEADER])
 
     async def _delete_repo(self, exchange: Exchange) -> None:
         """Delete a repository's refs, but not its blobs, which other repositories may share."""
-        repository = _decode(await exchange.read_body(), _RepoRequest).repository
+        repository = _decode_json_body(await exchange.read_body(), _RepoRequest).repository
         await self._resolve_commit(repository, MAIN_BRANCH)
         # Delete `main` last, so that the deletion can be retried after a failure.
         names = [name async for name in self._iter_revisions(repository)]
@@ -430,7 +430,7 @@ class HubFrontend(Frontend):
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         """Tell the client which files to send inline and which already exist."""
-        plan = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _PreuploadRequest)
+        plan = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _PreuploadRequest)
         commit = await self._resolve_commit(repository, revision)
         results = []
         for file in plan.files:
@@ -445,7 +445,7 @@ class HubFrontend(Frontend):
 
     async def _handle_lfs_batch(self, exchange: Exchange) -> None:
         """Return upload URLs for the missing objects (Git LFS batch API)."""
-        batch = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatch)
+        batch = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatch)
         found = await self.blobs.find_all(f"sha256:{item.oid}" for item in batch.objects)
         results: list[dict[str, Any]] = []
         for item in batch.objects:
@@ -467,7 +467,7 @@ class HubFrontend(Frontend):
     async def _receive_commit(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
-        if "create_pr" in exchange.request.query or _COMMIT_ID.fullmatch(revision):
+        if "create_pr" in exchange.request.query or _COMMIT_ID_PATTERN.fullmatch(revision):
             raise UsageError(
                 "cannot commit: the target must be a branch", "use a branch name such as 'main'"
             )
@@ -475,7 +475,7 @@ class HubFrontend(Frontend):
         changes = _CommitChanges()
         async with aclosing(exchange.iter_body()) as body, aclosing(_iter_lines(body)) as lines:
             async for line in lines:
-                changes.add_line(_decode(line, _CommitLine))
+                changes.add_line(_decode_json_body(line, _CommitLine))
                 if not changes.count % OFFLOAD_THRESHOLD_FILES:
                     await trio.lowlevel.checkpoint()
                 if (
@@ -535,18 +535,20 @@ class HubFrontend(Frontend):
             return saved.id
 
     async def _create_branch(self, exchange: Exchange, repository: Repository, name: str) -> None:
-        start = _decode(await exchange.read_body() or b"{}", _CreateBranchRequest).starting_point
+        start = _decode_json_body(
+            await exchange.read_body() or b"{}", _CreateBranchRequest
+        ).starting_point
         await self._add_revision(exchange, repository, name, start, "heads")
 
     async def _create_tag(self, exchange: Exchange, repository: Repository, revision: str) -> None:
-        name = _decode(await exchange.read_body(), _CreateTagRequest).tag
+        name = _decode_json_body(await exchange.read_body(), _CreateTagRequest).tag
         await self._add_revision(exchange, repository, name, revision, "tags")
 
     async def _add_revision(
         self, exchange: Exchange, repository: Repository, name: str, start: str, kind: RefKind
     ) -> None:
         """Create a branch or tag at the revision `start`."""
-        if _COMMIT_ID.fullmatch(name):
+        if _COMMIT_ID_PATTERN.fullmatch(name):
             raise UsageError("invalid revision name: it looks like a commit id", "use another name")
         await self._mirror.check_upload(repository)
         value = (await self._resolve_revision(repository, start)).value
@@ -590,7 +592,7 @@ class HubFrontend(Frontend):
             repository.cid,
             saved.content,
             revision,
-            kind=COMMIT_TYPE,
+            kind=COMMIT_MEDIA_TYPE,
             metadata=metadata,
             instead_of=instead_of,
         )
@@ -614,7 +616,7 @@ class _RepoRequest(msgspec.Struct):
         parts = [self.organization or DEFAULT_OWNER, *self.name.split("/")][-2:]
         kind = f"{self.type or 'model'}s"
         is_free = kind != "models" or parts[0] not in _RESERVED_OWNERS
-        if not all(map(_NAME.fullmatch, parts)) or not is_free:
+        if not all(map(_REPO_NAME_PATTERN.fullmatch, parts)) or not is_free:
             raise UsageError(f"invalid repository name: {'/'.join(parts)!r}", "use another name")
         return Repository(kind, "/".join(parts))
 
@@ -803,12 +805,16 @@ def _parse_repo_path(request: HttpRequest) -> tuple[Repository, str, Sequence[st
         kind, parts = (parts[1], parts[2:]) if len(parts) > 1 else ("", ())
     elif parts[0] in _REPO_KINDS:
         kind, parts = parts[0], parts[1:]
-    is_verb = [_ACTION.fullmatch(part) is not None for part in parts[1:3]]
+    is_verb = [_ACTION_PATTERN.fullmatch(part) is not None for part in parts[1:3]]
     if len(parts) == 1 or is_verb in ([True], [True, False]):
         parts = (DEFAULT_OWNER, *parts)
     owner, name, action, *rest = *parts, *("", "", "revision")[len(parts) :]
     name = name.removesuffix(".git")
-    if kind not in _REPO_KINDS or not _NAME.fullmatch(owner) or not _NAME.fullmatch(name):
+    if (
+        kind not in _REPO_KINDS
+        or not _REPO_NAME_PATTERN.fullmatch(owner)
+        or not _REPO_NAME_PATTERN.fullmatch(name)
+    ):
         raise NotFound(f"no such path: /{'/'.join(request.path)}", PATHS_HINT)
     return Repository(kind, f"{owner}/{name}"), action, rest
 
@@ -829,7 +835,7 @@ async def _iter_lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None
         yield bytes(rest)
 
 
-def _decode(data: bytes, kind: type[T]) -> T:
+def _decode_json_body(data: bytes, kind: type[T]) -> T:
     """Decode a JSON request body, or raise `UsageError`."""
     try:
         return decode_json(data, kind)
@@ -838,7 +844,7 @@ def _decode(data: bytes, kind: type[T]) -> T:
 
 
 async def _respond_json(exchange: Exchange, body: object, headers: Headers = ()) -> None:
-    await exchange.respond(200, msgspec.json.encode(body), [JSON, *headers])
+    await exchange.respond(200, msgspec.json.encode(body), [JSON_HEADER, *headers])
 
 
 def _get_base_url(request: HttpRequest) -> str:

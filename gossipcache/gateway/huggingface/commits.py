@@ -14,7 +14,7 @@ from gossipcache.httpd.exchange import decode_json
 DEFAULT_OWNER = "gossipcache"
 """The owner that we assign to repositories without one, such as `gpt2`."""
 MAIN_BRANCH = "main"
-COMMIT_TYPE = "application/json; charset=utf-8"
+COMMIT_MEDIA_TYPE = "application/json; charset=utf-8"
 MAX_PATH_BYTES = 1024
 MAX_PATH_DEPTH = 32
 """Bounded because a listing repeats the full path of every parent directory."""

@@ -29,7 +29,7 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.huggingface.commits import (
-    COMMIT_TYPE,
+    COMMIT_MEDIA_TYPE,
     MAIN_BRANCH,
     RepoFile,
     Repository,
@@ -69,7 +69,7 @@ class Revision(NamedTuple):
 
 
 @dataclass
-class _Refresh:
+class _RevisionRefresh:
     result: Revision
     done: trio.Event = field(default_factory=trio.Event)
 
@@ -87,7 +87,7 @@ class HubMirror:
         self._collector = context.collector
         self._origin = origin
         self._single_flight = SingleFlight(context.node, context.refs)
-        self._refreshes: dict[tuple[Repository, str], _Refresh] = {}
+        self._refreshes: dict[tuple[Repository, str], _RevisionRefresh] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -187,7 +187,7 @@ class HubMirror:
         """
         key = repository, revision
 
-        async def update(refresh: _Refresh) -> None:
+        async def update(refresh: _RevisionRefresh) -> None:
             try:
                 with suppress(GossipcacheError):
                     # Recording the time first keeps other gateways from querying too.
@@ -206,7 +206,7 @@ class HubMirror:
                 refresh.done.set()
 
         if (refresh := self._refreshes.get(key)) is None:
-            refresh = self._refreshes[key] = _Refresh(known)
+            refresh = self._refreshes[key] = _RevisionRefresh(known)
             assert self._nursery is not None, "the gateway is not running"
             self._nursery.start_soon(
                 run_and_log_errors,
@@ -231,7 +231,7 @@ class HubMirror:
             digest=content.digest,
             size=content.size,
             modified_at=self._now(),
-            type=COMMIT_TYPE,
+            type=COMMIT_MEDIA_TYPE,
             metadata={"commit": commit.id, "kind": "heads"},
         )
         if revision == commit.id:

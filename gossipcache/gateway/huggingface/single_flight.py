@@ -14,7 +14,7 @@ from functools import partial
 
 import trio
 
-from gossipcache.dht.membership.member import COUNTER_BITS
+from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -170,7 +170,10 @@ class SingleFlight:
 
 def _identify_process(member: MemberInfo) -> dict[str, str]:
     """Return the metadata that identifies a member's current process in a claim."""
-    return {NODE_KEY: member.id, START_TIME_KEY: str(member.incarnation >> COUNTER_BITS)}
+    return {
+        NODE_KEY: member.id,
+        START_TIME_KEY: str(member.incarnation >> INCARNATION_COUNTER_BITS),
+    }
 
 
 async def _retry_write(write: Callable[[], Awaitable[object]]) -> None:

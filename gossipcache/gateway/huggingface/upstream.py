@@ -71,7 +71,7 @@ async def check_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
     if target.host == origin.host and target.scheme in ("https", origin.scheme):
         return
     is_allowed = target.scheme == "https" and (
-        await _is_public(target.host) or not await _is_public(origin.host)
+        await _is_public_host(target.host) or not await _is_public_host(origin.host)
     )
     if not is_allowed:
         raise NotPermitted(
@@ -81,7 +81,7 @@ async def check_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
         )
 
 
-async def _is_public(host: str) -> bool:
+async def _is_public_host(host: str) -> bool:
     """Return whether all addresses of `host` are public, or only a proxy can resolve it."""
     try:
         found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)

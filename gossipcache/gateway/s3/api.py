@@ -62,7 +62,7 @@ from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.system.filesystem import Buffer
 
-XML = ("content-type", "application/xml")
+XML_HEADER = ("content-type", "application/xml")
 MAX_XML_BYTES = 4 * 2**20
 MAX_XML_ELEMENTS = 100_000
 """Enough for 10,000 parts, each with all its checksums."""
@@ -74,11 +74,11 @@ MAX_KEYS = 1000
 """Per listing and per DeleteObjects request."""
 MAX_PARTS = 10_000
 MAX_CONCURRENT_DELETES = 32
-NO_TAGS = b"<Tagging><TagSet></TagSet></Tagging>"
-NAMESPACE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
-_BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
-_SHA256 = re.compile(r"[0-9a-f]{64}")
-_CONTROL_CHARS = {code: f"&#{code};" for code in range(32)}
+EMPTY_TAGGING_XML = b"<Tagging><TagSet></TagSet></Tagging>"
+XMLNS_ATTRIBUTE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
+_BUCKET_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+_SHA256_PATTERN = re.compile(r"[0-9a-f]{64}")
+_CONTROL_CHAR_ESCAPES = {code: f"&#{code};" for code in range(32)}
 
 
 class UploadHeaders(msgspec.Struct):
@@ -100,7 +100,7 @@ class S3Frontend(Frontend):
         if not bucket:
             identify_operation(request, "service")
             await self._list_buckets(exchange)
-        elif not _BUCKET.fullmatch(bucket):
+        elif not _BUCKET_NAME_PATTERN.fullmatch(bucket):
             hint = "use 3 to 63 lowercase letters, digits, dots and hyphens"
             raise S3Error(400, "InvalidBucketName", f"invalid bucket name: {bucket!r}", hint)
         elif not key:
@@ -111,7 +111,7 @@ class S3Frontend(Frontend):
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an S3 XML error document."""
         status, fields = _describe_error(error)
-        await exchange.respond(status, _xml_document("Error", fields, namespace=""), [XML])
+        await exchange.respond(status, _xml_document("Error", fields, namespace=""), [XML_HEADER])
 
     # Signatures
 
@@ -155,14 +155,18 @@ class S3Frontend(Frontend):
     async def _handle_bucket(self, exchange: Exchange, operation: str, bucket: str) -> None:
         match operation:
             case "GetBucketTagging":
-                await exchange.respond(200, NO_TAGS, [XML])
+                await exchange.respond(200, EMPTY_TAGGING_XML, [XML_HEADER])
             case "GetBucketVersioning":
-                await exchange.respond(200, _xml_document("VersioningConfiguration", ""), [XML])
+                await exchange.respond(
+                    200, _xml_document("VersioningConfiguration", ""), [XML_HEADER]
+                )
             case "GetBucketLocation":
                 await self._check_bucket(bucket)
-                await exchange.respond(200, _xml_document("LocationConstraint", ""), [XML])
+                await exchange.respond(200, _xml_document("LocationConstraint", ""), [XML_HEADER])
             case "ListMultipartUploads":
-                await exchange.respond(200, _xml_document("ListMultipartUploadsResult", ""), [XML])
+                await exchange.respond(
+                    200, _xml_document("ListMultipartUploadsResult", ""), [XML_HEADER]
+                )
             case "ListObjects":
                 await self._list_objects(exchange, bucket)
             case "HeadBucket":
@@ -215,7 +219,7 @@ class S3Frontend(Frontend):
                 )
         owner = "<Owner><ID>gossipcache</ID><DisplayName>gossipcache</DisplayName></Owner>"
         fields = owner + _xml_element("Buckets", *rows)
-        await exchange.respond(200, _xml_document("ListAllMyBucketsResult", fields), [XML])
+        await exchange.respond(200, _xml_document("ListAllMyBucketsResult", fields), [XML_HEADER])
 
     async def _list_objects(self, exchange: Exchange, bucket: str) -> None:
         """Handle ListObjects and ListObjectsV2 (`list-type=2`)."""
@@ -274,7 +278,7 @@ class S3Frontend(Frontend):
                 if is_truncated
                 else []
             )
-        await exchange.respond(200, _xml_document("ListBucketResult", *fields, *rows), [XML])
+        await exchange.respond(200, _xml_document("ListBucketResult", *fields, *rows), [XML_HEADER])
 
     async def _delete_objects(self, exchange: Exchange, bucket: str) -> None:
         objects, options = await self._read_xml(
@@ -300,7 +304,7 @@ class S3Frontend(Frontend):
 
         unique = {tuple(entry.items()): entry for entry in objects}
         await for_each_concurrent(unique.values(), delete, limit=MAX_CONCURRENT_DELETES)
-        await exchange.respond(200, _xml_document("DeleteResult", *rows), [XML])
+        await exchange.respond(200, _xml_document("DeleteResult", *rows), [XML_HEADER])
 
     # Objects
 
@@ -310,7 +314,7 @@ class S3Frontend(Frontend):
         headers, cid = _get_headers(exchange), _build_cid(bucket, key)
         match operation:
             case "GetObjectTagging":
-                await exchange.respond(200, NO_TAGS, [XML])
+                await exchange.respond(200, EMPTY_TAGGING_XML, [XML_HEADER])
             case "GetObject" | "HeadObject":
                 await self._send_object(exchange, await self._get_object(bucket, key))
             case "CopyObject":
@@ -325,7 +329,9 @@ class S3Frontend(Frontend):
                     _xml_text("LastModified", _format_timestamp(value.modified_at)),
                     _xml_text("ETag", value.etag),
                 )
-                await exchange.respond(200, _xml_document("CopyObjectResult", *fields), [XML])
+                await exchange.respond(
+                    200, _xml_document("CopyObjectResult", *fields), [XML_HEADER]
+                )
             case "PutObject":
                 instead_of = await self.check_preconditions(headers, cid)
                 content = await self._receive(exchange, (derive_task_id(cid, ""),))
@@ -394,14 +400,14 @@ class S3Frontend(Frontend):
                 fields = [_xml_text("Bucket", bucket), _xml_text("Key", key)]
                 fields.append(_xml_text("UploadId", _encode_base64url(headers)))
                 document = _xml_document("InitiateMultipartUploadResult", *fields)
-                await exchange.respond(200, document, [XML])
+                await exchange.respond(200, document, [XML_HEADER])
             case "UploadPartCopy":
                 part = await self._copy_part(_get_headers(exchange))
                 fields = [
                     _xml_text("LastModified", _format_timestamp(self.now())),
                     _xml_text("ETag", _format_part_etag(part)),
                 ]
-                await exchange.respond(200, _xml_document("CopyPartResult", *fields), [XML])
+                await exchange.respond(200, _xml_document("CopyPartResult", *fields), [XML_HEADER])
             case "UploadPart":
                 part = await self._receive(exchange, ())
                 await exchange.respond(200, b"", [("etag", _format_part_etag(part))])
@@ -439,7 +445,11 @@ class S3Frontend(Frontend):
         if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_PARTS:
             raise S3Error(400, "InvalidPartOrder", "the parts are not in ascending order")
         digests = ["sha256:" + item.get("ETag", "").strip().strip('"') for item in records]
-        known = [digest for digest in digests if _SHA256.fullmatch(digest.removeprefix("sha256:"))]
+        known = [
+            digest
+            for digest in digests
+            if _SHA256_PATTERN.fullmatch(digest.removeprefix("sha256:"))
+        ]
         found = await self.blobs.find_all(known)
         parts = tuple(found[digest] for digest in digests if digest in found)
         if len(parts) < len(digests):
@@ -460,7 +470,7 @@ class S3Frontend(Frontend):
         fields = _xml_text("Bucket", bucket), _xml_text("Key", key), _xml_text("ETag", value.etag)
         location = _xml_text("Location", request.target)
         document = _xml_document("CompleteMultipartUploadResult", location, *fields)
-        await exchange.respond(200, document, [XML])
+        await exchange.respond(200, document, [XML_HEADER])
 
     # Bodies
 
@@ -471,7 +481,7 @@ class S3Frontend(Frontend):
         """
         headers = _get_headers(exchange)
         payload_hash = headers.get("x-amz-content-sha256", "")
-        digest = f"sha256:{payload_hash}" if _SHA256.fullmatch(payload_hash) else None
+        digest = f"sha256:{payload_hash}" if _SHA256_PATTERN.fullmatch(payload_hash) else None
         is_large = int(headers.get("content-length", 0)) > MAX_BATCHED_FILE_BYTES
         # With `Expect: 100-continue`, we can skip a body that is already cached.
         is_optional = is_large and "expect" in headers
@@ -532,7 +542,10 @@ class S3Frontend(Frontend):
                     message = f"cannot read the document: it exceeds {MAX_XML_BYTES} bytes"
                     raise S3Error(400, "MaxMessageLengthExceeded", message)
         payload_hash = headers.get("x-amz-content-sha256", "")
-        if _SHA256.fullmatch(payload_hash) and hashlib.sha256(data).hexdigest() != payload_hash:
+        if (
+            _SHA256_PATTERN.fullmatch(payload_hash)
+            and hashlib.sha256(data).hexdigest() != payload_hash
+        ):
             raise IntegrityError("the body does not match x-amz-content-sha256", "send it again")
         return bytes(data)
 
@@ -640,14 +653,14 @@ def _no_such_bucket_error(bucket: str) -> S3Error:
 
 def _xml_text(name: str, value: object) -> str:
     """Build a text element, escaping control characters so that parsers preserve them."""
-    return _xml_element(name, escape(str(value)).translate(_CONTROL_CHARS))
+    return _xml_element(name, escape(str(value)).translate(_CONTROL_CHAR_ESCAPES))
 
 
 def _xml_element(name: str, *inner: str) -> str:
     return f"<{name}>{''.join(inner)}</{name}>"
 
 
-def _xml_document(name: str, *inner: str, namespace: str = NAMESPACE) -> bytes:
+def _xml_document(name: str, *inner: str, namespace: str = XMLNS_ATTRIBUTE) -> bytes:
     text = f'<?xml version="1.0" encoding="UTF-8"?>\n<{name}{namespace}>{"".join(inner)}</{name}>'
     return text.encode()
 

@@ -19,7 +19,7 @@ from gossipcache.system.filesystem import Buffer
 
 MAX_LINE_BYTES = 1024
 MAX_TRAILERS = 16
-_CHUNK_HEADER = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?\s*")
+_CHUNK_HEADER_PATTERN = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?\s*")
 
 
 class AwsChunkedDecoder:
@@ -79,7 +79,7 @@ class AwsChunkedDecoder:
             if len(self._trailers) > MAX_TRAILERS:
                 raise UsageError("too many trailers")
             return
-        head = _CHUNK_HEADER.fullmatch(line)
+        head = _CHUNK_HEADER_PATTERN.fullmatch(line)
         if head is None:
             raise UsageError("invalid chunk header")
         self._remaining_bytes, self._signature = int(head[1], 16), (head[2] or b"").decode()
@@ -119,7 +119,7 @@ class _Crc:
         return self._value.to_bytes(self._size_bytes, "big")
 
 
-_CHECKSUMS: dict[str, Callable[[], _Hash]] = {
+_CHECKSUM_FACTORIES: dict[str, Callable[[], _Hash]] = {
     "content-md5": hashlib.md5,
     "x-amz-checksum-crc32": partial(_Crc, "CRC32-ISO-HDLC", 4),
     "x-amz-checksum-crc32c": partial(_Crc, "CRC32-ISCSI", 4),
@@ -129,17 +129,17 @@ _CHECKSUMS: dict[str, Callable[[], _Hash]] = {
     "x-amz-checksum-sha256": hashlib.sha256,
     "x-amz-checksum-sha512": hashlib.sha512,
 }
-CHECKSUM_HEADERS = tuple(name for name in _CHECKSUMS if name.startswith("x-amz-"))
+CHECKSUM_HEADERS = tuple(name for name in _CHECKSUM_FACTORIES if name.startswith("x-amz-"))
 
 
 class Checksums:
     """A verifier for the checksums that a request sends in its headers or trailers."""
 
     def __init__(self, headers: Mapping[str, str]) -> None:
-        self._expected = [(name, headers[name]) for name in _CHECKSUMS if name in headers]
+        self._expected = [(name, headers[name]) for name in _CHECKSUM_FACTORIES if name in headers]
         self._trailers = {headers["x-amz-trailer"]} if "x-amz-trailer" in headers else set()
         names = self._trailers.union(name for name, _ in self._expected)
-        self._hashes = {name: _CHECKSUMS[name]() for name in names}
+        self._hashes = {name: _CHECKSUM_FACTORIES[name]() for name in names}
 
     @property
     def is_empty(self) -> bool:

@@ -27,7 +27,7 @@ STORED_HEADERS = (
 
 _CHECKED_HEADERS = ("x-amz-", "if-", "content-range", "trailer")
 """Prefixes of the headers that need an entry. Proxies and SDKs add others freely."""
-_METADATA_HEADER = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_METADATA_HEADER_PATTERN = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _ANY_VALUE = ".*"
 
 
@@ -67,9 +67,9 @@ _COMMON_HEADERS = {
         "|STREAMING-AWS4-HMAC-SHA256-PAYLOAD(-TRAILER)?"
     ),
 }
-_CHECKSUMS = _allow_any_value(*CHECKSUM_HEADERS, "x-amz-sdk-checksum-algorithm")
+_ALLOWED_CHECKSUM_HEADERS = _allow_any_value(*CHECKSUM_HEADERS, "x-amz-sdk-checksum-algorithm")
 _BODY_HEADERS = {
-    **_CHECKSUMS,
+    **_ALLOWED_CHECKSUM_HEADERS,
     "x-amz-decoded-content-length": "[0-9]{1,20}",
     "x-amz-trailer": "|".join(CHECKSUM_HEADERS),
 }
@@ -82,7 +82,7 @@ _NEW_OBJECT_HEADERS = {
 }
 _WRITE_CONDITIONS = _allow_any_value("if-match", "if-none-match", "if-unmodified-since")
 _READ_CONDITIONS = _WRITE_CONDITIONS | _allow_any_value("if-modified-since")
-_COPY_SOURCE = {
+_COPY_SOURCE_HEADERS = {
     "x-amz-copy-source": r"[^?]+(\?versionId=null)?",
     **_allow_any_value(*(f"x-amz-copy-source-{name}" for name in _READ_CONDITIONS)),
 }
@@ -143,7 +143,7 @@ OPERATIONS = (
         "PUT",
         "object",
         ("uploadId", "partNumber", "x-amz-copy-source"),
-        headers=_COPY_SOURCE | _allow_any_value("x-amz-copy-source-range"),
+        headers=_COPY_SOURCE_HEADERS | _allow_any_value("x-amz-copy-source-range"),
     ),
     Operation("UploadPart", "PUT", "object", ("uploadId", "partNumber"), headers=_BODY_HEADERS),
     Operation(
@@ -152,7 +152,7 @@ OPERATIONS = (
         "object",
         ("x-amz-copy-source",),
         headers={
-            **_COPY_SOURCE,
+            **_COPY_SOURCE_HEADERS,
             **_NEW_OBJECT_HEADERS,
             **_WRITE_CONDITIONS,
             "x-amz-metadata-directive": "COPY|REPLACE",
@@ -190,7 +190,7 @@ OPERATIONS = (
     Operation("DeleteObject", "DELETE", "object", query=_VERSION_QUERY, headers=_WRITE_CONDITIONS),
 )
 
-_DELETE_ENTRY = _allow_any_value("ETag", "Key") | {"VersionId": "null"}
+_DELETE_ENTRY_FIELDS = _allow_any_value("ETag", "Key") | {"VersionId": "null"}
 
 
 def identify_operation(request: HttpRequest, resource: Resource) -> str:
@@ -200,7 +200,7 @@ def identify_operation(request: HttpRequest, resource: Resource) -> str:
     Raises `S3Error` if the operation, or any of its parameters, is not supported.
     """
     headers = {
-        "x-amz-meta-*" if _METADATA_HEADER.fullmatch(name) else name: value
+        "x-amz-meta-*" if _METADATA_HEADER_PATTERN.fullmatch(name) else name: value
         for name, value in request.headers.items()
         if name.startswith(_CHECKED_HEADERS)
     }
@@ -218,7 +218,7 @@ def identify_operation(request: HttpRequest, resource: Resource) -> str:
 
 def check_delete_entry(entry: Mapping[str, str]) -> None:
     """Raise `S3Error` if an `Object` element of DeleteObjects has an unsupported child."""
-    _check_allowed(entry.items(), _DELETE_ENTRY)
+    _check_allowed(entry.items(), _DELETE_ENTRY_FIELDS)
 
 
 def _check_allowed(parameters: Iterable[tuple[str, str]], allowed: Allowlist) -> None:

@@ -21,14 +21,14 @@ UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD"
 MAX_SKEW_S = 900
 """Allowed clock skew between client and node, which also bounds replays."""
 MAX_URL_LIFETIME_S = 7 * 86400
-_TIME = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z", re.ASCII)
+_AMZ_DATE_PATTERN = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z", re.ASCII)
 _V2_SIGNED_PARAMS = frozenset(
     ("location", "partNumber", "uploads", "uploadId", "versionId", "delete")
 )
 """The query parameters that Signature Version 2 covers, besides `response-*`."""
 _IMPLICITLY_SIGNED_HEADERS = ("x-amz-date", "x-amz-content-sha256")
 """Headers that Signature Version 4 covers even if SignedHeaders omits them."""
-_SPACES = re.compile(r"\s+", re.ASCII)
+_WHITESPACE_PATTERN = re.compile(r"\s+", re.ASCII)
 """ASCII only: headers are decoded as Latin-1, where the UTF-8 byte 0xA0 would count as a space."""
 _EMPTY_SHA256 = hashlib.sha256().hexdigest()
 
@@ -56,7 +56,9 @@ class SigV4Signature:
 
     def is_signed_by(self, secret: str) -> bool:
         """Return whether the signature was made with `secret`."""
-        return _is_equal(_hmac(self.derive_key(secret), self.string_to_sign).hex(), self.signature)
+        return _is_equal_constant_time(
+            _hmac(self.derive_key(secret), self.string_to_sign).hex(), self.signature
+        )
 
 
 @dataclass(frozen=True)
@@ -71,7 +73,7 @@ class SigV2Signature:
     def is_signed_by(self, secret: str) -> bool:
         """Return whether the signature was made with `secret`."""
         digest = hmac.digest(secret.encode(), self.string_to_sign.encode(), "sha1")
-        return _is_equal(b64encode(digest).decode(), self.signature)
+        return _is_equal_constant_time(b64encode(digest).decode(), self.signature)
 
 
 def move_query_headers(request: HttpRequest) -> HttpRequest:
@@ -162,7 +164,10 @@ def build_canonical_request(request: HttpRequest, names: list[str], content: str
         request.method,
         path,
         "&".join(f"{name}={text}" for name, text in pairs),
-        *(f"{name}:{_SPACES.sub(' ', request.headers.get(name, ''))}" for name in names),
+        *(
+            f"{name}:{_WHITESPACE_PATTERN.sub(' ', request.headers.get(name, ''))}"
+            for name in names
+        ),
         "",
         ";".join(names),
         content,
@@ -191,18 +196,18 @@ class ChunkSignatureVerifier:
     def _check(self, what: str, signed: str, signature: str) -> bool:
         text = "\n".join((what, self._seed.time, self._seed.scope, self._last, signed))
         self._last = _hmac(self._key, text).hex()
-        return _is_equal(self._last, signature)
+        return _is_equal_constant_time(self._last, signature)
 
 
 def _parse_amz_date(time: str) -> int:
     """Convert `20130524T000000Z` to Unix time, or raise `ValueError`."""
-    found = _TIME.fullmatch(time)
+    found = _AMZ_DATE_PATTERN.fullmatch(time)
     if found is None:
         raise ValueError("the signature has no valid date")
     return timegm(tuple(map(int, found.groups())))
 
 
-def _is_equal(expected: str, actual: str) -> bool:
+def _is_equal_constant_time(expected: str, actual: str) -> bool:
     return hmac.compare_digest(expected.encode(), actual.encode())
 
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import trio
 
-from gossipcache.dht.membership.member import COUNTER_BITS
+from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import DeletedCopy, DeleteResult
@@ -229,7 +229,7 @@ def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId,
     """Return the live schedulers with their start times, so that a restart changes the set."""
     members = services.membership.members()
     return frozenset(
-        (member.node_id, member.incarnation >> COUNTER_BITS)
+        (member.node_id, member.incarnation >> INCARNATION_COUNTER_BITS)
         for member in members
         if member.is_live and member.is_scheduler
     )

@@ -29,7 +29,7 @@ from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.transfer.store.index import StoredTask
 
 MAX_CONCURRENT_TASKS = 64
-MAX_ATTEMPTS = 3
+MAX_REPLICATION_ATTEMPTS = 3
 """Each attempt adds one more copy, in case another holder is trying to drop its copy too."""
 FLUSH_TIMEOUT_S = 5.0
 SUCCESSOR_WAIT_S = 10.0
@@ -52,7 +52,7 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
         services.drain_lock.acquire_nowait()
     except trio.WouldBlock:
         raise Busy("cannot drain the node: a drain is already in progress") from None
-    work = _Drain(services, tracker)
+    work = _DrainOperation(services, tracker)
     try:
         await _require_successor(services)
         result = await work.run()
@@ -105,7 +105,7 @@ async def handle_successor_request(
     return SuccessorResponse(is_staying=is_staying)
 
 
-class _Drain:
+class _DrainOperation:
     def __init__(self, services: NodeContext, tracker: ProgressTracker) -> None:
         self._tracker = tracker
         self.released: dict[TaskId, bytes] = {}
@@ -160,7 +160,7 @@ class _Drain:
         def on_progress(_node: NodeId, done_bytes: int) -> None:
             self._record_progress(stored, done_bytes)
 
-        for extra_copies in range(MAX_ATTEMPTS):
+        for extra_copies in range(MAX_REPLICATION_ATTEMPTS):
             goal = _achievable_copies(services, stored.copies + extra_copies)
             holders = await answering_holders(services, stored.signed, goal)
             if len(holders) < goal:

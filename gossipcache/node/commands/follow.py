@@ -29,8 +29,8 @@ from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import supervise
 from gossipcache.system.filesystem import write_file_atomically
 
-FILE_NAME = "followed.json"
-MAX_FOLLOWED = 1000
+FOLLOWED_TASKS_FILE_NAME = "followed.json"
+MAX_FOLLOWED_TASKS = 1000
 """Each followed task keeps a long poll open at two schedulers."""
 RECHECK_INTERVAL_S = 60.0
 """How often to verify that the latest version is still stored, even if nothing has changed."""
@@ -65,7 +65,7 @@ class TaskFollower:
 
     def __init__(self, services: NodeContext) -> None:
         self._services = services
-        self._path = services.config.home / FILE_NAME
+        self._path = services.config.home / FOLLOWED_TASKS_FILE_NAME
         self._subscriptions: dict[TaskId, _Subscription] = {}
         self._lock = trio.Lock()
         self._task_added = trio.Event()
@@ -92,15 +92,15 @@ class TaskFollower:
     async def follow(self, task: TaskQuery) -> FollowedTask:
         """Start following a task, which need not exist yet.
 
-        Raises `NotPermitted` beyond `MAX_FOLLOWED` tasks, and `NoSpace` if the list cannot be
+        Raises `NotPermitted` beyond `MAX_FOLLOWED_TASKS` tasks, and `NoSpace` if the list cannot be
         saved.
         """
         entry = _Subscription(task.cid, task.tag)
         async with self._lock:
             if entry.task_id not in self._subscriptions:
-                if len(self._subscriptions) >= MAX_FOLLOWED:
+                if len(self._subscriptions) >= MAX_FOLLOWED_TASKS:
                     raise NotPermitted(
-                        f"cannot follow {task.cid!r}: the limit of {MAX_FOLLOWED} files is reached",
+                        f"cannot follow {task.cid!r}: the limit of {MAX_FOLLOWED_TASKS} files is reached",
                         "run 'gossipcache follow --list', and unfollow one of them",
                     )
                 await self._write_state((*self._subscriptions.values(), entry))

@@ -19,7 +19,7 @@ from gossipcache.node.content.replication import bring
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.requests import PushRequest
 
-MAX_ATTEMPTS = 3
+MAX_PUSH_ATTEMPTS = 3
 """A push starts over with the new content if the task is replaced while it runs."""
 LIST_MEMBERS_HINT = "run 'gossipcache members' to list node names, addresses, zones and ids"
 
@@ -44,7 +44,7 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
         done[node] = done_bytes
         tracker.done_bytes = sum(done.values())
 
-    for _ in range(MAX_ATTEMPTS):
+    for _ in range(MAX_PUSH_ATTEMPTS):
         signed = await find_manifest(services, request.task, timeout_s)
         remaining_s = max(0.0, deadline - trio.current_time())
         tracker.start_phase("copying", signed.manifest.size * len(nodes))

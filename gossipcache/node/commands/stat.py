@@ -69,7 +69,7 @@ PROBE_TIMEOUT_S = 1.5
 RECORD_WAIT_S = 0.5
 """How long `stat` waits for the record once it knows that no holder is reachable."""
 STRAGGLER_WAIT_S = 0.5
-MAX_CHANGES = 200
+MAX_LISTED_CHANGES = 200
 R = TypeVar("R", bound=Message)
 
 
@@ -409,7 +409,7 @@ async def list_changes(services: NodeContext) -> ClusterChanges:
             latest[task.name] = task
     found = [change for task in latest.values() for change in _iter_changes(services, task)]
     found.sort(key=lambda change: change.version, reverse=True)
-    return ClusterChanges(tuple(found[:MAX_CHANGES]), silent)
+    return ClusterChanges(tuple(found[:MAX_LISTED_CHANGES]), silent)
 
 
 def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[ChangeEvent]:

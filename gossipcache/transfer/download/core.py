@@ -75,7 +75,7 @@ OFFER_TIMEOUT_S = 0.5
 
 This must be several times the interval at which partial parents batch their `Have` messages.
 """
-_LATE_FACTOR = 4.0
+_LATE_REQUEST_FACTOR = 4.0
 """A request is late once it has taken this multiple of the slowest parent's expected time."""
 _ENDGAME_MIN_SPEEDUP = 3.0
 """In the endgame, duplicate a request if that would deliver the piece this many times sooner."""
@@ -550,7 +550,7 @@ class DownloadCore:
         min_wait_s = PARENT_STALL_TIMEOUT_S if rates else PIECE_TIMEOUT_S
         expected_s = parent.window * oldest.size / min(rates) if rates else 0.0
         started_at = max(oldest.requested_at, parent.last_queued_at, parent.last_piece_at)
-        return started_at + max(min_wait_s, _LATE_FACTOR * expected_s)
+        return started_at + max(min_wait_s, _LATE_REQUEST_FACTOR * expected_s)
 
     # Request bookkeeping
 

@@ -194,7 +194,7 @@ class PieceBufferPool:
 
 
 @dataclass(slots=True)
-class _ParentTally:
+class _ParentTransferStats:
     """The pieces and failures of one parent since the last report to the scheduler."""
 
     pieces: list[int] = field(default_factory=list)
@@ -208,7 +208,7 @@ class DownloadStats:
 
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
-        self._unreported: dict[NodeId, _ParentTally] = {}
+        self._unreported: dict[NodeId, _ParentTransferStats] = {}
         self.resumed_bytes = 0
         self.done_bytes = 0
         self.bytes_by_source: dict[NodeId, int] = {}
@@ -228,14 +228,14 @@ class DownloadStats:
         size = self._manifest.piece_length(index)
         self.done_bytes += size
         self.bytes_by_source[source] = self.bytes_by_source.get(source, 0) + size
-        tally = self._unreported.setdefault(source, _ParentTally())
+        tally = self._unreported.setdefault(source, _ParentTransferStats())
         tally.pieces.append(index)
         tally.size_bytes += size
         tally.elapsed_s += elapsed_s
 
     def record_failure(self, source: NodeId) -> None:
         """Count a corrupt piece, lost connection or refusal against `source`."""
-        self._unreported.setdefault(source, _ParentTally()).failures += 1
+        self._unreported.setdefault(source, _ParentTransferStats()).failures += 1
 
     def progress(self) -> DownloadProgress:
         return DownloadProgress(self.done_bytes, self.resumed_bytes, self.bytes_by_source)

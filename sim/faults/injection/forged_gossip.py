@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from gossipcache.dht.membership.member import COUNTER_BITS, Member, sign_accusation
+from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member, sign_accusation
 from gossipcache.model.ids import Address
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.messages.membership import MEMBER_DOMAIN, Accusation, Gossip, MemberRecord
@@ -12,7 +12,7 @@ from gossipcache.protocol.signing import Identity, Signed
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import SimMachine
 
-INCARNATION_JUMP = 1000 << COUNTER_BITS
+INCARNATION_JUMP = 1000 << INCARNATION_COUNTER_BITS
 """An incarnation offset equivalent to 1,000 seconds of boot epochs."""
 
 

@@ -117,7 +117,7 @@ def test_dead_member_is_sent_only_to_nodes_that_know_it() -> None:
 def test_digest_mismatch_triggers_push_pull_when_gossip_is_idle(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossipcache.dht.membership.anti_entropy.SYNC_PERIODS", 1e6)
+    monkeypatch.setattr("gossipcache.dht.membership.anti_entropy.SYNC_PERIOD_INTERVALS", 1e6)
     cluster = VirtualCluster()
     cluster.start_converged(4)
     cluster.run(10)

@@ -23,7 +23,7 @@ from gossipcache.dht.membership.member import (
     SavedMember,
     sign_accusation,
 )
-from gossipcache.dht.membership.prober import MAX_RELAYS
+from gossipcache.dht.membership.prober import MAX_RELAYED_PINGS
 from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.codec import encode
@@ -821,7 +821,7 @@ def test_node_survives_own_record_with_max_incarnation() -> None:
 def test_relay_slot_is_freed_when_target_acks() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(3)
-    for sequence in range(MAX_RELAYS + 1):
+    for sequence in range(MAX_RELAYED_PINGS + 1):
         effects = cluster.cores[0].handle_datagram(
             make_indirect_ping(sequence), make_profile(1).address, cluster.now
         )
@@ -844,7 +844,7 @@ def test_concurrent_relays_are_limited() -> None:
         assert kinds in ([Ping], [Nack])
         return kinds == [Ping]
 
-    assert sum(map(helps, range(MAX_RELAYS + 10))) == MAX_RELAYS
+    assert sum(map(helps, range(MAX_RELAYED_PINGS + 10))) == MAX_RELAYED_PINGS
     cluster.apply_effects(0, core.handle_timeout(cluster.now))
     cluster.run(1)
     assert helps(1), "the others are over"
