@@ -66,14 +66,20 @@ _NEW_INVITE_HINT = "run 'gossipcache cluster invite' on a scheduler to get a new
 def sign_invite_claims(
     signing_key: Identity, invite: bytes, roles: int, expires_at: float | None
 ) -> bytes:
-    """Pack and authenticate an invite's claims. `expires_at` is a Unix time, or None for never."""
+    """Pack an invite's claims and append a MAC.
+
+    `expires_at` is a Unix timestamp, or None if the invite never expires.
+    """
     minutes = 0 if expires_at is None else min(max(1, -int(-expires_at // 60)), 2**32 - 1)
     fields = _TOKEN_FIELDS.pack(invite, roles, minutes)
     return fields + _compute_mac(signing_key, fields)
 
 
 def verify_invite_claims(token: bytes, signing_key: Identity, now: float) -> InviteClaims:
-    """Verify a token's MAC and expiry at the Unix time `now`, or raise `NotPermitted`."""
+    """Verify a token's MAC and expiry, and return its claims.
+
+    `now` is a Unix timestamp. Raises `NotPermitted` if the token is invalid or has expired.
+    """
     fields, mac = token[: _TOKEN_FIELDS.size], token[_TOKEN_FIELDS.size :]
     if len(token) != TOKEN_BYTES or not hmac.compare_digest(mac, _compute_mac(signing_key, fields)):
         raise NotPermitted("invite token is no longer valid", _NEW_INVITE_HINT)

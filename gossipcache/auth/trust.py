@@ -60,7 +60,10 @@ _ED25519_SPKI_PREFIX = bytes.fromhex("302a300506032b6570032100")
 
 @dataclass(frozen=True, slots=True)
 class ClusterIdentity:
-    """A cluster's 8-byte ID and public root key. Without a root key, any local node may join."""
+    """A cluster's 8-byte ID and public root key.
+
+    If there is no root key, any node on this machine may join.
+    """
 
     cluster_id: bytes
     root_key: PublicKey = b""
@@ -112,7 +115,7 @@ class TrustStore:
         return () if self.keys is None else self.keys.keys
 
     def apply_update(self, signed_keys: Signed | None, signed_policy: Signed | None) -> bool:
-        """Apply whichever of the keys and policy are newer, and return whether anything changed.
+        """Apply the signing keys and the policy if they are newer, and return whether either was.
 
         Raises `IntegrityError` or `ProtocolError` if either is invalid, and then applies neither.
         """
@@ -200,7 +203,10 @@ class TrustStore:
     def authorize_member(
         self, node: NodeId, claimed: frozenset[str], admission: bytes
     ) -> frozenset[str]:
-        """Return those `claimed` roles that `admission` grants, or raise `NotPermitted`."""
+        """Return the subset of the `claimed` roles that `admission` grants.
+
+        Raises `NotPermitted` if the node is not authorized.
+        """
         if not self.cluster.requires_admission:
             return claimed
         return claimed & self.authorize(self.verify_claims(node, admission))
@@ -225,7 +231,7 @@ class TrustStore:
     def is_scheduler(self, node: NodeId) -> bool:
         """Return whether `node` is known to hold a valid admission as a scheduler.
 
-        Without a cluster, every node can admit itself as one.
+        Outside a cluster, any node can grant itself the scheduler role.
         """
         if not self.cluster.requires_admission:
             return True
@@ -350,7 +356,7 @@ def issue_own_credentials(
 
 @dataclass(frozen=True, slots=True)
 class SigningKeyRotation:
-    """A new signing key, with the statements by the root key that phase it in."""
+    """A new signing key and the root-signed statements that introduce it."""
 
     seed: bytes
     certificate: str

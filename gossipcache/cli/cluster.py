@@ -438,7 +438,7 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
 
 
 def _lock_home_for_enrollment(options: GlobalOptions, command: str) -> Home:
-    """Return the home that `command` puts into a cluster, locked until the command exits.
+    """Lock and return the home directory that `command` is about to enroll in a cluster.
 
     Raises:
         NotPermitted: This user's commands go to the system-wide node, which would not join.
@@ -544,7 +544,7 @@ def _restart_as_member(
 
 
 def _choose_listen_host(seeds: list[Address]) -> str:
-    """Return the wildcard address of the right IP version, or loopback if all seeds are local.
+    """Choose the host to listen on: loopback if all seeds are local, otherwise a wildcard.
 
     A node uses either IPv4 or IPv6, never both.
     """

@@ -133,7 +133,10 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
 
 
 def _check_node_can_start(home: Home, old_text: str, new_text: str) -> None:
-    """Reject a change that would keep the node from starting, unless it cannot start already."""
+    """Reject a change that would prevent the node from starting.
+
+    The change is allowed if the current configuration is already broken.
+    """
 
     def check(text: str) -> None:
         settings = load_settings({}, os.environ, text, str(home.config_path))
@@ -160,7 +163,7 @@ def _apply_setting(home: Home, setting: Setting) -> bool:
 
 
 def warn_if_overridden(options: GlobalOptions, keys: Iterable[str]) -> None:
-    """Warn about each of `keys` for which the environment overrides `config.toml`."""
+    """Warn if an environment variable overrides the value of any of `keys` in `config.toml`."""
     home = options.home
     text, name = read_config_text(home), str(home.config_path)
     saved, effective = load_settings({}, {}, text, name), load_settings({}, os.environ, text, name)

@@ -145,7 +145,7 @@ def _run_check(name: str, check: Callable[[], str]) -> DoctorFinding:
 def _convert_errors_to_findings(
     name: str, findings: Iterator[DoctorFinding]
 ) -> Iterator[DoctorFinding]:
-    """Yield `findings`, converting an error into a final failed check."""
+    """Yield `findings`, and report any error that they raise as a failed check."""
     try:
         yield from findings
     except GossipcacheError as error:

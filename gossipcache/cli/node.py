@@ -59,7 +59,10 @@ def _resolve_path(
 
 
 def _node_setting_options(command: F) -> F:
-    """Add the flags of `run`, `start` and `restart`, which `home.settings` validates."""
+    """Add the setting flags shared by `run`, `start` and `restart`.
+
+    Their values are validated in `home.settings`.
+    """
     for decorate in reversed((
         click.option("--name", metavar="NAME", help="Node name (default: the hostname)."),
         click.option("--listen", metavar="HOST:PORT",
@@ -173,7 +176,7 @@ def restart_command(options: GlobalOptions, /, **flags: object) -> None:
 
 @contextmanager
 def stop_for_restart(options: GlobalOptions) -> Iterator[None]:
-    """Stop the node so that the block can start it with new settings.
+    """Stop the node so that the body of the `with` block can restart it with new settings.
 
     If the block fails, a node that was running in the background is restarted as it was.
     """
@@ -200,7 +203,11 @@ def stop_for_restart(options: GlobalOptions) -> Iterator[None]:
 
 
 def check_restartable(home: Home) -> None:
-    """Raise `HomeInUse` if a terminal, a service, a program or another host runs the node."""
+    """Check that this command can restart the node.
+
+    Raises `HomeInUse` if the node runs in the foreground, as a service, inside another program or
+    on another host.
+    """
     home.check_node_can_be_stopped()
     running = home.read_running_node() if home.is_locked() else None
     if running is not None and running.mode == "foreground":
@@ -301,7 +308,10 @@ def stop_command(options: GlobalOptions) -> None:
 
 
 def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
-    """Like `stop_node`, but for the system-wide node. Raise `NotPermitted` for ordinary users."""
+    """Stop the system-wide node, as `stop_node` does for a user's node.
+
+    Raises `NotPermitted` if the caller is an unprivileged user.
+    """
     response = client.call("POST", "/v1/stop", body={"look": True}, timeout_s=STOP_TIMEOUT_S)
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while client.is_listening() and client.uses_system_node:
@@ -477,7 +487,10 @@ def _wait_for_exit(home: Home) -> None:
 
 
 def _signal_node(home: Home, signum: signal.Signals) -> None:
-    """Signal the node in `home`. Raise `HomeInUse` if it is on another host or in a container."""
+    """Send a signal to the node's process.
+
+    Raises `HomeInUse` if the process runs on another host or in a container.
+    """
     holder = home.find_lock_holder()
     if holder is not None and holder.is_alive_here():
         with suppress(ProcessLookupError):

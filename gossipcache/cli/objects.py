@@ -305,7 +305,10 @@ def _derive_file_name(cid: str) -> str:
 
 
 def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
-    """Prompt if another node published `task`, and raise `Interrupted` if the user declines."""
+    """Ask for confirmation before deleting a task that another node published.
+
+    Raises `Interrupted` if the user declines.
+    """
     path = task_path(task.cid, "history")
     versions = client.call("GET", path, query={"tag": task.tag})["versions"]
     if not versions or not versions[-1]["digest"]:
@@ -449,7 +452,10 @@ def _iter_stdin_chunks(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:
 
 
 def _peek_stdin_pipe() -> PipeChunk:
-    """Describe the bytes buffered in the stdin pipe without reading them; empty at EOF."""
+    """Describe the data buffered in the stdin pipe without consuming it.
+
+    The result is empty at EOF.
+    """
     size_bytes = fcntl.ioctl(0, termios.FIONREAD, bytes(4))
     return PipeChunk(0, int.from_bytes(size_bytes, sys.byteorder))
 

@@ -36,7 +36,7 @@ PATH_MAX = 4096
 
 @dataclass(slots=True)
 class GlobalOptions:
-    """The options that every command accepts, and the I/O that depends on them."""
+    """The options that every command accepts, with helpers for connecting and printing output."""
 
     home_path: str | None = None
     format: str | None = None
@@ -130,24 +130,24 @@ pass_options = click.make_pass_decorator(GlobalOptions, ensure=True)
 
 
 def global_options(command: F) -> F:
-    """Add the options of `GlobalOptions`, so that they also work after the command name."""
+    """Add the global options to a command, so that they are also accepted after its name."""
     for decorate in reversed((
-        click.option("--home", type=click.Path(), metavar="DIR", **_global_option_kwargs("home_path"),
+        click.option("--home", type=click.Path(), metavar="DIR", **_option_kwargs("home_path"),
                      help="Directory for the node's configuration and cache."),
-        click.option("--format", type=click.Choice(OUTPUT_FORMATS), **_global_option_kwargs("format"),
+        click.option("--format", type=click.Choice(OUTPUT_FORMATS), **_option_kwargs("format"),
                      hidden=True, help="Output format (default: human)."),
-        click.option("--json", "as_json", flag_value="json", **_global_option_kwargs("format"),
+        click.option("--json", "as_json", flag_value="json", **_option_kwargs("format"),
                      help="Print the result as JSON."),
-        click.option("-q", "--quiet", is_flag=True, default=None, **_global_option_kwargs("quiet"),
+        click.option("-q", "--quiet", is_flag=True, default=None, **_option_kwargs("quiet"),
                      help="Print only results and errors."),
-        click.option("--no-progress", is_flag=True, default=None, **_global_option_kwargs("no_progress"),
+        click.option("--no-progress", is_flag=True, default=None, **_option_kwargs("no_progress"),
                      hidden=True, help="Hide progress bars."),
     )):  # fmt: skip
         command = decorate(command)
     return command
 
 
-def _global_option_kwargs(attribute: str) -> dict[str, Any]:
+def _option_kwargs(attribute: str) -> dict[str, Any]:
     """Return the `click.option` arguments that store the value in `GlobalOptions`."""
 
     def store(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
@@ -276,7 +276,7 @@ def format_examples(*commands: str) -> str:
 
 
 def read_token_argument(argument: str) -> str:
-    """Return the invite token or transfer code in `argument`, in that file, or on stdin (`-`).
+    """Read an invite token or transfer code from `argument`, the file it names, or stdin (`-`).
 
     The text may be the complete output of `cluster init` or `cluster invite`.
     """

@@ -59,9 +59,10 @@ MAX_SEND_ATTEMPTS = 10
 
 
 class ControlClient:
-    """A thread-safe client for the node on `home`, or for the system-wide node.
+    """A thread-safe client for a node's control API.
 
-    `HttpConnection.connect` chooses between the two. Clients of one home may share a `pool`.
+    `HttpConnection.connect` decides whether it talks to the node that uses `home` or to the
+    system-wide node. Clients with the same home directory may share a `pool`.
     """
 
     def __init__(self, home: Home, pool: ConnectionPool | None = None) -> None:
@@ -73,7 +74,10 @@ class ControlClient:
         """Whether the last call fell back to the system-wide node."""
 
     def abort(self) -> None:
-        """Cancel the calls in other threads. They and all later calls raise `NodeUnreachable`."""
+        """Cancel the calls that are running in other threads.
+
+        Those calls, and any later ones, raise `NodeUnreachable`.
+        """
         self.is_aborted = True
         for connection in list(self._active):
             connection.shut_down()
@@ -121,7 +125,10 @@ class ControlClient:
             return _parse_json_object(response.read())
 
     def list_cluster(self, prefix: str) -> dict[str, Any]:
-        """List the cluster's `tasks` under `prefix`, and the `silent` schedulers."""
+        """List the tasks in the cluster whose names start with `prefix`.
+
+        The result has the keys `tasks` and `silent` (the schedulers that did not respond).
+        """
         tasks: list[dict[str, Any]] = []
         silent: dict[str, dict[str, Any]] = {}
         for page in self.iter_cluster_pages(prefix):
@@ -159,7 +166,7 @@ class ControlClient:
         on_progress: RawProgressCallback | None = None,
         scratch_fd: int | None = None,
     ) -> tuple[dict[str, Any], int | None]:
-        """Fetch a complete task. Return the `FetchResult` fields and a descriptor to close.
+        """Fetch a task, and return the `FetchResult` fields and a descriptor the caller must close.
 
         If the store is full, the node writes the content to `scratch_fd` instead and no descriptor
         is returned. Without `scratch_fd`, this raises `NoSpace`.
@@ -173,7 +180,7 @@ class ControlClient:
     def import_path(
         self, request: ImportRequest, on_progress: RawProgressCallback | None = None
     ) -> dict[str, Any]:
-        """Import the file or directory at `request.path`, as this process sees it.
+        """Import the file or directory at `request.path`, resolving the path in this process.
 
         A regular file is passed as a descriptor, and anything else is streamed. Raises `UsageError`
         if the path does not exist.
@@ -448,7 +455,10 @@ class _ApiResponse:
 
 
 class ContentStream:
-    """An iterator over the verified content of a task. Exhaust it, or use it in a `with` block."""
+    """An iterator over the verified content of a task.
+
+    To release the connection, either exhaust the iterator or use it as a context manager.
+    """
 
     def __init__(self, response: _ApiResponse, on_progress: RawProgressCallback | None) -> None:
         self._response = response
@@ -501,7 +511,10 @@ class ContentStream:
 
 
 def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
-    """Flatten a request into control API fields. A fetch's cid goes in the URL path instead."""
+    """Convert a request to control API fields.
+
+    The cid of a fetch request is omitted because it is part of the URL path.
+    """
     fields = request._asdict()
     if isinstance(request, FetchRequest):
         del fields["task"]
@@ -567,7 +580,7 @@ def decode_error(fields: Mapping[str, object]) -> GossipcacheError:
 
 
 def _unwrap_result(line: dict[str, Any]) -> dict[str, Any]:
-    """Return the result in a response line, or raise the error in it."""
+    """Return the result from a response line, or raise the error that the line reports."""
     error = line.get("error")
     if isinstance(error, dict):
         raise decode_error(error)

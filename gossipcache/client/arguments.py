@@ -55,7 +55,10 @@ def find_checkout_root(home: Home) -> Path:
 
 
 def to_absolute_path(path: AnyPath) -> PurePath:
-    """Expand `~` and make `path` absolute, keeping symlinks. Raise `WrongType` for a non-path."""
+    """Expand `~` and make `path` absolute, without resolving symlinks.
+
+    Raises `WrongType` if the argument is not a path.
+    """
     if not isinstance(path, str | os.PathLike):
         raise WrongType(
             f"invalid path: expected str or os.PathLike, not {type(path).__name__}",
@@ -161,7 +164,7 @@ def _check_readable(file: Any, cause: ValueError) -> None:
 
 
 def _check_not_at_end(file: Any) -> None:
-    """Raise `UsageError` if `file` returned no bytes only because it is positioned at its end."""
+    """Reject a file that produced no data only because it was already positioned at EOF."""
     # We do not seek to find the size, because a compressed stream would be read twice.
     with suppress(AttributeError, OSError):
         if file.seekable() and (offset := file.tell()):
@@ -204,7 +207,7 @@ class BatchResult(Generic[R]):
 
 
 def to_import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
-    """Convert the argument of `Cache.import_files` to requests, lazily."""
+    """Lazily convert the items passed to `Cache.import_files` to import requests."""
     for file in files:
         if isinstance(file, ImportRequest):
             yield file
@@ -227,7 +230,10 @@ def build_export_request(task: TaskQuery, path: AnyPath, **options: Any) -> Expo
 
 
 def to_export_requests(tasks: Iterable[Exportable], **options: Any) -> Iterator[ExportRequest]:
-    """Convert the argument of `Cache.export_files` to requests, applying `options` to pairs."""
+    """Convert the items passed to `Cache.export_files` to export requests.
+
+    `options` applies only to items that are given as (cid, path) pairs.
+    """
     for task in tasks:
         if isinstance(task, ExportRequest):
             yield task

@@ -51,7 +51,7 @@ def _make_async(
 
 
 class AsyncCache:
-    """`Cache` for Trio and asyncio programs, with the same methods as coroutines.
+    """An async version of `Cache` for Trio and asyncio programs.
 
         async with AsyncCache() as cache:
             path = await cache.get("model", "v1")
@@ -142,7 +142,10 @@ class AsyncCache:
 
 
 class _VersionIterator(AsyncIterator[TaskVersion]):
-    """The iterator of `watch`, as a class because Trio warns about abandoned async generators."""
+    """The async iterator returned by `AsyncCache.watch`.
+
+    This is a class because Trio warns about abandoned async generators.
+    """
 
     def __init__(self, cache: AsyncCache, task: TaskQuery) -> None:
         self._cache, self._task, self._last = cache, task, 0

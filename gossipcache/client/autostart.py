@@ -82,7 +82,10 @@ def read_settings(home: Home, flags: dict[str, object]) -> Settings:
 
 
 def fetch_running_settings(home: Home) -> dict[str, Any]:
-    """Return the settings in effect in the node on `home`, by key; empty if none is running."""
+    """Fetch the running node's effective settings, keyed by name.
+
+    The result is empty if no node is running.
+    """
     running = home.read_running_node() if home.is_locked() else None
     if running is None:
         return {}
@@ -107,7 +110,10 @@ def freeze_gc_after_imports() -> Iterator[None]:
 
 
 def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -> str:
-    """Start a node on `home` and return its ready line, or raise the node's startup error."""
+    """Start a node in the background and return its ready line.
+
+    If the node fails to start, its error is raised here.
+    """
     import subprocess
 
     home.prepare()
@@ -146,10 +152,10 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
 
 
 def find_matching_node(home: Home, settings: Settings) -> str | None:
-    """Return the ready line of the node on `home`, if it runs with the flags in `settings`.
+    """Return the running node's ready line if it was started with the flags in `settings`.
 
-    Returns None if there is no node, or only an auto-started one, which can be replaced. Raises
-    `HomeInUse` if the flags differ.
+    Returns None if no node is running, or if the node was started automatically and can therefore
+    be replaced. Raises `HomeInUse` if the flags differ.
     """
     home.check_node_can_be_stopped()
     running = home.read_running_node()
@@ -171,7 +177,7 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
 def find_node(
     client: ControlClient, *, start: bool, announce: Callable[[str], None]
 ) -> ControlClient:
-    """Return `client` once a node is listening for it. Both the CLI and the library use this.
+    """Make sure that a node is listening, starting one if allowed, and return `client`.
 
     Args:
         client: Connects to its home's node or, for the default home, to the system-wide node.
@@ -216,7 +222,7 @@ def _stop_if_idle(home: Home) -> None:
 
 
 def explain_system_node_access(home: Home) -> str:
-    """Return a message suffix that says why the system-wide node is not used, if there is one."""
+    """Return a suffix for error messages that explains why the system-wide node is not used."""
     if _can_use_system_socket(home):
         return "; the system-wide node is not responding"
     if not home.is_default or not os.path.lexists(SYSTEM_SOCKET):
@@ -240,7 +246,7 @@ def _can_use_system_socket(home: Home) -> bool:
 
 
 def _can_autostart(home: Home) -> bool:
-    """Return whether the home is in no cluster, so that a standalone node may be started."""
+    """Return whether a standalone node may be started because no cluster is configured."""
     if home.read_credentials() is not None or home.has_saved_members():
         return False
     settings = read_settings(home, {})
@@ -266,7 +272,7 @@ def wait_for_starting_node(client: ControlClient) -> bool:
 
 
 def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
-    """Wait for a node to listen on the client's home, or raise `NodeUnreachable`."""
+    """Wait until the node accepts connections, raising `NodeUnreachable` on timeout."""
     deadline = time.monotonic() + timeout_s
     while not client.is_listening():
         if time.monotonic() >= deadline:
@@ -290,7 +296,7 @@ def _open_log(home: Home) -> Iterator[int]:
 
 
 def _build_node_environment() -> dict[str, str]:
-    """Return only the environment variables that a node needs, as others may hold secrets."""
+    """Build a minimal environment for the node, because other variables may contain secrets."""
     environment = {
         name: value
         for name, value in os.environ.items()
@@ -306,7 +312,7 @@ def _build_node_environment() -> dict[str, str]:
 
 
 def _read_startup_report(report: socket.socket) -> dict[str, str]:
-    """Return the new node's report, which is empty if it exited without one."""
+    """Read the new node's startup report, which is empty if the node exited without sending it."""
     data = b""
     deadline = time.monotonic() + START_TIMEOUT_S
     while len(data) < MAX_REPORT_BYTES:

@@ -123,7 +123,7 @@ def _run_unbatched_requests(
     results: dict[int, BatchResult[B]],
     work: Callable[[Q], B],
 ) -> list[BatchResult[B]]:
-    """Run the requests that have no result yet individually, and return all results in order."""
+    """Run each request that has no result yet on its own, and return all results in order."""
 
     def run(index: int) -> None:
         path = requests[index].path

@@ -47,7 +47,7 @@ LookUpTasks = Callable[[Sequence[str]], StoreLookup]
 
 @dataclass(frozen=True, slots=True)
 class Checkout:
-    """One version of one task, as `Cache.get` wrote it to disk."""
+    """An on-disk copy of one version of a task, created by `Cache.get`."""
 
     directory: Path
     task_id: str
@@ -58,7 +58,7 @@ class Checkout:
 
 
 class CheckoutCache:
-    """The checkouts under one root directory."""
+    """A directory of checkouts."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -143,7 +143,10 @@ class CheckoutCache:
         return checkouts
 
     def prune(self, checkouts: Sequence[Checkout], store: StoreLookup) -> None:
-        """Remove those of `checkouts` that have expired. `store` must be newer than the scan."""
+        """Remove any of `checkouts` that have expired.
+
+        `store` must have been queried after the checkouts were scanned.
+        """
         self._remove_checkouts(_select_expired(checkouts, store))
 
     def remove_orphans(self, look_up: LookUpTasks, *, dry_run: bool = False) -> list[Checkout]:
@@ -161,7 +164,7 @@ class CheckoutCache:
         self._remove_checkouts(self._scan_task(derive_task_id(task.cid, task.tag).hex()))
 
     def _remove_checkouts(self, checkouts: Iterable[Checkout]) -> list[Checkout]:
-        """Remove and return those checkouts that no `get` has used since the scan."""
+        """Remove the given checkouts, except any used since the scan, and return those removed."""
         removed = []
         for checkout in checkouts:
             directory = checkout.directory
@@ -182,7 +185,7 @@ class CheckoutCache:
 
 
 def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup:
-    """Return which content the node stores for these tasks."""
+    """Ask the node which content it stores for each of the given tasks."""
     digests: dict[str, str] = {}
     deleted: tuple[str, ...] = ()
     quota_bytes = 0
@@ -196,7 +199,7 @@ def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup
 
 
 def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterator[Checkout]:
-    """Yield the checkouts to remove, and start the clock for new orphans."""
+    """Yield the expired checkouts, and start the grace period for newly orphaned ones."""
     versions = Counter[str]()
     over_quota: set[str] = set()
     free_bytes = store.quota_bytes

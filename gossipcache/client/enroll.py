@@ -63,7 +63,7 @@ M = TypeVar("M", bound=Message)
 
 
 def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, list[str]]:
-    """Obtain credentials for the node on `home`, and the addresses of some members.
+    """Ask a scheduler to admit this node, and return its credentials and some member addresses.
 
     Retries for up to a minute while the schedulers are busy with other joining nodes.
 
@@ -100,10 +100,11 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
 
 
 def join_before_start(home: Home, invite: InviteToken) -> list[str]:
-    """Join a cluster before the node on `home` starts, and return the addresses of members.
+    """Join a cluster before the node starts, and return the addresses of some members.
 
-    A home that is already a member needs no invite. We still try a token that differs from the last
-    one, because the signing key may have been rotated while the node was offline.
+    A node that is already a member does not need an invite. If the token differs from the last one
+    used, we try it anyway, because the signing key may have been rotated while the node was
+    offline.
     """
     home.check_host()
     current = read_credentials_for_invite(home, invite)
@@ -129,7 +130,10 @@ def _fingerprint_invite(invite: InviteToken) -> bytes:
 
 
 def read_credentials_for_invite(home: Home, invite: InviteToken) -> Credentials | None:
-    """Return the home's credentials, if any. Raise `Conflict` if they are for another cluster."""
+    """Return the saved credentials, or None if there are none.
+
+    Raises `Conflict` if they belong to a different cluster than the invite.
+    """
     home.prepare()
     current = home.read_credentials()
     if current is not None and not invite.root_hash.startswith(current.cluster_id):

@@ -85,7 +85,7 @@ def _export_to_path(
     request: ExportRequest,
     on_progress: RawProgressCallback | None,
 ) -> tuple[dict[str, Any], str]:
-    """Write the content to `path`. Return the node's result and the method used, such as `copy`."""
+    """Write the content to `path`, and return the node's result and the export method used."""
     mounted = _open_for_in_place_overwrite(path, overwrite=request.overwrite)
     if mounted is not None:
         with mounted:
@@ -144,7 +144,7 @@ def _build_content_query(request: ExportRequest) -> dict[str, object]:
 
 
 def _check_task_is_directory(client: ControlClient, target: str, request: ExportRequest) -> None:
-    """Raise `Conflict` before downloading if the task is a file.
+    """Check, before downloading, that the task is a directory, and raise `Conflict` otherwise.
 
     `target` is a directory or ends with a slash. Like `cp`, we never write a file named `dir/`.
     """
@@ -163,7 +163,7 @@ def _check_task_is_directory(client: ControlClient, target: str, request: Export
 
 
 def check_destination(path: str, *, overwrite: bool) -> None:
-    """Raise the errors about `path` that can be detected before downloading."""
+    """Check that `path` is a usable destination, so that errors surface before the download."""
     directory = path if os.path.isdir(path) else os.path.dirname(path)
     if not os.path.isdir(directory):
         if os.path.lexists(directory):
@@ -251,7 +251,10 @@ def _overwrite_in_place(
     request: ExportRequest,
     on_progress: RawProgressCallback | None,
 ) -> dict[str, Any]:
-    """Overwrite an open file. This cannot be undone, so we fetch and verify all content first."""
+    """Overwrite an open file with the task's content.
+
+    This cannot be undone, so all content is fetched and verified first.
+    """
     from gossipcache.system.disk import OsFile
     from gossipcache.transfer.files.atomic_write import overwrite_in_place
     from gossipcache.transfer.files.materialize import check_unmodified
@@ -272,7 +275,10 @@ def _overwrite_in_place(
 def _fetch_to_file(
     client: ControlClient, request: FetchRequest, on_progress: RawProgressCallback | None
 ) -> tuple[dict[str, Any], int]:
-    """Fetch the content, into a scratch file if the store is full. The caller closes the fd."""
+    """Fetch the content, using a scratch file if the store is full.
+
+    The caller must close the returned descriptor.
+    """
     try:
         result, fd = client.fetch(request, on_progress)
         assert fd is not None
@@ -371,7 +377,7 @@ def _resolve_fd_path(path: str) -> int | None:
 
 
 def _open_for_in_place_overwrite(path: str, *, overwrite: bool) -> BinaryIO | None:
-    """Open the file at `path` if it must be overwritten but its directory is not writable.
+    """Open `path` for overwriting in place if its parent directory is not writable.
 
     This supports a single file mounted into a read-only container. We hold it open throughout the
     export, because the directory's owner could replace it with a symlink.

@@ -49,7 +49,9 @@ def read_range(
 
 
 class TaskFile(io.RawIOBase):
-    """The raw file behind `Cache.open`, which describes `path` and `whole`.
+    """The raw file object behind `Cache.open`.
+
+    See that method for the meaning of `path` and `whole`.
 
     A large read is a single request. Small reads are served from a readahead window that grows
     while access is sequential. No connection is held between reads, and `find_node` is called for
@@ -84,11 +86,11 @@ class TaskFile(io.RawIOBase):
             self._request(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
 
     def readable(self) -> bool:
-        """Return True."""
+        """Return True, because the file is always readable."""
         return True
 
     def seekable(self) -> bool:
-        """Return True."""
+        """Return True, because the file supports random access."""
         return True
 
     def fileno(self) -> int:

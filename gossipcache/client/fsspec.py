@@ -29,9 +29,10 @@ _log = logging.getLogger("gossipcache.fsspec")
 
 
 class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """The cluster's tasks as a file system. Writing a file replaces the task with that name.
+    """An fsspec file system backed by the cluster's tasks.
 
-    See `Cache` for `home` and `start`, and `Cache.open` for `whole`.
+    Writing a file replaces the task with that name. See `Cache` for the `home` and `start`
+    arguments, and `Cache.open` for `whole`.
     """
 
     protocol = "gossipcache"

@@ -79,9 +79,11 @@ class HttpConnection:
         """When the connection was returned to the pool, or None if it is new."""
 
     def connect(self, timeout_s: float | None) -> None:
-        """Connect to the home's node or, for an unused default home, to the system-wide node.
+        """Connect to the node's control socket.
 
-        Raises `OSError`, or `NotPermitted` if the node belongs to another user.
+        If the default home directory is not in use, this connects to the system-wide node instead.
+        Raises `NotPermitted` if the node belongs to another user, and `OSError` if the connection
+        fails.
         """
         try:
             self._connect(self._home.control_path, timeout_s)
@@ -116,7 +118,7 @@ class HttpConnection:
         self._reader = io.BufferedReader(_FdReceivingReader(sock, self.received_fds))
 
     def _check_peer_uid(self) -> None:
-        """Raise `NotPermitted` unless the node runs as this user or as root.
+        """Check that the node runs as this user or as root, and raise `NotPermitted` otherwise.
 
         `sudo -E` and `su -p` preserve the variables that locate the home, so root would otherwise
         pass its files to a process of the invoking user.
@@ -131,7 +133,7 @@ class HttpConnection:
             )
 
     def is_usable(self) -> bool:
-        """Return whether this idle connection is still open and was made under our current uid."""
+        """Return whether this idle connection is still open and our uid has not changed."""
         if self._socket is None or self.idle_since is None or self._uid != os.geteuid():
             return False
         if time.monotonic() - self.idle_since > KEEPALIVE_TIMEOUT_S:
@@ -156,7 +158,7 @@ class HttpConnection:
         file: int | None = None,
         expect_continue: bool = False,
     ) -> HttpResponse:
-        """Send a request, passing the descriptor `file`, and read the head of the response.
+        """Send a request, attaching the descriptor `file` if given, and read the response head.
 
         `timeout_s` applies to each socket operation. With `expect_continue`, status 100 means that
         the caller should call `send_chunked_body`, and any other status is final (RFC 9110, section
@@ -368,7 +370,7 @@ class HttpResponse:
 
 
 class ConnectionPool:
-    """A thread-safe pool of idle connections to the node of one home."""
+    """A thread-safe pool of idle connections to one node."""
 
     def __init__(self, home: Home) -> None:
         self.home = home

@@ -19,7 +19,7 @@ READ_CHUNK_BYTES = 1024 * 1024
 
 
 class ImportSource(NamedTuple):
-    """A file or directory to import, as the caller sees it after following symlinks."""
+    """A file or directory to import, with symlinks resolved in the calling process."""
 
     path: str
     is_directory: bool
@@ -28,7 +28,11 @@ class ImportSource(NamedTuple):
 
     @classmethod
     def from_path(cls, path: str) -> ImportSource:
-        """Inspect `path`. Raise `UsageError` if it is missing or a socket, or `NotPermitted`."""
+        """Create an import source by inspecting `path`.
+
+        Raises `UsageError` if the path does not exist or is a socket, and `NotPermitted` if it is
+        not accessible.
+        """
         try:
             status = os.stat(path)
             if stat.S_ISSOCK(status.st_mode):

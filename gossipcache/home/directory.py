@@ -89,7 +89,7 @@ def parse_ready_line(ready: str) -> dict[str, str]:
 
 
 class Home:
-    """The home directory of one node, which `prepare` creates."""
+    """A node's home directory. Call `prepare` to create it on disk."""
 
     def __init__(self, path: Path, *, is_default: bool = False) -> None:
         self.path = Path(absolute_path(str(path)))
@@ -221,7 +221,7 @@ class Home:
             warn_once(f"cannot change the mode of the home {self.path}: other users can open it")
 
     def _is_usable(self, directory: os.stat_result) -> bool:
-        """Return whether this user may run a node in a directory with this status.
+        """Return whether this user may run a node in the directory, given its stat result.
 
         A container's volume often belongs to root or to the user of an earlier container, and
         grants access through its group or mode. Root may use any new directory but not another
@@ -244,7 +244,7 @@ class Home:
         return bool(is_provided) and os.access(self.path, os.W_OK | os.X_OK)
 
     def _check_looks_like_home(self) -> None:
-        """Raise `NotPermitted` if the directory has files but none of ours.
+        """Raise `NotPermitted` if the directory is not empty but contains no gossipcache files.
 
         This keeps us from changing the mode of an unrelated, shared directory.
         """
@@ -287,7 +287,7 @@ class Home:
             self.forget_members()
 
     def forget_members(self) -> None:
-        """Remove the addresses at which the next start would look for the cluster."""
+        """Delete the saved member addresses, so that the next start does not try to rejoin."""
         self.members_path.unlink(missing_ok=True)
         self._seeds_path.unlink(missing_ok=True)
 
@@ -298,17 +298,17 @@ class Home:
         return read_private(self.token_path).decode().strip()
 
     def read_port(self) -> int:
-        """Return the port that the system last picked for the node, or 0."""
+        """Return the port that the OS last assigned to the node, or 0 if there is none."""
         port = _read_json_object(self._port_path).get("port")
         return port if isinstance(port, int) and 0 < port < 2**16 else 0
 
     def write_port(self, port: int) -> None:
-        """Record the port that the system picked, since other members remember it."""
+        """Save the OS-assigned port for reuse, because other members remember it."""
         if port != self.read_port():
             write_private(self._port_path, json.dumps({"port": port}).encode())
 
     def read_seeds(self) -> list[str]:
-        """Return the addresses received on joining, unless the node has met members since."""
+        """Return the seeds saved at enrollment, unless the node has since contacted members."""
         return (
             [] if self.has_saved_members() else _read_json_object(self._seeds_path).get("seeds", [])
         )
@@ -318,7 +318,7 @@ class Home:
         write_private(self._seeds_path, json.dumps({"seeds": seeds}).encode())
 
     def has_saved_members(self) -> bool:
-        """Return whether the last run saved members that the next start can connect to."""
+        """Return whether the previous run saved any member addresses to reconnect to."""
         return bool(_read_json_object(self.members_path).get("members"))
 
     @contextmanager
@@ -363,14 +363,14 @@ class Home:
             yield
 
     def is_locked(self) -> bool:
-        """Return whether a node process currently holds this home."""
+        """Return whether a node process currently holds the lock on this directory."""
         if not self._lock_path.exists():
             return False
         with FileLock(self._lock_path) as lock:
             return not lock.acquire(0.0, shared=True)  # Shared, so that checks do not collide.
 
     def wait_until_unlocked(self, timeout_s: float) -> bool:
-        """Wait until no node holds the home. Return False on timeout."""
+        """Wait until the node lock is released, and return False on timeout."""
         deadline = time.monotonic() + timeout_s
         while self.is_locked():
             if time.monotonic() >= deadline:
@@ -413,14 +413,14 @@ class Home:
         write_private(self._running_path, json.dumps(record).encode())
 
     def find_lock_holder(self) -> ProcessIdentity | None:
-        """Return the process that holds this home, even if its node is still starting."""
+        """Return the process that holds the node lock, even if its node is still starting."""
         record = _read_json_object(self._running_path)
         if not record.keys() >= set(ProcessIdentity._fields) or not self.is_locked():
             return None
         return ProcessIdentity(*(record[name] for name in ProcessIdentity._fields))
 
     def find_other_host(self) -> str | None:
-        """Return the name of the host that runs a node on this home, unless it is this host."""
+        """Return the name of another host whose node is using this directory, if there is one."""
         holder = self.find_lock_holder()
         if holder is None or holder.is_on_this_host():
             return None
@@ -429,7 +429,7 @@ class Home:
         return holder.host
 
     def check_host(self) -> None:
-        """Raise `HomeInUse` if another host runs a node on this home."""
+        """Raise `HomeInUse` if a node on another host is using this directory."""
         if (host := self.find_other_host()) is not None:
             raise HomeInUse(
                 f"cannot use the home {self.path}: another host, {host}, runs a node on it",
@@ -437,7 +437,7 @@ class Home:
             )
 
     def has_run_on_this_host(self) -> bool:
-        """Return whether this host has ever run a node on this home."""
+        """Return whether a node on this host has ever used this directory."""
         return get_host_name() in self._read_hosts()
 
     def _read_hosts(self) -> list[str]:
@@ -455,7 +455,7 @@ class Home:
             )
 
     def read_running_node(self) -> RunningNode | None:
-        """Return what the last node recorded, even if it has exited since (see `is_locked`)."""
+        """Read `node.json`, which may describe a node that has since exited (see `is_locked`)."""
         record = _read_json_object(self._running_path)
         try:
             return RunningNode(*(record[item.name] for item in fields(RunningNode)))
@@ -497,9 +497,9 @@ def _read_json_object(path: Path) -> dict[str, Any]:
 
 
 def resolve_home(path: str | None) -> Home:
-    """Return the home at `path`, else the one in `GOSSIPCACHE_HOME`, else the default one.
+    """Return the home directory given by `path`, `GOSSIPCACHE_HOME` or the default, in order.
 
-    We expand `~` ourselves because shells do not in `--home=~/x`.
+    We expand `~` ourselves because shells do not expand it in `--home=~/x`.
     """
     if chosen := path or os.environ.get("GOSSIPCACHE_HOME"):
         return Home(Path(os.path.expanduser(chosen)))
@@ -507,11 +507,11 @@ def resolve_home(path: str | None) -> Home:
 
 
 def _choose_default_home() -> Home:
-    """Return the user's usual home, or a per-host one inside it if other hosts share `$HOME`.
+    """Return the default home directory, or a per-host subdirectory if `$HOME` is shared.
 
-    A host stays with the home that it has used, so that its identity does not depend on which other
-    hosts are running. An idle home on a local disk is adopted, because that is what a renamed host
-    or a recreated container finds.
+    A host keeps using the directory that it used before, so that its identity does not depend on
+    which other hosts are running. An unused directory on a local disk is adopted, because it
+    usually means that the host was renamed or the container was recreated.
     """
     default = Home(Path(_default_home_path()), is_default=True)
     per_host = Home(default.path / _per_host_home_name(), is_default=True)
@@ -614,7 +614,7 @@ def open_private(path: Path, flags: int) -> int:
 
 @contextmanager
 def short_socket_path(path: Path) -> Iterator[str]:
-    """Yield a name for the Unix socket at `path` that is short enough to bind or connect to.
+    """Yield a path to the Unix socket at `path` that fits within the address length limit.
 
     `sun_path` holds 107 bytes on Linux and 103 elsewhere. A longer path is reached through a
     descriptor of its directory, or through a temporary symlink if `/proc` is unavailable.
@@ -764,7 +764,7 @@ class FileLock:
 
     @property
     def is_open(self) -> bool:
-        """Whether we hold the descriptor: False after the block, and in a forked child."""
+        """Whether the descriptor is open. This is false after the `with` block or a fork."""
         return self._descriptor >= 0
 
     def acquire(self, timeout_s: float, *, shared: bool = False) -> bool:
@@ -781,7 +781,7 @@ class FileLock:
                 time.sleep(0.02)
 
     def is_at(self, path: Path) -> bool:
-        """Return whether `path` still names the lock file."""
+        """Return whether `path` still refers to the file that this lock has open."""
         try:
             return os.path.samestat(os.fstat(self._descriptor), path.stat())
         except FileNotFoundError:

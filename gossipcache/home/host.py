@@ -17,7 +17,7 @@ NETWORK_FILE_SYSTEMS = frozenset((
 
 
 class ProcessIdentity(NamedTuple):
-    """A pid, and what makes it unique across hosts, containers and reboots.
+    """A process ID, qualified so that it is unique across hosts, containers and reboots.
 
     A field is empty if `/proc` does not provide it.
     """
@@ -37,7 +37,7 @@ class ProcessIdentity(NamedTuple):
         return self.boot_id == own.boot_id and (self.host == own.host or is_renamed)
 
     def is_alive_here(self) -> bool:
-        """Return whether `pid`, as the caller sees it, is provably this process."""
+        """Return whether this process is known to be running in the caller's PID namespace."""
         found = identify_process(self.pid)
         return (
             self.is_on_this_host()

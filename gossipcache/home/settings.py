@@ -96,7 +96,7 @@ _SECTIONS: dict[str, Any] = {
 
 
 def _build_section_specs(name: str, section: Any) -> dict[str, _SettingSpec]:
-    """Return one setting for each field of the dataclass `section`, by dotted key."""
+    """Return a specification for each field of the dataclass `section`, keyed by dotted name."""
     specs = (_SettingSpec(f"{name}.{f.name}", f.type, f.default) for f in fields(section))
     return {spec.key: spec for spec in specs}
 
@@ -107,7 +107,7 @@ for _name, _section in _SECTIONS.items():
 
 
 class Settings:
-    """The effective settings of one home, indexed by key."""
+    """A node's effective settings, indexed by key."""
 
     def __init__(self, resolved: Mapping[str, Setting], ignored: tuple[str, ...] = ()) -> None:
         self._resolved = resolved
@@ -147,7 +147,7 @@ class Settings:
 
     @property
     def has_listeners(self) -> bool:
-        """Whether the node is configured to serve more than its own user's commands."""
+        """Whether the node is configured to listen on anything other than its control socket."""
         keys = ("http", "metrics", "shared_socket", "gateway.listen")
         return self.has_cluster_address or any(self[key] is not None for key in keys)
 
@@ -156,7 +156,10 @@ class Settings:
         return {setting.key: setting.json_value for setting in self}
 
     def to_node_config(self, home: PurePath, *, host_name: str, networked: bool) -> NodeConfig:
-        """Build the node's configuration. Unless `networked`, it has no network addresses."""
+        """Build a `NodeConfig` from these settings.
+
+        If `networked` is false, the listen, join and advertise addresses are left unset.
+        """
         return NodeConfig(
             home=home,
             name=self["name"] or _default_node_name(host_name),
@@ -247,9 +250,10 @@ def load_settings(
 
 
 def to_toml_value(key: str, value: object) -> object:
-    """Validate `value`, and return it as `config.toml` stores it. Units stay as they were typed.
+    """Validate `value` and convert it to the form that is stored in `config.toml`.
 
-    Raises `UsageError` for an unknown key or an invalid value.
+    Units are preserved as the user typed them. Raises `UsageError` for an unknown key or an invalid
+    value.
     """
     setting = Setting(key, _parse_value(_find_spec(key), value, "the command line"), "flag", "")
     is_bare_number = is_number(setting.value) and str(setting.value) == value
@@ -264,7 +268,7 @@ def is_path_setting(key: str) -> bool:
 
 
 def parse_config(text: str, name: str) -> dict[str, object]:
-    """Return the unvalidated values of the config file `name`, by dotted key."""
+    """Parse the config file into a mapping from dotted keys to unvalidated values."""
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -314,7 +318,7 @@ def _parse_value(spec: _SettingSpec, value: object, source: str) -> Any:
 
 
 def _read_environment(environ: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the variables that are settings, and the names of the others with our prefix."""
+    """Return the environment variables that match a setting, and the names of unknown ones."""
     known = {spec.env_var for spec in _SPECS.values()}
     values: dict[str, str] = {}
     ignored: list[str] = []
@@ -350,7 +354,7 @@ def _find_spec(key: str, file_name: str = "") -> _SettingSpec:
 
 
 def _suggest_variable(variable: str) -> str:
-    """Return the known variable that `variable` is a misspelling of, or the empty string."""
+    """Return the known variable name closest to `variable`, or an empty string if none is close."""
     import difflib
 
     known = [spec.env_var for spec in _SPECS.values()]

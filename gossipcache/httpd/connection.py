@@ -52,7 +52,7 @@ class ConnectionLimiter:
         """Idle connections, oldest first, with the Trio time at which each becomes evictable."""
 
     async def acquire(self, borrower: object) -> None:
-        """Take a slot, from an idle connection if necessary. Raises `Busy`."""
+        """Acquire a slot, evicting an idle connection if necessary, or raise `Busy`."""
         limiter = self._limiter
         with suppress(trio.WouldBlock):
             limiter.acquire_on_behalf_of_nowait(borrower)
@@ -101,14 +101,21 @@ class ConnectionLimiter:
 
 
 class UnauthenticatedPool:
-    """Connections without a slot. New ones are always admitted, so slow clients block nobody."""
+    """The connections that have not authenticated yet and therefore hold no slot.
+
+    New connections are always admitted, so slow clients cannot lock out others.
+    """
 
     def __init__(self) -> None:
         self._hosts: dict[ServerConnection, str] = {}
         """The client address of each connection, oldest first."""
 
     def add(self, connection: ServerConnection) -> None:
-        """Add a connection. If the pool is full, abort the oldest one of the busiest address."""
+        """Add a connection to the pool.
+
+        If the pool is full, the oldest connection from the address with the most connections is
+        aborted.
+        """
         self.discard(connection)
         if len(self._hosts) >= MAX_UNAUTHENTICATED:
             counts = Counter(self._hosts.values())
@@ -162,7 +169,7 @@ class ServerConnection:
         """Left over from a cancelled `send`. The next one sends it first, to keep the framing."""
 
     async def acquire_slot(self) -> None:
-        """Count the connection as authenticated. Raises `Busy`."""
+        """Mark the connection as authenticated and acquire a slot for it, or raise `Busy`."""
         self._unauthenticated.discard(self)
         try:
             await self._limiter.acquire(self)
@@ -188,7 +195,7 @@ class ServerConnection:
     def idle_scope(
         self, timeout_s: float, grace_s: float = 0.0
     ) -> AbstractContextManager[trio.CancelScope]:
-        """Bound a wait for the client. See `ConnectionLimiter.idle_scope`."""
+        """Limit how long the block may wait for the client; see `ConnectionLimiter.idle_scope`."""
         return (
             self._limiter.idle_scope(timeout_s, grace_s)
             if self._has_slot
@@ -295,7 +302,7 @@ class ServerConnection:
             self._unsent = bytes(data[sent:])
 
     async def _send_some(self, data: memoryview, fd: int | None) -> int:
-        """Send a prefix of `data` and return its length."""
+        """Send as much of `data` as the socket accepts, and return the number of bytes sent."""
         if self.scheme == "https":
             await self._stream.send_all(data)  # Cancelling this breaks the TLS stream.
             return len(data)
@@ -376,7 +383,10 @@ async def close_fds(fds: list[int]) -> None:
 
 
 def build_response_head(status: int, headers: Headers) -> h11.Response:
-    """Build a response head with a reason phrase, without which some clients ignore errors."""
+    """Build a response head.
+
+    It includes a reason phrase because some clients ignore errors that lack one.
+    """
     encoded = [(name.encode(), _encode_header_value(text)) for name, text in headers]
     return h11.Response(
         status_code=status, headers=encoded, reason=HTTPStatus(status).phrase.encode()

@@ -8,7 +8,7 @@ from gossipcache.model.ids import Address, is_ip_address, is_unicast
 
 
 def check_host(request: HttpRequest, address: Address) -> None:
-    """Raise `NotPermitted` unless the Host header names the listener at `address`.
+    """Check that the Host header matches `address`, and raise `NotPermitted` if it does not.
 
     This defeats DNS rebinding, in which a page makes its own host name resolve to this machine.
     """

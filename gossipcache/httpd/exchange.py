@@ -71,7 +71,7 @@ class HttpRequest:
 
     @property
     def query(self) -> dict[str, str]:
-        """The query parameters. The last value of a repeated name wins."""
+        """The query parameters. If a name is repeated, its last value is used."""
         return dict(self.query_items)
 
     @property
@@ -85,7 +85,7 @@ class HttpRequest:
 
 
 class Exchange:
-    """A request and the means to read its body and send its response."""
+    """A single HTTP request, with methods for reading its body and sending the response."""
 
     def __init__(self, connection: ServerConnection, request: HttpRequest) -> None:
         self._connection = connection
@@ -106,11 +106,12 @@ class Exchange:
         await close_fds(self._fds)
 
     async def authenticate(self, verify: Callable[[], R], *, has_credentials: bool = True) -> R:
-        """Return the result of `verify`, which raises unless the request's credentials are valid.
+        """Authenticate the request by calling `verify`, and return its result.
 
-        Until this succeeds, a TCP connection can be dropped in favour of newer ones. A failure is
-        logged and delayed if the request `has_credentials`; many clients first try without any.
-        Raises `Busy` if too many authenticated requests are running.
+        `verify` must raise if the credentials are invalid. Until it succeeds, a TCP connection may
+        be dropped in favour of newer ones. A failure is logged and delayed only if
+        `has_credentials` is true, because many clients first try without credentials. Raises `Busy`
+        if too many authenticated requests are running.
         """
         try:
             result = verify()
@@ -152,7 +153,10 @@ class Exchange:
             await self._connection.send(h11.InformationalResponse(status_code=100, headers=[]))
 
     async def iter_body(self) -> AsyncGenerator[Buffer, None]:
-        """Yield the request body as it arrives. Each buffer is valid only until the next one."""
+        """Yield the request body as it arrives.
+
+        Each buffer is valid only until the next one is requested.
+        """
         await self.send_continue()
         headers = self.request.headers
         size = int(headers["content-length"]) if "content-length" in headers else None

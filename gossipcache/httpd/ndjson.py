@@ -33,7 +33,7 @@ class ProgressWriter:
         self._wakeup.set()
 
     async def run(self, operation: Callable[[ProgressCallback], Awaitable[R]]) -> R:
-        """Run `operation` and return its result, writing its progress meanwhile."""
+        """Run `operation`, writing progress lines while it runs, and return its result."""
         failed: Exception | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_lines)

@@ -31,7 +31,7 @@ WritePolicy = Literal["publisher", "anyone"]
 
 @dataclass(frozen=True, slots=True)
 class SwimConfig:
-    """Failure detection by SWIM with Lifeguard (Dadgar et al., 2018).
+    """Settings for failure detection with SWIM and Lifeguard (Dadgar et al., 2018).
 
     The defaults suit a single data centre.
     """
@@ -50,7 +50,7 @@ class SwimConfig:
 
 @dataclass(frozen=True, slots=True)
 class RecordConfig:
-    """Access to task records, each of which is replicated on three schedulers."""
+    """Settings for accessing task records, each of which is replicated on three schedulers."""
 
     request_timeout_s: Duration = 2.0
     """How long to wait for one scheduler to respond to a request for a record."""
@@ -58,7 +58,7 @@ class RecordConfig:
 
 @dataclass(frozen=True, slots=True)
 class TransferConfig:
-    """Uploads and downloads between nodes."""
+    """Settings for uploads and downloads between nodes."""
 
     piece_size_bytes: Size = 4 * 2**20
     """The piece size for imports below 2 GiB. Larger imports use larger pieces."""
@@ -82,7 +82,7 @@ class TransferConfig:
 
 @dataclass(frozen=True, slots=True)
 class StoreConfig:
-    """Capacity and maintenance of the local store."""
+    """Settings for the capacity and maintenance of the local store."""
 
     quota_bytes: Size | None = None
     """The maximum size of the store. Defaults to 80% of the free space when it was created."""
@@ -99,7 +99,7 @@ class StoreConfig:
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
-    """The HTTP gateway for S3, OCI, Hugging Face and WebDAV clients."""
+    """Settings for the HTTP gateway, which serves S3, OCI, Hugging Face and WebDAV clients."""
 
     listen: Address | None = None
     """The address of the gateway. It is disabled if this is unset."""

@@ -499,7 +499,7 @@ class RingShare(Struct, frozen=True):
 
 
 class RingResult(Struct, frozen=True):
-    """The result of `ring`: each scheduler's share and, given a cid, its record replicas."""
+    """The result of `ring`: each scheduler's share, and the record replicas if a cid was given."""
 
     epoch: str
     schedulers: tuple[RingShare, ...]

@@ -138,14 +138,17 @@ def _parse_bytes(value: object) -> int:
 
 
 def _parse_size_or_percentage(value: object) -> str:
-    """Validate the value but keep it as text, because only the store knows the size of its disk."""
+    """Validate a size or percentage and return it as text.
+
+    It cannot be converted to bytes here because only the store knows the size of its disk.
+    """
     text = str(value) if is_number(value) else _parse_string(value)
     parse_size_or_percentage(text)
     return text
 
 
 def _parse_rate(value: object) -> int | None:
-    """Return bytes per second, or None for unlimited, which is written as `none` or 0."""
+    """Parse a rate into bytes per second. `none` and 0 mean unlimited and return None."""
     rate = validate_rate(value) if is_number(value) else parse_rate(_parse_string(value))
     return rate or None
 

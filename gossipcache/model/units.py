@@ -38,9 +38,10 @@ def parse_size(text: str) -> int:
 
 
 def parse_size_or_percentage(text: str) -> tuple[int, float]:
-    """Return `(bytes, 0)` for a size such as `10GiB`, or `(0, fraction)` for one such as `5%`.
+    """Parse a size or a percentage into a `(bytes, fraction)` pair.
 
-    Raises `UsageError` for invalid input.
+    `10GiB` gives `(bytes, 0)`, and `5%` gives `(0, fraction)`. Raises `UsageError` for invalid
+    input.
     """
     number, percent_sign, rest = text.strip().partition("%")
     value = _parse_quantity(number, {"": 1} if percent_sign else _SIZE_FACTORS)
@@ -69,7 +70,10 @@ def parse_rate(text: str) -> int:
 
 
 def validate_rate(rate: float) -> int:
-    """Return `rate` as an int, raising `UsageError` unless it is 0 or at least `MIN_RATE_BYTES_S`."""
+    """Validate a rate in bytes per second and return it as an integer.
+
+    Raises `UsageError` if the rate is nonzero but below `MIN_RATE_BYTES_S`, or is too large.
+    """
     if rate and not MIN_RATE_BYTES_S <= rate < 2**63:
         raise UsageError(
             f"invalid rate: {rate} bytes per second is out of range",

@@ -208,7 +208,7 @@ class NodeConnection:
 
 
 class WebSocketPieceChannel:
-    """A `PieceChannel` backed by a `NodeConnection`. See the protocol for the methods."""
+    """A `PieceChannel` backed by a `NodeConnection`."""
 
     def __init__(self, connection: NodeConnection) -> None:
         self.peer = connection.peer
@@ -342,7 +342,7 @@ class _Handshake:
         """Whether we are the WebSocket client. Only the server side can send pieces."""
 
     async def run(self, nursery: trio.Nursery) -> NodeConnection | None:
-        """Return the established connection, or None if it only served a joining node."""
+        """Run the handshake and return the connection, or None for an enrollment connection."""
         with trio.move_on_after(HANDSHAKE_TIMEOUT_S) as scope:
             return await self._open(nursery, scope)
         stream = self._stream

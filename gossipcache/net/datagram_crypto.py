@@ -71,7 +71,7 @@ class DatagramCipher:
 
     @staticmethod
     def _direction_byte(sender: PublicKey, receiver: PublicKey) -> bytes:
-        """Return the byte that keeps nonces distinct between two directions that share a key."""
+        """Return the nonce byte that distinguishes the two directions, which share a key."""
         return b"\1" if sender > receiver else b"\0"
 
     def _check_replay(self, sender_run: tuple[PublicKey, bytes], sequence_number: int) -> None:

@@ -95,7 +95,10 @@ class PieceChannel(Protocol):
 
     @property
     def received_bytes(self) -> int:
-        """Total bytes received, including partial pieces, to tell a slow peer from a stall."""
+        """The total number of bytes received.
+
+        This includes partial pieces, so that a slow peer can be distinguished from a stalled one.
+        """
 
     async def send(self, message: Message) -> None:
         """Send a message, which must encode to at most 66 KiB."""

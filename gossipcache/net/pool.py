@@ -101,7 +101,7 @@ class NodeResolver(Protocol):
 
 
 class ConnectionManager:
-    """The `RpcTransport` that owns all of a node's connections. Usable while `serve` is running.
+    """The `RpcTransport` that owns a node's connections. It can be used only while `serve` runs.
 
     Args:
         trust: Authorizes peers and determines their roles.
@@ -321,7 +321,10 @@ class ConnectionManager:
         return rpc
 
     async def _dial_shared(self, address: Address, expected_node: NodeId | None) -> RpcConnection:
-        """Start a dial or join the one in progress. Cancelling the caller does not cancel it."""
+        """Dial the node, or wait for a dial that is already in progress.
+
+        Cancelling the caller does not cancel the dial.
+        """
         nursery = self._require_nursery()
         dial = self._pending_dials.get((expected_node, address))
         if dial is None:
@@ -482,7 +485,7 @@ class ConnectionManager:
         raise failure
 
     async def _reverse_dial(self, node: NodeId) -> RpcConnection:
-        """Have a scheduler tell `node` to dial us, and return the resulting connection."""
+        """Ask a scheduler to have `node` dial us, and return the resulting connection."""
         connected = self._reverse_dial_events.setdefault(node, trio.Event())
         try:
             await self._request_reverse_dial(node)

@@ -346,7 +346,7 @@ class RpcConnection:
 
     @property
     def is_responsive(self) -> bool:
-        """Whether the peer sent something recently, and since our last request."""
+        """Whether the peer has sent data recently and has done so since our last request."""
         return (
             not self._awaiting_traffic
             and trio.current_time() - self._last_received_at <= RESPONSIVE_WINDOW_S
@@ -437,7 +437,7 @@ class RpcConnection:
         await trio.sleep_forever()
 
     def _dequeue_batch(self, size: int) -> list[bytes]:
-        """Dequeue more messages for a write that already contains `size` bytes."""
+        """Take more messages from the queue to add to a write that already holds `size` bytes."""
         batch: list[bytes] = []
         while size < WRITE_BATCH_BYTES:
             try:
@@ -482,7 +482,10 @@ class RpcConnection:
             waiter.set(outcome)
 
     def _send_or_drop(self, data: bytes) -> None:
-        """Queue `data` or drop it, because the read loop must not block on a slow peer."""
+        """Queue `data` for sending, or drop it if the queue is full.
+
+        The read loop must never block on a slow peer.
+        """
         try:
             self._outbox.send_nowait(data)
         except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):

@@ -70,7 +70,7 @@ def encode_plain(value: object) -> bytes:
 
 
 def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
-    """Return the leading rows that fit in one response, always including the first.
+    """Return as many rows from the start as fit in one response, but at least one.
 
     `size_of` returns an upper bound on the encoded size of a row.
     """
@@ -93,7 +93,10 @@ def encode(message: msgspec.Struct) -> bytes:
 
 
 def encode_unchecked(message: msgspec.Struct) -> bytes:
-    """Encode like `encode`, but skip the bounds check. For hot paths and size estimates."""
+    """Encode like `encode`, but skip the bounds check.
+
+    Use this on hot paths and for size estimates.
+    """
     return _encode_in_key_order(_to_builtins(message), _canonical_keys(type(message)))
 
 
@@ -207,7 +210,7 @@ def _canonical_keys(kind: Any) -> tuple[str, ...] | None:
 
 
 def _has_unique_encoding(kind: msgspec.inspect.Type) -> bool:
-    """Return whether values of `kind` have only one encoding, which maps and floats do not."""
+    """Return whether each value of `kind` has exactly one encoding. Maps and floats do not."""
     match kind:
         case msgspec.inspect.StructType():
             return kind.array_like and all(

@@ -254,7 +254,10 @@ def apply_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
 def _merge_referrers(
     existing: tuple[bytes, ...] | None, added: tuple[bytes, ...] | None
 ) -> tuple[bytes, ...] | None:
-    """Merge two referrer lists. Overflow yields None, so that the task is never collected."""
+    """Merge two referrer lists.
+
+    Returns None if the result would be too long, so that the task is never garbage collected.
+    """
     if existing is None or added is None:
         return None
     merged = tuple(dict.fromkeys((*existing, *added)))

@@ -129,7 +129,7 @@ def cap_policy_number(policy: Policy) -> Policy:
 
 
 def merge_revocations(newer: Policy, other: Policy) -> Policy:
-    """Add the revocations from a concurrent update to `newer`, or return it if it has them all."""
+    """Return `newer` with any revocations from a concurrent update added to it."""
     missing = {
         name: set(getattr(other, name)) - set(getattr(newer, name))
         for name in ("revoked_nodes", "closed_invites", "revoked_invites")

@@ -26,7 +26,10 @@ STRIPE_COUNT = 8
 
 @dataclass(frozen=True, slots=True)
 class CrossZonePlan:
-    """The part of a download to fetch from other zones, so each piece enters the zone only once."""
+    """The part of a download to fetch from other zones.
+
+    Dividing the pieces in this way lets each piece enter the zone only once.
+    """
 
     parents: tuple[NodeId, ...] = ()
     """The parents in other zones."""

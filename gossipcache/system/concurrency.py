@@ -133,14 +133,17 @@ async def run_with_background(
 
 
 def leaf_exceptions(error: BaseException) -> list[BaseException]:
-    """Flatten nested exception groups, depth first. Any other exception is its own only leaf."""
+    """Flatten nested exception groups, depth first.
+
+    An exception that is not a group is treated as a single leaf.
+    """
     if isinstance(error, BaseExceptionGroup):
         return [leaf for child in error.exceptions for leaf in leaf_exceptions(child)]
     return [error]
 
 
 def unwrap_single_error(error: BaseException) -> BaseException:
-    """Return the only leaf of a group, or the group itself so that no exception is lost."""
+    """Return the exception inside a group if there is exactly one, or else the group itself."""
     first, *others = leaf_exceptions(error)
     return error if others else first
 

@@ -1,7 +1,8 @@
 """Token-bucket rate limiters for bandwidth and for work triggered by remote nodes.
 
 `TokenBucket` (compare RFC 2697) lets a consumer overdraw and then wait for the debt to be repaid.
-Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimiter` combines such buckets into
+Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimiter` combines such buckets
+into
 per-node and per-task transfer limits.
 
 `PerSourceRateLimiter` bounds the CPU time that one remote source can consume, mainly through
@@ -36,7 +37,7 @@ class TokenBucket:
         self._refilled_at: float | None = None
 
     def consume(self, amount: float, now: float) -> float:
-        """Consume `amount` tokens and return the seconds until the bucket is out of debt."""
+        """Consume `amount` tokens, and return how many seconds the caller must wait."""
         self._refill(now)
         self.consumed += amount
         if self.rate is None:
@@ -44,7 +45,7 @@ class TokenBucket:
         return max(0.0, self.ready_at(self.consumed) - now)
 
     def ready_at(self, watermark: float) -> float:
-        """Return the time at which all consumption up to `watermark` will be repaid."""
+        """Return the time at which the bucket will have refilled the tokens up to `watermark`."""
         owed = watermark - self._refilled
         if owed < 1e-6 or self.rate is None or self._refilled_at is None:
             return float("-inf")
@@ -68,7 +69,7 @@ class TokenBucket:
 
 
 class RateLimiter:
-    """The limiter for one transfer, which proceeds at the rate of its slowest bucket."""
+    """A rate limiter for one transfer, which enforces the lowest rate among its buckets."""
 
     def __init__(self, *buckets: TokenBucket) -> None:
         self._buckets = buckets
@@ -162,7 +163,10 @@ _MIN_PRUNE_THRESHOLD = 4096
 
 
 class PerSourceRateLimiter:
-    """Per-source budgets for one kind of work. Only sources that are in debt use memory."""
+    """A rate limiter that gives each source its own budget.
+
+    Memory is used only for sources that have consumed part of their budget.
+    """
 
     def __init__(
         self, burst: int = SIGNATURE_CHECK_BURST, per_s: float = SIGNATURE_CHECKS_PER_S

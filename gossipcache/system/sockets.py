@@ -229,7 +229,10 @@ class TcpStream(ByteStream):
             self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
     async def _sendfile(self, descriptor: int, offset: int, end: int) -> int:
-        """Send up to `end` and return the offset reached, which is less only if unsupported."""
+        """Send the file up to offset `end` with sendfile(2), and return the offset reached.
+
+        The result is less than `end` only if sendfile is not supported.
+        """
         checked_until = offset
         while offset < end:
             if offset >= checked_until:

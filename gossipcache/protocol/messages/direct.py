@@ -50,9 +50,9 @@ class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
 
 
 class ResumeOffset(Message, frozen=True, kw_only=True, tag="held"):
-    """The number of 4 MiB parts that the receiver holds from an earlier attempt.
+    """The number of 4 MiB parts that the receiver already has from an earlier attempt.
 
-    The last one may be shorter. A `PartDigest` follows for each.
+    The last part may be shorter. This message is followed by one `PartDigest` per part.
     """
 
     parts: ByteCount

@@ -35,7 +35,7 @@ class RootCertificateResponse(Message, frozen=True, kw_only=True, tag="root-held
 
 
 class EnrollmentClaim(CompactRecord, frozen=True):
-    """The invite token and root certificate hash, signed by a joining node to prove its key."""
+    """The invite token and root certificate hash, which a joining node signs with its key."""
 
     token: Annotated[bytes, Meta(max_length=64)]
     root_hash: Annotated[bytes, Meta(min_length=32, max_length=32)]

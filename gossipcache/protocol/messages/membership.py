@@ -117,7 +117,7 @@ class Ack(Gossip, frozen=True, kw_only=True, tag="k"):
 
 
 class Nack(Gossip, frozen=True, kw_only=True, tag="x"):
-    """A helper's report that the target did not respond to it either (Lifeguard)."""
+    """A helper's report that its own probe of the target also timed out (Lifeguard)."""
 
     sequence: SequenceNumber = field(name="q")
 
@@ -190,7 +190,7 @@ class SyncEntry(CompactRecord, frozen=True):
 
 
 class SyncRangeRequest(Message, frozen=True, kw_only=True, tag="sync-range"):
-    """A summary of all members that the sender knows with `start` <= ID < `end`, at most 512."""
+    """A summary of up to 512 members known to the sender whose IDs are in `[start, end)`."""
 
     start: NodeIdCursor
     end: NodeIdCursor
@@ -211,7 +211,7 @@ class SyncRangeResponse(Message, frozen=True, kw_only=True, tag="sync-diff"):
 
 
 class SyncPush(Message, frozen=True, kw_only=True, tag="sync-push"):
-    """A notification with the records that a `SyncRangeResponse` wanted (at most 48 KiB)."""
+    """A notification carrying the records requested in a `SyncRangeResponse` (at most 48 KiB)."""
 
     records: MemberRecords
     accusations: Accusations

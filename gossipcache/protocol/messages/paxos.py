@@ -136,7 +136,7 @@ class RegisterResult(CompactRecord, frozen=True):
 
 
 class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
-    """The results for as many leading registers of the request as fit in one message.
+    """The per-register results, in request order, truncated to fit in one message.
 
     If the responder is on a different ring, it returns `ring` instead. `wall_s` is its Unix time.
     """

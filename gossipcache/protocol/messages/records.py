@@ -97,11 +97,12 @@ class ReadRecordsRequest(Message, frozen=True, kw_only=True, tag="read_records")
 
 
 class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"):
-    """The records of the first tasks requested, as many as fit; None without a quorum.
+    """The requested records, in request order, truncated to fit in one message.
 
-    `wall_s` is the low median of the schedulers' clocks, in seconds since 1970, and determines
-    expiry. `latest_wall_s` is the high median, at which a new TTL starts. `is_time_confirmed`: at
-    least two clocks were read, or the cluster has only one scheduler.
+    A record is None if no quorum was reached. `wall_s` is the low median of the schedulers' clocks,
+    as a Unix timestamp, and determines expiry. `latest_wall_s` is the high median, at which a new
+    TTL starts. `is_time_confirmed` is true if at least two clocks were read, or if the cluster has
+    only one scheduler.
     """
 
     values: Annotated[tuple[EncodedRecord | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
@@ -141,7 +142,7 @@ class WriteResult(CompactRecord, frozen=True):
 
 
 class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_written"):
-    """The results for as many leading changes of the request as fit in one message."""
+    """The result of each change, in request order, truncated to fit in one message."""
 
     results: Annotated[tuple[WriteResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 

@@ -14,7 +14,7 @@ NONCE_BYTES = 16
 
 
 class DeleteCopyRequest(Message, frozen=True, kw_only=True, tag="drop_task"):
-    """A request from the deleting node to each holder to delete its copy.
+    """A request that a holder delete its copy, sent by the node that deleted the task.
 
     The holder verifies both statements and checks the write policy itself. It responds once the
     copy has been removed.
@@ -66,7 +66,7 @@ class StorageProofResponse(Message, frozen=True, kw_only=True, tag="copy_shown")
 
 
 class SuccessorRequest(Message, frozen=True, kw_only=True, tag="successor_request"):
-    """A draining scheduler's query to the others, to find one that will remain in the cluster."""
+    """A draining scheduler's request to find another scheduler that will remain in the cluster."""
 
 
 class SuccessorResponse(Message, frozen=True, kw_only=True, tag="successor_response"):

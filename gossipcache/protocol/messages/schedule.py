@@ -76,7 +76,7 @@ DeletionProofs = Annotated[tuple[DeletionProof, ...], Meta(max_length=MAX_TOMBST
 
 
 class AnnouncedTask(CompactRecord, frozen=True):
-    """The number of pieces that a holder has of one manifest of a task."""
+    """A holder's report of how many pieces it has of one version of a task."""
 
     task_id: TaskIdBytes
     manifest_name: Digest
@@ -98,7 +98,7 @@ class AnnounceBatch(CompactRecord, frozen=True, kw_only=True):
 
 
 class Announcement(CompactRecord, frozen=True):
-    """The statement that a holder signs: a batch, bound to one replica of one cluster."""
+    """The payload that a holder signs, which binds a batch to a specific replica and cluster."""
 
     cluster_id: ClusterIdBytes
     replica: NodeIdBytes

@@ -182,6 +182,6 @@ class InlineContentEntry(CompactRecord, frozen=True):
 
 
 class InlineContentResponse(Message, frozen=True, kw_only=True, tag="contents"):
-    """The entries for as many leading tasks of the request as fit in one message."""
+    """The requested content, in request order, truncated to fit in one message."""
 
     contents: Annotated[tuple[InlineContentEntry, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
