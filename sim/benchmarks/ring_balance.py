@@ -45,7 +45,7 @@ class RingBalance:
             f"peak/mean {self.peak_over_mean:.3f} > {bound}": self.peak_over_mean > bound,
             f"{self.strayed} moves between unaffected nodes": self.strayed > 0,
             f"lookup {self.lookup_us:.1f} µs > {MAX_LOOKUP_US}": self.lookup_us > MAX_LOOKUP_US,
-            f"change {self.change_ms:.1f} ms > {MAX_REBUILD_MS}": self.change_ms > MAX_REBUILD_MS,
+            f"rebuild {self.change_ms:.1f} ms > {MAX_REBUILD_MS}": self.change_ms > MAX_REBUILD_MS,
         }
         return [message for message, is_exceeded in found.items() if is_exceeded]
 

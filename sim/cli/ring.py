@@ -35,7 +35,7 @@ def ring(rings: int, seed: int, as_json: bool) -> None:
                 f"peak/mean {balance.peak_over_mean:.3f} "
                 f"(bound {MAX_PEAK_TO_MEAN[balance.schedulers]}), "
                 f"{balance.strayed} needless moves, lookup {balance.lookup_us:.2f} µs, "
-                f"change {balance.change_ms:.2f} ms"
+                f"rebuild {balance.change_ms:.2f} ms"
             )
         for message in balance.exceeded_bounds:
             click.echo(f"  FAILED  {balance.schedulers} schedulers: {message}", err=True)

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import trio
 
-from gossipcache.errors import NoSpace
+from gossipcache.errors import GossipcacheError, NoSpace
 from gossipcache.system.concurrency import leaf_exceptions
 from sim.kernel.process import CURRENT_PROCESS
 
@@ -36,7 +36,7 @@ class ErrorLogHandler(logging.Handler):
         error = record.exc_info[1] if record.exc_info else None
         message = record.getMessage()
         if error is not None:
-            message += f": {type(error).__name__}: {error}"
+            message += f": {type(error).__name__}: {error_message(error)}"
         if not any(re.search(pattern, message) for pattern, _ in EXPECTED_ERRORS):
             self._report(f"{process.name} logged an error: {message}")
 
@@ -67,4 +67,11 @@ def is_disk_failure(error: BaseException) -> bool:
 
 def format_error(error: BaseException) -> str:
     """Format an exception on one line, flattening exception groups."""
-    return "; ".join(f"{type(leaf).__name__}: {leaf}" for leaf in leaf_exceptions(error))
+    return "; ".join(
+        f"{type(leaf).__name__}: {error_message(leaf)}" for leaf in leaf_exceptions(error)
+    )
+
+
+def error_message(error: BaseException) -> str:
+    """Return an exception's message, without the hint line of a `GossipcacheError`."""
+    return error.message if isinstance(error, GossipcacheError) else str(error)

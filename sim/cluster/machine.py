@@ -128,7 +128,7 @@ class NodeInstance:
 
     @property
     def _is_cancelled(self) -> bool:
-        """Whether the node was cancelled, in which case errors from its calls are just fallout."""
+        """Whether the node was cancelled, in which case errors from its calls are expected."""
         return self._nursery is None or self._nursery.cancel_scope.cancel_called
 
     def process_context(self) -> _ProcessContext:

@@ -72,7 +72,7 @@ class OversizedMessage(Fault, frozen=True, kw_only=True, tag="oversized-message"
 
 
 class BadSignature(Fault, frozen=True, kw_only=True, tag="bad-signature"):
-    """A node gossips a tampered record of `victim` and an accusation forged for a third node."""
+    """A node gossips a tampered record of `victim` and forges an accusation from a third node."""
 
     node: str
     victim: str
@@ -87,7 +87,7 @@ class ForgedSuspicion(Fault, frozen=True, kw_only=True, tag="forged-suspicion"):
 
 
 class ForgedIncarnation(Fault, frozen=True, kw_only=True, tag="forged-incarnation"):
-    """A node uses far-future incarnation numbers, to accuse `victim` and in its own record."""
+    """A node uses far-future incarnation numbers in its own record and to accuse `victim`."""
 
     node: str
     victim: str

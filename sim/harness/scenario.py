@@ -1,4 +1,4 @@
-"""The `scenario` decorator, and the code that sets up and checks each run."""
+"""Define the `scenario` decorator, which sets up a cluster and checks each run."""
 
 from __future__ import annotations
 

@@ -46,9 +46,8 @@ def check_trio_internals() -> None:
     ]
     if missing:
         raise UnsupportedTrioVersion(
-            f"Trio {trio.__version__} has no {', '.join(missing)}, on which the simulator's "
-            "scheduling stands: install the Trio that pyproject.toml names, or adapt "
-            "sim/kernel/engine.py"
+            f"unsupported Trio version {trio.__version__}: missing {', '.join(missing)}; "
+            "install the version required by pyproject.toml, or update sim/kernel/engine.py"
         )
 
 

@@ -52,7 +52,7 @@ class NondeterminismLeak(AssertionError):
 
 
 class LeakGuard:
-    """A recorder of forbidden calls made by production code in simulated nodes."""
+    """A guard that detects forbidden calls by production code in simulated nodes."""
 
     def __init__(self) -> None:
         self.leaks: list[str] = []
@@ -63,7 +63,7 @@ class LeakGuard:
         process = CURRENT_PROCESS.get()
         caller = None if process is None else _find_project_caller()
         if process is not None and caller is not None:
-            leak = f"{caller} on {process.name} reached for {resource}"
+            leak = f"{caller} on {process.name} bypassed Env to use {resource}"
             self.leaks.append(leak)
             self.on_leak(leak)
             raise NondeterminismLeak(leak)

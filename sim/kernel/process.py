@@ -71,7 +71,7 @@ class SimProcess:
                 current_runner().runq.append(task)
 
     def defer_task(self, task: trio.lowlevel.Task) -> bool:
-        """Hold back a runnable task if the process is suspended or busy; return whether it was."""
+        """Defer `task` if the process is suspended or busy, and return whether it was deferred."""
         if self._suspend_count:
             self.deferred_wakeups += 1
             self._suspended_tasks.append(task)

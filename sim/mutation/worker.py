@@ -93,6 +93,7 @@ def main() -> None:
 
 
 def _run_scenario(scenario: str, seed: int, shrink_s: float) -> RunOutcome:
+    from sim.cluster.error_log import error_message
     from sim.harness.registry import StopCondition, run_scenario
     from sim.runner.discovery import find_scenario  # Imported late, after the mutant is installed.
 
@@ -102,7 +103,7 @@ def _run_scenario(scenario: str, seed: int, shrink_s: float) -> RunOutcome:
             find_scenario(scenario), seed, stop=StopCondition(on_violation=lambda _: True)
         ).violations
     except Exception as error:
-        violations = [f"{type(error).__name__}: {error}"]
+        violations = [f"{type(error).__name__}: {error_message(error)}"]
     violation = violations[0].split(" s: ", 1)[-1] if violations else None
     cpu_s = round(time.process_time() - started, 3)
     shrinkage = _shrink_failure(scenario, seed, shrink_s) if violation and shrink_s else None

@@ -118,7 +118,7 @@ async def broadcast_zone_dies(ctx: ScenarioContext) -> None:
 
 @scenario("broadcast-crowd", nodes=9, light=True, profile=GIGABIT_LINK)
 async def broadcast_crowd(ctx: ScenarioContext) -> None:
-    """Stagger the downloads and check that a fast seed still uploads only about one copy."""
+    """Stagger the downloads and check that even a fast seed uploads only about one copy."""
     rates = {f"n{number}": CROWD_BYTES_PER_S for number in range(ctx.nodes)}
     rates[SEED_NODE] *= 8
     trial = _Broadcast(ctx, rates=rates, pieces=CROWD_PIECE_COUNT)

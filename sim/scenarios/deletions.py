@@ -242,7 +242,7 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
     except (TaskNotFound, NodeUnreachable) as error:
         if storm.is_reimported:
             cluster.report_violation(
-                f"{name} cannot find the task imported after the deletion: {error}"
+                f"{name} cannot find the task imported after the deletion: {error.message}"
             )
         return
     record = cluster.node(name).services.records.get_local(storm.task_id)

@@ -25,7 +25,7 @@ FILE_BYTES = 48 * PIECE_BYTES + 3
 
 @scenario("bit-rot")
 async def bit_rot(ctx: ScenarioContext) -> None:
-    """Corrupt one of two copies on disk, twice; no export may contain a wrong byte."""
+    """Corrupt one of two copies on disk, twice; exports must never contain corrupt data."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     await cluster.import_content("n0", CID, FILE_BYTES)

@@ -68,7 +68,7 @@ class _Workload:
             await call[kind]()
         except GossipcacheError as error:
             self.failed += 1
-            self.cluster.report_violation(f"{kind} of {cid} on {name} failed: {error}")
+            self.cluster.report_violation(f"{kind} of {cid} on {name} failed: {error.message}")
             return
         self.timings.setdefault(kind, []).append((started, self.cluster.clock.now - started))
         if kind != "stat":
@@ -97,7 +97,7 @@ class _Workload:
 
 @scenario("owner-killed-under-load", nodes=6)
 async def owner_killed_under_load(ctx: ScenarioContext) -> None:
-    """Kill the owner of all active tasks; no stat, import or export may fail or stall."""
+    """Kill the owner of all active tasks; stats, imports and exports must not fail or stall."""
     await _fail_owner_under_load(ctx, lambda victim: Kill(node=victim), MAX_ADDED_LATENCY_S)
 
 
@@ -168,7 +168,9 @@ async def _assert_never_missing(cluster: SimCluster, name: str) -> None:
         except TimedOut:
             cluster.metrics["stat timeouts"] = cluster.metrics.get("stat timeouts", 0) + 1
         except (TaskNotFound, NodeUnreachable) as error:
-            cluster.report_violation(f"stat on {name} reported the task as missing: {error}")
+            cluster.report_violation(
+                f"stat on {name} reported the task as missing: {error.message}"
+            )
         await trio.sleep(0.2)
 
 

@@ -152,7 +152,7 @@ async def clock_behind(ctx: ScenarioContext) -> None:
 
 @scenario("clock-month-off")
 async def clock_month_off(ctx: ScenarioContext) -> None:
-    """Step a clock a month back, then forward, and isolate it; no file may expire early."""
+    """Set a node's clock a month back, then ahead, and isolate it; files must not expire early."""
     cluster, day_s = ctx.cluster, 24 * 3600.0
     await cluster.start_cluster(ctx.nodes)
     await ctx.faults.inject(ClockStepBack(node="n1", by_s=30 * day_s, for_s=5.0))

@@ -79,7 +79,7 @@ async def stat_during_recovery(ctx: ScenarioContext) -> None:
 
 @scenario("import-cut-off")
 async def import_cut_off(ctx: ScenarioContext) -> None:
-    """Partition off the owner and the importer; the import must wait for a write quorum."""
+    """Isolate the owner and the importer; the import must wait for a write quorum."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, replicas, (importer, *_) = await cluster.locate_record("n0", CID)

@@ -178,12 +178,12 @@ async def repeated_accusations(ctx: ScenarioContext) -> None:
         await broadcast(cluster, attacker, accusations=(accusation,))
         await trio.sleep(step_s)
         if cluster.nodes_not_seeing("n2"):
-            cluster.report_violation("a single accuser got a member declared dead")
+            cluster.report_violation("a member was declared dead on a single accusation")
             return
     rate = cluster.sum_metric("gossip_refutations") / for_s
     cluster.metrics["refutations per second"] = round(rate, 2)
     if rate > 6:
-        cluster.report_violation(f"{rate:.0f} refutations per second")
+        cluster.report_violation(f"the accused node sent {rate:.0f} refutations per second")
 
 
 @scenario("ringpop-143-perpetual-full-sync", nodes=16, members_only=True)
@@ -217,7 +217,7 @@ async def perpetual_full_sync(ctx: ScenarioContext) -> None:
     assert len(listed) > 1, "precondition failed: all nodes list the same number of members"
     cluster.metrics["push/pulls per node-minute"] = syncs / len(cluster.running_names())
     if syncs > len(cluster.running_names()) // 2:
-        cluster.report_violation(f"{syncs} push/pulls in an idle minute")
+        cluster.report_violation(f"the idle cluster ran {syncs} push/pulls in one minute")
 
 
 @scenario("serf-627-isolated-node", nodes=30, members_only=True)

@@ -302,4 +302,4 @@ async def dead_notice_without_incarnation(ctx: ScenarioContext) -> None:
     for viewer in cluster.running_names():
         member = get_member(cluster, viewer, "n3")
         if member is None or member.incarnation <= before:
-            cluster.report_violation(f"{viewer} has no newer incarnation of n3 than the dead one")
+            cluster.report_violation(f"{viewer} did not see n3 rejoin with a higher incarnation")

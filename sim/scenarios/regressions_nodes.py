@@ -168,7 +168,7 @@ async def _expect_members(cluster: SimCluster, members: Iterable[str], within_s:
     wanted = set(members)
     names = " and ".join(sorted(wanted))
     await cluster.expect_eventually(
-        f"{names} see exactly each other",
+        f"{names} see only each other",
         lambda: all(cluster.alive_members(name) == wanted for name in sorted(wanted)),
         within_s=within_s,
     )

@@ -28,7 +28,7 @@ MAX_WASTED_PERCENT = 3.0
 
 @scenario("broadcast-one-slot", nodes=60, light=True, profile=GIGABIT_LINK)
 async def broadcast_one_slot(ctx: ScenarioContext) -> None:
-    """Broadcast from a slow seed with one upload slot; no busy parent may be dropped."""
+    """Broadcast from a slow seed with one upload slot; children must not drop a busy parent."""
     await _export_from_slow_seed(ctx, ["file"], PIECE_COUNT, SHARED_FILE_TIMEOUT_FACTOR)
 
 

@@ -53,7 +53,7 @@ class DiskCrashed(BaseException):
 
 
 class SimDisk(DiskFaultState):
-    """One process's view of a medium."""
+    """A simulated disk, as seen by a single process."""
 
     def __init__(
         self,

@@ -232,7 +232,7 @@ class Defect:
     """Number of operations affected so far."""
 
     def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
-        """Optionally handle a write in place of the disk, and return True if it was handled."""
+        """Give the defect a chance to handle a write, and return True if it did."""
         return False
 
 

@@ -15,6 +15,7 @@ from gossipcache.requests import TaskQuery
 from gossipcache.transfer.store.index import LinkStamp
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
+from sim.cluster.error_log import error_message
 from sim.cluster.invariants.oracle import TaskKey
 from sim.cluster.machine import NodeKilled
 
@@ -53,7 +54,9 @@ async def check_store(cluster: SimCluster, name: str) -> None:
             found = await cluster.run_on(name, partial(_read_content, task))
         except GossipcacheError as error:
             if disk.is_intact:
-                cluster.report_violation(f"{name} cannot read complete task {task.cid!r}: {error}")
+                cluster.report_violation(
+                    f"{name} cannot read complete task {task.cid!r}: {error.message}"
+                )
             continue
         if found != expected:
             cluster.report_violation(f"{name} stores corrupt data for {task.cid!r}")
@@ -98,7 +101,8 @@ async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
         await cluster.export(name, cid, timeout_s=FINAL_EXPORT_TIMEOUT_S)
     except (GossipcacheError, NodeKilled) as error:
         cluster.report_violation(
-            f"acknowledged task {cid!r} has all its pieces, but export on {name} failed: {error}"
+            f"acknowledged task {cid!r} has all its pieces, "
+            f"but export on {name} failed: {error_message(error)}"
         )
 
 

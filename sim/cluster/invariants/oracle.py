@@ -169,7 +169,10 @@ class Oracle:
         return self._check_output(output, disk, is_new=True)
 
     def _check_output(self, output: ExportOutput, disk: SimDisk, *, is_new: bool = False) -> bool:
-        """Check the output and return whether it exists. Disk corruption is exempt unless new."""
+        """Check the output and return whether it exists.
+
+        Corruption caused by a disk fault is tolerated, except in a newly created output.
+        """
         if disk.stat(output.path) is None:
             return False
         output.seen = True

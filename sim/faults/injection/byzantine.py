@@ -187,7 +187,7 @@ async def _expect_disconnects(
             and injection.running_instance(attacker) is not None
         ):
             injection.cluster.report_violation(
-                f"{victim} goes on listening to {attacker}, which sends nonsense"
+                f"{victim} did not disconnect {attacker} after receiving invalid data"
             )
         disconnects += disconnected
     return lambda: disconnects
@@ -346,13 +346,13 @@ class _TruncatingChannel(_ByzantineChannel):
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *_pay: Any
     ) -> None:
-        self.misbehaviors.append(f"half of the piece at {offset}")
+        self.misbehaviors.append(f"truncated piece at offset {offset}")
         prefix = encode_piece_prefix(request_id, count)
         half = file.read_at(offset, count // 2)
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             await self._stream.send_all(encode_frame_header(len(prefix) + count) + prefix + half)
             await self._stream.aclose()
-        raise NodeUnreachable("the liar hung up")
+        raise NodeUnreachable("connection closed by the malicious peer")
 
 
 class _ShortPieceChannel(_ByzantineChannel):
@@ -361,7 +361,7 @@ class _ShortPieceChannel(_ByzantineChannel):
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
     ) -> None:
-        self.misbehaviors.append(f"a short piece at {offset}")
+        self.misbehaviors.append(f"short piece at offset {offset}")
         await self.inner.send_piece(request_id, file, offset, count - 1, *pay)
 
 
@@ -377,7 +377,7 @@ class _FalseHaveChannel(_ByzantineChannel):
         self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
     ) -> None:
         if request_id % 2:
-            self.misbehaviors.append(f"no piece at {offset}")
+            self.misbehaviors.append(f"refused piece at offset {offset}")
             await self.inner.send(PieceRefused(request_id=request_id))
         else:
             await self.inner.send_piece(request_id, file, offset, count, *pay)

@@ -1,4 +1,4 @@
-"""Handlers for the faults in `sim.faults.clock`. Each read of a wrong clock counts as a hit."""
+"""Handlers for the faults in `sim.faults.clock`. Each read of a skewed clock counts as a hit."""
 
 from __future__ import annotations
 

@@ -128,7 +128,7 @@ async def _inject_vanished_file(injection: Injection, fault: VanishedFile) -> Hi
 
 
 def _make_hit_counter(disk: SimDisk, kind: str) -> HitCounter:
-    """Return a counter of the disk's hits of `kind` from now on."""
+    """Return a function that counts how often faults of `kind` take effect after this call."""
     before = disk.fault_hits.get(kind, 0)
     return lambda: disk.fault_hits.get(kind, 0) - before
 

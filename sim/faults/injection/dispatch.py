@@ -106,5 +106,5 @@ async def apply_fault(injection: Injection, fault: Fault) -> HitCounter:
 
 
 def no_hits() -> int:
-    """Return 0: the hit counter of a fault that had no target."""
+    """Return 0. This is the hit counter for a fault that had no target."""
     return 0

@@ -1,4 +1,4 @@
-"""Handlers for byzantine faults in which a member tries to exceed its permissions."""
+"""Handlers for Byzantine faults in which a member tries to exceed its permissions."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ def lookup_member(cluster: SimCluster, viewer: str, subject: str) -> Member | No
 def accuse_dead(
     attacker: SimMachine, victim: Member, *, ahead: bool = False, before: bool = False
 ) -> Accusation:
-    """Sign a claim that `victim` is dead, at its current, a future or its previous incarnation."""
+    """Sign a claim that `victim` is dead, using its current, previous or a future incarnation."""
     incarnation = victim.incarnation + (INCARNATION_JUMP if ahead else 0) - before
     return sign_accusation(
         attacker.identity, attacker.cluster.cluster_id, victim.node_id, incarnation, "dead"

@@ -1,7 +1,7 @@
 """Inject faults into a cluster and count those that take effect.
 
-A fault is *armed* when it is applied, and scores a *hit* when it affects something, such as a
-packet or a write. A run in which some fault has no hit is reported as vacuous.
+An injected fault scores a *hit* each time it takes effect, that is, whenever it affects a
+packet, a write or another operation. A run in which some fault has no hit is reported as vacuous.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from sim.faults.injection.dispatch import HitCounter, Injection, apply_fault, no
 
 @dataclass(slots=True)
 class FaultCount:
-    """The number of faults of one kind that were applied (`armed`) and took effect (`bit`)."""
+    """The number of faults of one kind that were injected (`armed`) and took effect (`bit`)."""
 
     armed: int = 0
     bit: int = 0

@@ -120,7 +120,7 @@ class FaultPicker:
         return self._choose(paths)
 
     def offset(self) -> int:
-        """Pick an offset that is within all but the smallest files."""
+        """Pick a file offset that is in range for all but the smallest files."""
         return self._rng.randrange(1000)
 
     def _eligible_nodes(self) -> list[str]:

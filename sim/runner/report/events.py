@@ -17,7 +17,7 @@ TIMESTAMP_TOLERANCE_S = 0.0005
 def last_events(
     event_log: EventLog, faults: Iterable[AnyFault], until_s: float, count: int
 ) -> list[tuple[float, str]]:
-    """Return the last `count` events up to `until_s` as (time, text), minus routine messages."""
+    """Return the last `count` non-routine events up to `until_s`, as (time, text) pairs."""
     events = [(fault.at_s, f"fault: {format_fault(fault)}") for fault in faults]
     events += [
         (event.at_s, f"{event.node} {'started' if event.is_up else 'exited'}")

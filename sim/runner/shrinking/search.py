@@ -17,7 +17,7 @@ from sim.runner.shrinking.signature import violation_signature
 
 _TIME_LIMIT_FACTOR = 1.5
 _TIME_LIMIT_SLACK_S = 10.0
-"""A case passes once it outlasts the last failure's virtual time, times the factor, plus this."""
+"""A case times out at the last failure's time multiplied by `_TIME_LIMIT_FACTOR`, plus this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,7 @@ class CaseRunner:
             return None
 
     def _set_time_limit(self, virtual_s: float) -> None:
-        """Cut off runs that far outlast the last failure, unless the target is itself a timeout."""
+        """Abort runs that take much longer than the last failure, unless that was a timeout."""
         if not self.invariant.startswith("time limit"):
             self._stop = StopCondition(
                 self._stop.on_violation, virtual_s * _TIME_LIMIT_FACTOR + _TIME_LIMIT_SLACK_S

@@ -36,7 +36,7 @@ class ShrinkCase:
         return replace(self, faults=tuple(faults)).truncate(len(faults))
 
     def truncate(self, count: int) -> ShrinkCase:
-        """Return a copy with only the first `count` entries, minus trailing Nones."""
+        """Return a copy truncated to `count` entries, with trailing None entries removed."""
         last = max((index + 1 for index in self.fault_indexes if index < count), default=0)
         return replace(self, faults=self.faults[:last])
 
@@ -148,7 +148,7 @@ class Shrinker:
             found = yield from self._try_cases([case for case in cases if case is not None])
 
     def _try_cases(self, cases: Iterable[ShrinkCase]) -> Generator[ShrinkCase, bool, bool]:
-        """Propose each untried case until one fails and becomes `best`. Return whether one did."""
+        """Propose untried cases until one fails and becomes `best`. Return True if one failed."""
         for case in list(cases):
             if case not in self._tried and (yield case):
                 return True

@@ -112,7 +112,7 @@ def test_run_restores_global_state() -> None:
 def test_run_fails_when_trio_internals_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     engine.check_trio_internals()
     monkeypatch.delattr("trio._core._run._r")
-    with pytest.raises(engine.UnsupportedTrioVersion, match=r"Trio .* has no .*_r.*pyproject"):
+    with pytest.raises(engine.UnsupportedTrioVersion, match=r"Trio .* missing .*_r.*pyproject"):
         engine.run(_sample_nondeterminism, seed=0)
 
 

@@ -69,7 +69,7 @@ def collect_leaks(work: Callable[[], Awaitable[Any]], process: SimProcess | None
 @pytest.mark.parametrize("code", LEAKING_CALLS)
 def test_leak_is_recorded_when_error_is_swallowed(code: str) -> None:
     (leak,) = collect_leaks(compile_in_module(code), SimProcess("n7"))
-    assert leak.startswith("gossipcache.planted:3 on n7 reached for ")
+    assert leak.startswith("gossipcache.planted:3 on n7 bypassed Env to use ")
 
 
 @pytest.mark.parametrize(
@@ -106,4 +106,4 @@ def test_leak_is_reported_as_violation() -> None:
     report = RunReport("test", seed=1, nodes=1)
     run_body(body, RunContext(report))
     (violation,) = report.violations
-    assert "gossipcache.planted:3 on n0 reached for time.monotonic" in violation
+    assert "gossipcache.planted:3 on n0 bypassed Env to use time.monotonic" in violation
