@@ -184,10 +184,10 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
             f"  {result['join']}",
         ],
     )
-    if parse_address(ready["listen"]).is_loopback:
+    if (address := parse_address(ready["listen"])).is_loopback:
         options.warn(
             "other machines cannot join because the node is listening on a loopback address",
-            f"run 'gossipcache node restart --listen 0.0.0.0:{DEFAULT_PORT}' and then"
+            f"run 'gossipcache node restart --listen 0.0.0.0:{address.port}' and then"
             " 'gossipcache cluster invite'",
         )
 

@@ -337,7 +337,7 @@ class ControlClient:
             connection.connect(timeout_s)
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             self.home.check_host()
-            raise NodeUnreachable(f"no node is running on the home {self.home.path}") from error
+            raise NodeUnreachable(f"no node is running in {self.home.path}") from error
         except PermissionError as error:
             raise NotPermitted(
                 f"cannot use the home {self.home.path}: it belongs to another user",

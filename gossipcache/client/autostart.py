@@ -194,7 +194,7 @@ def find_node(
             return client
     elif not (start and _can_autostart(home)):
         raise NodeUnreachable(
-            f"no node is running on the home {home.path}{explain_system_node_access(home)}"
+            f"no node is running in {home.path}{explain_system_node_access(home)}"
         )
     home.prepare()
     with home.lock_startup():
@@ -276,7 +276,7 @@ def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while not client.is_listening():
         if time.monotonic() >= deadline:
-            raise NodeUnreachable(f"no node is responding on the home {client.home.path}")
+            raise NodeUnreachable(f"the node in {client.home.path} is not responding")
         time.sleep(0.02)
 
 

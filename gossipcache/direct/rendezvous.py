@@ -483,7 +483,8 @@ def _explain_dial_failure(
     first = code.addresses[0]  # The address most likely to be reachable.
     if isinstance(failures[first], ConnectionRefusedError):
         return NotFound(
-            f"the transfer code has expired or was already used ({first} refused the connection)",
+            f"cannot connect to {first}: the transfer was cancelled, has expired or was already"
+            " completed",
             "run the command on the other machine again to get a new transfer code",
         )
     reasons = "; ".join(

@@ -196,7 +196,7 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
     remote = [seed for seed in seeds if not seed.is_loopback]
     if remote and own.is_loopback:
         raise UsageError(
-            f"cannot join {remote[0]}: this node would be reachable on {own.host} only",
+            f"cannot join {remote[0]}: this node's address ({own.host}) is loopback-only",
             f"add --listen with this machine's address, such as --listen 0.0.0.0:{remote[0].port}",
         )
     http: Address | None = settings["http"]

@@ -168,7 +168,7 @@ def test_file_is_transferred_and_code_is_single_use(tmp_path: Path, size: int) -
     assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o755
     assert (result["size"], result["resumed_bytes"]) == (size, 0)
     assert sender.result() == "127.0.0.1"
-    with pytest.raises(NotFound, match="expired or was already used"):
+    with pytest.raises(NotFound, match="expired or was already completed"):
         get(sender.code, tmp_path / "second")
     assert sorted(os.listdir(tmp_path)) == ["copy", "program"]
 

@@ -41,7 +41,7 @@ def test_send_transfers_file_and_leaves_no_other_files(tmp_path: Path) -> None:
         assert list_files(one) == list_files(two) == ["weights"]
 
         used = two.gossipcache(*line, "-O", "again", exit_code=3)
-        assert "expired or was already used" in used.stderr
+        assert "expired or was already completed" in used.stderr
 
         network.block(two, one, response="error")
         stopped = one.start(*GOSSIPCACHE, "send", "weights")

@@ -31,10 +31,10 @@ MISTAKES = [
     # Paths
     ("import https://example.com/x.bin", 2, "example.com/x.bin"),
     ("export plain me@build-7:/x.bin", 2, "me@build-7:"),
-    ("import missing.bin", 2, "missing.bin does not exist"),
+    ("import missing.bin", 2, "missing.bin: it does not exist"),
     ("export plain folder", 8, "folder: it is a directory"),
     ("export plain weights.bin", 8, "add --overwrite"),
-    ("export plain new/folder/x", 2, "new/folder does not exist"),
+    ("export plain new/folder/x", 2, "new/folder: the directory does not exist"),
     # Values
     ("import --ttl 24 weights.bin", 2, "24h for hours or 24d for days"),
     (
@@ -56,7 +56,7 @@ MISTAKES = [
     ("--home new join 127.0.0.1:7101", 2, "gossipcache cluster invite"),
     ("--home new join missing.txt", 2, "invalid invite token"),
     ("--home weights.bin ls", 2, "weights.bin is not a directory"),
-    ("--home /proc/new ls", 10, "cannot make the home folder /proc/new"),
+    ("--home /proc/new ls", 10, "cannot create the home /proc/new"),
 ]
 
 

@@ -174,7 +174,7 @@ def test_client_can_continue_after_upload_is_rejected_midway(token_gateway: Gate
     chunks = bearer(WRITE_TOKEN) | {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
     connection.request("PUT", "/s3/bucket/wrong", b"no length" * 2**20, chunks)
     refused = connection.getresponse()
-    assert (refused.status, b"a chunk has no length" in refused.read()) == (400, True)
+    assert (refused.status, b"invalid chunk header" in refused.read()) == (400, True)
     connection.request("GET", "/s3/", headers=bearer(READ_TOKEN))
     assert connection.getresponse().status == 200
     connection.close()

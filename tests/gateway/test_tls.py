@@ -112,8 +112,8 @@ def test_load_tls_context_error_identifies_bad_file(tmp_path: Path) -> None:
         ((missing, key), f"cannot read {missing}"),
         ((cert, missing), f"cannot read {missing}"),
         ((cert, other_key), "key values mismatch"),
-        ((text, key), f"{text} and {key} are not"),
-        ((cert, None), f"{cert} and {cert} are not"),
+        ((text, key), f"{text} with private key {key}"),
+        ((cert, None), f"{cert} with private key {cert}"),
         ((None, key), "needs the certificate"),
     ):
         with pytest.raises(UsageError, match=re.escape(says)) as caught:

@@ -144,7 +144,7 @@ class HubMirror:
             is_mirrored = is_mirrored or not await self._is_absent(self._origin, repository)
         if is_mirrored:
             raise NotPermitted(
-                f"cannot upload to {repository.path}: {self._origin.address} has this repository",
+                f"cannot upload to {repository.path}: it already exists on {self._origin.address}",
                 "use another name, or upload through the gateway of a scheduler",
             )
 

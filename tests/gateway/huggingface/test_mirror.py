@@ -75,7 +75,7 @@ class FakeOrigin:
         self._count(repository.id)
         return repository.id == "lab/model"
 
-    async def commit(self, repository: Repository, revision: str) -> Commit:
+    async def fetch_commit(self, repository: Repository, revision: str) -> Commit:
         if not await self.has_repository(repository):
             raise HubNotFound("RepoNotFound", "no such repository")
         if revision not in ("main", COMMIT):
@@ -83,7 +83,7 @@ class FakeOrigin:
         files = {path: describe(path) for path in FILES}
         return Commit(files, id=self.head if revision == "main" else COMMIT)
 
-    async def parts(
+    async def iter_file(
         self, _repository: Repository, path: str, _file: RepoFile
     ) -> AsyncGenerator[bytes]:
         self._count(path)
@@ -104,8 +104,8 @@ class Recorder:
     status: int = 0
     headers: dict[str, str] = field(default_factory=dict)
     data: bytes = b""
-    started: bool = False
-    ends_in_line: bool = False
+    response_started: bool = False
+    is_ndjson: bool = False
 
     async def authenticate(self, verify: Callable[[], object], **_options: object) -> object:
         return verify()
@@ -113,20 +113,20 @@ class Recorder:
     async def read_body(self, _limit_bytes: int = 0) -> bytes:
         return self.request_body
 
-    async def start(self, status: int, headers: Headers) -> None:
+    async def start_response(self, status: int, headers: Headers) -> None:
         self.status, self.headers, self.response_started = status, dict(headers), True
 
     async def write(self, data: bytes) -> None:
         self.data += data
 
     async def respond(self, status: int, data: bytes, headers: Headers) -> None:
-        await self.start(status, headers)
+        await self.start_response(status, headers)
         await self.write(data)
 
     async def finish(self) -> None:
         pass
 
-    async def ask_for_patience(self) -> None:
+    async def send_interim_response(self) -> None:
         pass
 
 
