@@ -2,8 +2,7 @@
 
 `TokenBucket` (compare RFC 2697) lets a consumer overdraw and then wait for the debt to be repaid.
 Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimiter` combines such buckets
-into
-per-node and per-task transfer limits.
+into per-node and per-task transfer limits.
 
 `PerSourceRateLimiter` bounds the CPU time that one remote source can consume, mainly through
 signature checks, which take about 100 µs each. Invalid signatures cost extra, and nothing from a
