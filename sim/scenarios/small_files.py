@@ -84,8 +84,10 @@ async def lying_content(ctx: ScenarioContext) -> None:
     for child in ("n2", "n3"):
         exported = await cluster.export_many(child, CIDS)
         for cid, outcome in exported.items():
-            if not isinstance(outcome, ExportResult):
-                cluster.report_violation(f"cannot export {cid} on {child}: {outcome}")
+            if isinstance(outcome, GossipcacheError):
+                cluster.report_violation(f"cannot export {cid} on {child}: {outcome.message}")
+            elif not isinstance(outcome, ExportResult):
+                cluster.report_violation(f"unexpected result for {cid} on {child}: {outcome}")
             elif any(source.name == "n1" for source in outcome.sources):
                 cluster.report_violation(f"{child} accepted {cid} from the malicious holder")
         bad += cluster.node(child).metrics.value("inline_files_rejected")
