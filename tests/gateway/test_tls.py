@@ -114,7 +114,7 @@ def test_load_tls_context_error_identifies_bad_file(tmp_path: Path) -> None:
         ((cert, other_key), "key values mismatch"),
         ((text, key), f"{text} with private key {key}"),
         ((cert, None), f"{cert} with private key {cert}"),
-        ((None, key), "needs the certificate"),
+        ((None, key), "requires a certificate"),
     ):
         with pytest.raises(UsageError, match=re.escape(says)) as caught:
             load_tls_context(*given)
