@@ -358,7 +358,7 @@ def test_origin_ca_can_be_set_with_ssl_cert_file(
     with cluster(nodes=1, settings=secure) as (node,):
         answer = GatewayClient(node)("GET", "/api/models/me/model")
         assert answer.status == 503
-        assert "its certificate is refused: " in answer.headers["x-error-message"]
+        assert "certificate verification failed: " in answer.headers["x-error-message"]
     monkeypatch.setenv("SSL_CERT_FILE", str(cert))
     with cluster(nodes=1, settings=secure) as (node,):
         assert download(GatewayClient(node)) == FILES
@@ -371,7 +371,7 @@ def test_redirect_to_other_local_server_is_refused(hub: CountingHub) -> None:
         hub.redirect_to = hub.address.replace("127.0.0.1", "localhost")
         answer = gateway("GET", path)
         assert answer.status == 403
-        assert "leads to http://localhost" in answer.headers["x-error-message"]
+        assert "to http://localhost" in answer.headers["x-error-message"]
         assert hub.requests[path] == 1
         hub.redirect_to = hub.address
         assert gateway("GET", path).body == FILES["config.json"]
@@ -400,5 +400,5 @@ async def test_public_origin_cannot_redirect_to_private_address(
     if is_allowed:
         await check_redirect(httpx2.URL(origin), request)
     else:
-        with pytest.raises(NotPermitted, match="leads to"):
+        with pytest.raises(NotPermitted, match="not a public server"):
             await check_redirect(httpx2.URL(origin), request)

@@ -174,7 +174,7 @@ class Records:
     def now(self) -> float:
         return self._at
 
-    confirmed = now
+    confirmed_time = now
 
     def publish_lock(self, _task_id: TaskId) -> trio.Lock:
         return trio.Lock()
