@@ -206,10 +206,11 @@ ROUTES = (
 
 
 class ControlApi:
-    """The request handler of the control API. `stop` starts a graceful shutdown of the process.
+    """The request handler for the control API.
 
     Root, the node's own user and TCP clients with the token are administrators. Other users may
     call only routes with the role "user", and may change only what they have published themselves.
+    The `stop` callback starts a graceful shutdown of the process.
     """
 
     def __init__(self, node: Node, stop: Callable[[], None], low_limits: Mapping[str, int]) -> None:

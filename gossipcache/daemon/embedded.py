@@ -121,7 +121,10 @@ async def _measure_event_loop_lag(node: Node) -> None:
 
 
 async def _prune_checkouts(home: Home, node: Node) -> None:
-    """Prune the `Cache.get` checkouts of the node's own user, who may never call it again."""
+    """Prune the checkouts that `Cache.get` created for the node's own user.
+
+    The node does this because the user may never call `Cache.get` again.
+    """
     while True:
         await trio.sleep(PRUNE_CHECKOUTS_INTERVAL_S)
         for path in (home.checkouts_path, home.checkouts_link_path):
@@ -132,7 +135,7 @@ async def _prune_checkouts(home: Home, node: Node) -> None:
 
 
 async def _reuse_port(home: Home, listen: Address) -> Address:
-    """Replace port 0 in `listen` with the port that was picked last time, if that one is free."""
+    """Replace port 0 in `listen` with the previous run's port, if it is still available."""
     if listen.port or not (port := home.read_port()):
         return listen
     if await _is_address_in_use(replace(listen, port=port)):

@@ -389,7 +389,7 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
 
 
 async def fetch_batch(call: ApiCall, parse: ParamsParser[FetchRequest]) -> None:
-    """Respond with the content of the requested tasks that fit inline, and skip the rest."""
+    """Respond with the content of each requested task that is small enough to send inline."""
     exchange = call.exchange
     lines = (await exchange.read_body(MAX_BATCH_BYTES)).splitlines()
     _check_batch_size(len(lines))

@@ -222,7 +222,7 @@ class _LogHandler(logging.Handler):
             self._writer.put(self._format_warning("suppressing similar events for up to an hour"))
 
     def _emit_repeat_summaries(self, now: float) -> None:
-        """Write the repeat count of each event whose window has ended, or lies in the future.
+        """Log the repeat count of each event whose window has ended or starts in the future.
 
         A window lies in the future if the wall clock has been set back.
         """

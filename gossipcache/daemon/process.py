@@ -86,7 +86,10 @@ def _notify_systemd() -> None:
 def _load_settings_and_configure_logging(
     home: Home, flags: dict[str, object], log_path: Path | None = None
 ) -> Settings:
-    """Load the settings and set up logging. `log_path` is the file that stderr points to."""
+    """Load the settings and set up logging.
+
+    `log_path` is the file to which stderr is redirected.
+    """
     settings = read_settings(home, flags)
     configure_logging(settings["log_level"], settings["log_format"], path=log_path)
     if settings.warning:

@@ -118,7 +118,7 @@ class PartialDownload:
         return self._staging_dir.open(name, "write" if self._staging_dir.stat(name) else "create")
 
     def adopt_layout(self, listing: bytes, size: int) -> None:
-        """Rearrange the partial download for content of `size` bytes that starts with `listing`.
+        """Rearrange the partial download to match a new `listing` and content `size`.
 
         A file that grew, shrank, appeared or vanished shifts all later files. An interruption
         is harmless, because every part is compared with the sender's afterwards.
@@ -178,7 +178,10 @@ def _locate_files(listing: bytes) -> dict[bytes, range]:
 def _plan_moves(
     old_listing: bytes, new_listing: bytes, held_bytes: int
 ) -> Iterator[tuple[int, int, int]]:
-    """Yield the (source, destination, count) copies that turn the old layout into the new one."""
+    """Yield the copy operations that convert the old file layout to the new one.
+
+    Each operation is a tuple of source offset, destination offset and byte count.
+    """
     old_extents = _locate_files(old_listing)
     new_extents = _locate_files(new_listing) if old_extents else {}
     moves = []
@@ -204,8 +207,10 @@ async def run_receiver(
 ) -> dict[str, Any]:
     """Receive a file or directory, and write it to `output`.
 
-    With `merge`, a directory is written into `output` itself. Raises `Conflict`, `NoSpace`,
-    `NotPermitted`, `UsageError`, and `SourceChanged` if the sender can no longer read it.
+    With `merge`, a directory's contents are written directly into `output`.
+
+    Raises `Conflict`, `NoSpace`, `NotPermitted` or `UsageError` if the output cannot be written,
+    and `SourceChanged` if the sender can no longer read the source.
     """
     started = time.monotonic()
     offer = await peer.receive(TransferOffer)

@@ -90,7 +90,7 @@ class _CodeInUse(NotPermitted):
 
 
 class PeerConnection:
-    """A connection to a peer that has proved that it knows the transfer code."""
+    """A connection to a peer that has authenticated with the transfer code."""
 
     def __init__(self, stream: ByteStream, public_key: bytes) -> None:
         self.stream = stream
@@ -164,7 +164,7 @@ class PeerConnection:
         raise failure
 
     async def send_last(self, message: Message) -> None:
-        """Send the final message, if the peer is still there, and wait for it to disconnect."""
+        """Send the final message if the peer is still connected, and wait for it to close."""
         # Closing a socket with unread heartbeats resets it, which could discard the message.
         with suppress(ConnectionLost), trio.move_on_after(IDLE_TIMEOUT_S):
             await self.send(message)
@@ -184,7 +184,10 @@ class PeerConnection:
         return decode(await self.receive_bytes(size), kind)
 
     async def _skip_heartbeats(self) -> None:
-        """Read until `_header` is the length prefix of a message. Safe to cancel."""
+        """Skip heartbeats until `_header` holds the length prefix of a real message.
+
+        This method is safe to cancel.
+        """
         while len(self._header) < LENGTH_PREFIX_BYTES:
             self._header += await self.receive_bytes(1)
             if self._header == HEARTBEAT:
@@ -511,7 +514,10 @@ def _describe_error(error: Exception) -> str:
 
 
 def _open_listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Address, ...]]:
-    """Listen on `listen` or on all interfaces. Return the listener and addresses to advertise."""
+    """Open a listener, and return it along with the addresses to advertise.
+
+    If `listen` is not given, the listener is bound to all interfaces.
+    """
     address = parse_address(listen) if listen else Address("0.0.0.0", DEFAULT_PORT)
     is_wildcard = address.host in ("0.0.0.0", "::")
     try:

@@ -141,7 +141,7 @@ class SourceReader:
         self._read_started_s: float | None = None
 
     def is_stalled(self) -> bool:
-        """Return whether a single read is blocked, as on a hung network file system."""
+        """Return whether a read is stuck, for example on an unresponsive network file system."""
         started_s = self._read_started_s
         return started_s is not None and time.monotonic() - started_s > HEARTBEAT_INTERVAL_S
 

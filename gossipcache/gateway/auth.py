@@ -33,7 +33,10 @@ def check_token_length(token: str, source: str) -> None:
 
 
 def parse_token_file(text: str, name: str) -> tuple[tuple[Permission, str], ...]:
-    """Parse a token file with lines such as `write TOKEN`; raise `UsageError` if it is invalid."""
+    """Parse a token file, whose lines have the form `write TOKEN`.
+
+    Raises `UsageError` if the file is invalid.
+    """
     tokens: list[tuple[Permission, str]] = []
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()
@@ -73,7 +76,10 @@ class AccessPolicy:
         check_same_origin(request, allow_links=allow_links)
 
     def get_request_permission(self, request: HttpRequest) -> Permission | None:
-        """Return the permission that the request's token grants, or None without a valid token."""
+        """Return the permission granted by the request's token, or None if it is invalid.
+
+        A missing token counts as invalid.
+        """
         if self.tokens is None:
             return "write"
         scheme, _, token = request.headers.get("authorization", "").partition(" ")

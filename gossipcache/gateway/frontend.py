@@ -111,7 +111,10 @@ class Frontend:
         metadata: dict[str, str] | None = None,
         instead_of: str | None = None,
     ) -> Value:
-        """Point a ref at `content` and return its metadata; see `Names.put`."""
+        """Create or update a ref so that it points to `content`, and return its metadata.
+
+        See `Names.put` for details.
+        """
         value = Value(
             digest=content.digest,
             size=content.size,

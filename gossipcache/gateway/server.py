@@ -65,7 +65,10 @@ class Gateway:
             task_status.started()
 
     async def handle_request(self, exchange: Exchange) -> None:
-        """Handle one request; the HTTP server passes any `GossipcacheError` to `send_error`."""
+        """Handle one request.
+
+        If this raises a `GossipcacheError`, the HTTP server passes it to `send_error`.
+        """
         request = exchange.request
         frontend = self._select_frontend(request)
         self._access.check_site(request, allow_links=frontend.allows_links)

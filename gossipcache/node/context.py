@@ -54,7 +54,10 @@ M = TypeVar("M", bound=Message)
 
 @dataclass
 class EvictionBackoff:
-    """Keeps commands from rescanning a store in which nothing could be evicted for `min_free`."""
+    """A backoff that prevents repeated scans of the store when nothing can be evicted.
+
+    It applies to the evictions that commands attempt in order to maintain `min_free`.
+    """
 
     retry_at: float = -inf
     """Monotonic time, in seconds."""
@@ -207,7 +210,7 @@ class ProgressTracker:
         self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
 
     def set_waits_for(self, waits_for: str) -> None:
-        """Record which nodes the command is stalled on, or "" when it is making progress."""
+        """Record which nodes the command is waiting for. Pass "" when it is no longer stalled."""
         if not self.waits_for:
             self._stalled_since = trio.current_time()
         self.waits_for = waits_for
@@ -289,7 +292,10 @@ def check_write_permission(
 def check_local_owner(
     services: NodeContext, current: SignedManifest, action: str, user: int | None
 ) -> None:
-    """Raise `NotPermitted` unless `user` is an administrator (None) or published the task here."""
+    """Raise `NotPermitted` unless `user` published the task on this node.
+
+    Administrators, for whom `user` is None, are always allowed.
+    """
     publisher = services.store.user_of(current.task_id, current.manifest.generation)
     if user is None or user == publisher:
         return
@@ -312,7 +318,10 @@ def format_task_name(cid: str, tag: str) -> str:
 
 @contextmanager
 def record_export_failure(services: NodeContext, query: TaskQuery) -> Iterator[None]:
-    """Remember the error that the block raises, for `diagnose`. A later success clears it."""
+    """Record any error raised in the block, so that `diagnose` can report it.
+
+    The error is cleared when a later export succeeds.
+    """
     failed, task_id = services.failed_exports, derive_task_id(query.cid, query.tag)
     try:
         yield

@@ -1,4 +1,4 @@
-"""The `Node` class, which the daemon, embedding applications and the simulator all run."""
+"""The `Node` class, which is shared by the daemon, embedding applications and the simulator."""
 
 from __future__ import annotations
 
@@ -189,7 +189,10 @@ class Node:
 
     @property
     def address(self) -> Address | None:
-        """The address advertised to other nodes, or None before `run` and on a standalone node."""
+        """The address that this node advertises to other nodes.
+
+        This is None until `run` is called, and always None on a standalone node.
+        """
         return None if self._port is None else self._config.advertise or self._port.address
 
     async def leave(self) -> None:
@@ -358,7 +361,10 @@ class Node:
     async def list_cluster(
         self, prefix: str = "", after: tuple[str, str] | None = None
     ) -> ClusterTasks:
-        """List a page of the cluster's tasks with this cid prefix, after the given cid and tag."""
+        """List one page of the cluster's tasks whose cid has the given prefix.
+
+        The page starts after the given cid and tag.
+        """
         with time_command(self.metrics, "list"):
             return await inspecting.list_cluster(self.services, prefix, after)
 
@@ -371,7 +377,10 @@ class Node:
         return await inspecting.list_changes(self.services)
 
     async def pin(self, task: TaskQuery, pinned: bool, user: int | None = None) -> None:
-        """Set whether this node's copy is exempt from eviction. For `user`, see `ImportRequest`."""
+        """Pin or unpin this node's copy of a task. Pinned copies are never evicted.
+
+        See `ImportRequest` for the meaning of `user`.
+        """
         await maintenance.pin(self.services, task, pinned=pinned, user=user)
 
     async def gc(self, dry_run: bool = False) -> GcResult:
@@ -413,7 +422,7 @@ class Node:
         return self.limits()
 
     def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
-        """Change the bandwidth limits of one task, which need not be stored here yet."""
+        """Change the bandwidth limits of a task, even if it is not stored on this node yet."""
         self.services.limits.update_task(derive_task_id(task.cid, task.tag), wanted)
         return self.limits()
 
@@ -489,12 +498,15 @@ class Node:
         return (*problems, JoinFailure("renamed", message, hint))
 
     async def wait_for_join(self, timeout_s: float) -> None:
-        """Wait until this node has joined its cluster or failed to, for at most `timeout_s`."""
+        """Wait up to `timeout_s` for this node's attempt to join the cluster to finish."""
         with trio.move_on_after(timeout_s):
             await self.services.membership.join_attempted.wait()
 
     async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
-        """Wait until exactly `expect` members are alive, and return all. Raises `TimedOut`."""
+        """Wait until exactly `expect` members are alive, and then return the member list.
+
+        Raises `TimedOut` if that does not happen in time.
+        """
         membership = self.services.membership
         with trio.move_on_after(timeout_s):
             while True:
@@ -573,7 +585,7 @@ class Node:
         return metrics
 
     def status(self) -> NodeStatus:
-        """Return the node's status. `pid` is 0, because only the daemon knows it."""
+        """Return the node's status. The `pid` field is left as 0 for the daemon to fill in."""
         services = self.services
         return NodeStatus(
             id=self.node_id.hex(),

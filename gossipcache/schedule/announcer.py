@@ -183,7 +183,10 @@ class Announcer:
         ]
 
     def on_failure(self, sent: SendToReplica, now: float) -> None:
-        """Schedule a retry of `sent` with exponential backoff, unless it already completed."""
+        """Handle a failed request by scheduling a retry with exponential backoff.
+
+        This does nothing if `sent` has already completed.
+        """
         queue = self._queues.get(sent.replica, AnnounceQueue())
         if not queue.finish_request(sent.message):
             return
@@ -339,7 +342,7 @@ class AnnounceQueue:
     heartbeat_at: float = float("inf")
 
     def schedule_task(self, task_id: TaskId, at: float) -> None:
-        """Mark a task ready at time `at`, unless it is already scheduled for earlier."""
+        """Schedule a task to be sent at time `at`, unless it is already due earlier."""
         if at < self.due_at.get(task_id, float("inf")):
             self.due_at[task_id] = at
             heapq.heappush(self.timers, (at, task_id))
@@ -372,7 +375,7 @@ class AnnounceQueue:
         self.ready = dict(self.assigned)
 
     def copy_unannounced(self) -> AnnounceQueue:
-        """Return a queue for the same tasks with nothing announced yet."""
+        """Return a new queue that has the same tasks, with none of them marked as announced."""
         return AnnounceQueue(assigned=self.assigned, ready=dict(self.assigned))
 
     def record_success(self, heartbeat_at: float) -> None:

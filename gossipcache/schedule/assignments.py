@@ -79,7 +79,10 @@ class ParentAssigner:
         return tuple(self._children_by_parent.get(parent, ()))
 
     def count_free_slots(self, parent: NodeId) -> int:
-        """Return how many more children `parent` can take; negative if it is overloaded."""
+        """Return the number of additional children that `parent` can serve.
+
+        The result is negative if the parent is overloaded.
+        """
         return MAX_CHILDREN - len(self._children_by_parent.get(parent, ()))
 
     def assign(self, child: ChildSession, swarm: TaskSwarm, now: float) -> AssignmentResult:
@@ -252,7 +255,7 @@ class ParentAssigner:
     def _find_candidates(
         self, child: ChildSession, swarm: TaskSwarm, now: float
     ) -> dict[NodeId, float]:
-        """Return a sample of the nodes that can serve missing pieces, mapped to their coverage."""
+        """Sample the nodes that have pieces the child needs, and return the coverage of each."""
         missing = child.missing
         missing_count = missing.bit_count()
         if not missing_count:
@@ -306,7 +309,10 @@ class ParentAssigner:
     def _sample_all_zones(
         self, swarm: TaskSwarm, same_zone: list[ChildSession]
     ) -> list[ChildSession]:
-        """Sample uploaders across all zones, or return none if they are all in the child's zone."""
+        """Sample uploaders from all zones.
+
+        The result is empty if every uploader is in the child's own zone.
+        """
         if len(same_zone) >= len(swarm.uploaders):
             return []
         return self._sample(list(swarm.uploaders.values()))

@@ -64,7 +64,7 @@ Job = Callable[[], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class HolderInfo:
-    """A live node that has pieces of a task, according to the replicas."""
+    """A live node that the replicas report as having pieces of a task."""
 
     node_id: NodeId
     pieces: int
@@ -273,7 +273,7 @@ class SchedulerClient:
     async def open_session(
         self, manifest: SignedManifest, have: Collection[int]
     ) -> AsyncIterator[ParentSource]:
-        """Join the task's swarm for a download that already has the pieces in `have`.
+        """Open a scheduler session for a download that already has the pieces in `have`.
 
         If the task turns out to be deleted, its local pieces are removed on exit.
         """
@@ -355,7 +355,7 @@ class SchedulerClient:
 
 
 def announce_timeout_error() -> TimedOut:
-    """Return the error for a locally stored task that no replica accepted in time."""
+    """Build the error raised when no replica accepts a task's announcement in time."""
     return TimedOut(
         "no scheduler has acknowledged the file yet",
         "the node keeps retrying; run 'gossipcache members' to check the schedulers",

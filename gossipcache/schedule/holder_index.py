@@ -37,7 +37,10 @@ MAX_TOMBSTONE_BYTES = 24 * 1024
 
 @dataclass(slots=True)
 class _HolderLease:
-    """One node's announcements, those of them that were since deleted, and their expiry time."""
+    """The tasks that one node has announced, and the time at which they expire.
+
+    The lease also tracks which of those tasks have since been deleted.
+    """
 
     announced: AnnouncedSet = field(default_factory=AnnouncedSet)
     deleted_tasks: dict[TaskId, None] = field(default_factory=dict)
@@ -142,7 +145,7 @@ class HolderIndex:
             self._lost_holders.popitem(last=False)
 
     def _remove_node(self, node_id: NodeId) -> list[TaskId]:
-        """Remove a node's entries and return the tasks of which it had a complete copy."""
+        """Remove a node's entries, and return the tasks for which it had a complete copy."""
         complete: list[TaskId] = []
         lease = self._leases.pop(node_id, None) or _HolderLease()
         for task_id in lease.announced:

@@ -29,7 +29,10 @@ def compute_slow_threshold(rates: Collection[float], min_samples: int = MIN_SAMP
 
 
 def compute_straggler_threshold(counts: Collection[float]) -> float:
-    """Return the threshold below which a progress count lags, or 0 if there are too few samples."""
+    """Return the progress below which a child is a straggler.
+
+    Returns 0 if there are too few samples.
+    """
     if len(counts) < MIN_SAMPLES:
         return 0.0
     return _hampel_lower_bound(sorted(counts))

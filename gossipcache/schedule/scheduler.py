@@ -77,7 +77,10 @@ SchedulerEffect = PushAssignment
 
 
 class Scheduler:
-    """The holders and download sessions of all tasks for which this node is a replica."""
+    """The state machine that tracks holders and download sessions on one scheduler.
+
+    It covers every task for which this node is a replica.
+    """
 
     def __init__(
         self,
@@ -403,7 +406,7 @@ class Scheduler:
             child.ban(parent, now, STALLED_PARENT_BAN_S)
 
     def _on_new_uploader(self, task_id: TaskId, uploader: NodeId, now: float) -> None:
-        """Bring forward the reviews of children that could use `uploader` as a parent.
+        """Schedule earlier reviews for the children that could use `uploader` as a parent.
 
         Children in its zone that have no parent are reviewed immediately, up to its number of free
         slots. Others with too few parents are reviewed within a report interval.
@@ -477,7 +480,7 @@ def _build_assignment(message_type: Callable[..., M], child: ChildSession, **fie
 
 
 class SessionTable:
-    """All sessions on a scheduler, indexed by task and by peer, with limits on their size."""
+    """A size-limited table of a scheduler's sessions, indexed by task and by peer."""
 
     def __init__(self) -> None:
         self._by_task: dict[TaskId, TaskSwarm] = {}
@@ -500,10 +503,10 @@ class SessionTable:
         return self._by_peer.get(node_id, {}).get(task_id)
 
     def choose_victim(self, node_id: NodeId, piece_count: int) -> ChildSession | None:
-        """Return the session to evict before admitting a new one, or None if there is capacity.
+        """Choose a session to evict to make room for a new one, or return None if there is room.
 
         The victim is the oldest session of the peer with the most pieces. Raises `Busy` if the
-        requesting peer is over its own limits or would be that peer.
+        requesting peer has exceeded its own limits, or is itself the peer with the most pieces.
         """
         piece_count += SESSION_OVERHEAD_PIECES
         pieces = self._pieces_by_peer[node_id] + piece_count

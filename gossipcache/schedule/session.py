@@ -231,7 +231,7 @@ class SessionState:
     def _back_off(
         self, replica: NodeId, now: float, min_delay_s: float = INITIAL_BACKOFF_S
     ) -> None:
-        """Leave `replica` and avoid it for an exponentially growing, jittered delay."""
+        """Stop using `replica`, and apply exponential backoff with jitter before retrying it."""
         backoff = self._backoffs.get(replica)
         doubled_s = 0.0 if backoff is None else min(MAX_BACKOFF_S, 2 * backoff.delay_s)
         delay_s = max(min_delay_s, doubled_s)
@@ -313,7 +313,10 @@ class SessionState:
         )
 
     def _accept_deletion_proof(self, proof: DeletionProof) -> bool:
-        """Store `proof` and return True if it validly deletes this generation or a later one."""
+        """Verify and store a deletion proof, and return whether it was accepted.
+
+        The proof must apply to the generation being downloaded or to a later one.
+        """
         manifest = self._manifest.manifest
         try:
             verified = verify_tombstone(proof.tombstone, proof.manifest, manifest.cluster_id)

@@ -30,7 +30,7 @@ def sign_announcement(
 def verify_announcement(
     request: AnnounceRequest, sender: NodeId, *, cluster_id: bytes, replica: NodeId
 ) -> AnnounceBatch:
-    """Return the batch in a request that `replica` received on the connection of `sender`.
+    """Verify an announcement that `sender` sent to `replica`, and return its batch.
 
     Raises `IntegrityError` unless `sender` signed it for this cluster and this replica, and
     `ProtocolError` if the signed payload is malformed.

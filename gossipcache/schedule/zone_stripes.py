@@ -58,7 +58,7 @@ class ZoneStripes:
         return all(relay is None for relay in self._relays)
 
     def rebalance(self, child: ChildSession, now: float) -> tuple[ChildSession, ...]:
-        """Assign `child` the unassigned stripes, and some from busy or slow relays.
+        """Give `child` any unassigned stripes, plus some stripes from busy or slow relays.
 
         Returns the relays that lost a stripe, which the caller must notify.
         """
@@ -86,7 +86,8 @@ class ZoneStripes:
     def _find_starved_stripe(self, child: ChildSession, now: float) -> int | None:
         """Return a stripe from which `child` has stopped receiving pieces, if any.
 
-        A child takes over one stripe at a time, so that it has to prove that it does better.
+        A child takes over only one stripe at a time, so it must outperform the previous relay
+        before it gets more.
         """
         if any(now < self._trial_until[stripe] for stripe in self._list_stripes(child)):
             return None
@@ -121,7 +122,11 @@ class ZoneStripes:
                 self._relays[stripe] = None
 
     def _find_available_stripe(self, child: ChildSession) -> int | None:
-        """Return an unassigned stripe, or one from a relay with at least two more than `child`."""
+        """Find a stripe that `child` can take over.
+
+        The stripe is either unassigned, or belongs to a relay that has at least two more stripes
+        than `child`.
+        """
         if None in self._relays:
             return self._relays.index(None)
         count = Counter(self._relays)
@@ -129,7 +134,10 @@ class ZoneStripes:
         return self._relays.index(busiest) if most >= count[child] + 2 else None
 
     def _find_lagging_stripe(self, child: ChildSession, now: float) -> int | None:
-        """Return a stripe that lags far behind the others, unless `child` relays such a stripe."""
+        """Find a stripe that lags far behind the others.
+
+        No stripe is returned if `child` is itself the relay for a lagging stripe.
+        """
         received = {
             stripe: self._count_received(stripe, relay)
             for stripe, relay in enumerate(self._relays)

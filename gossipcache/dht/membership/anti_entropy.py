@@ -99,7 +99,10 @@ class AntiEntropy:
 
     @property
     def needs_push_pull(self) -> bool:
-        """Whether the gossip queue is empty or overloaded, and so cannot resolve a mismatch."""
+        """Whether a digest mismatch can only be resolved by a push/pull.
+
+        This is the case when the gossip queue is either empty or overloaded.
+        """
         return not 0 < self._queue.count <= MAX_GOSSIP_BACKLOG
 
     def on_digest_match(self) -> None:

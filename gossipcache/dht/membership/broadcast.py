@@ -178,7 +178,7 @@ class BroadcastQueue:
 
 
 class DatagramWriter:
-    """Builder of outgoing datagrams that fills their spare space with queued updates."""
+    """A builder for outgoing datagrams, which fills their spare space with queued updates."""
 
     def __init__(
         self,

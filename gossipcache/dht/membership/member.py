@@ -127,7 +127,7 @@ class SavedMember:
 
 @dataclass(frozen=True, slots=True)
 class MemberProfile:
-    """The fields of this node's own member record, apart from incarnation and phase."""
+    """The fields of this node's member record, other than its incarnation and phase."""
 
     cluster_id: bytes
     name: str
@@ -237,7 +237,7 @@ class GossipVerifier:
         return member if roles == member.roles else replace(member, roles=roles)
 
     def authorize_self(self, me: Member) -> Member:
-        """Authorize this node, leaving it without roles instead of raising if it was revoked."""
+        """Authorize this node. If it has been revoked, it gets no roles and no error is raised."""
         try:
             return self.authorize(me)
         except NotPermitted:

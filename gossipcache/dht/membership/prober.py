@@ -142,7 +142,7 @@ class Prober:
         self._emit(SendTcpPing(probe.target, sequence))
 
     def on_probe_timeout(self, sequence: int) -> NodeId | None:
-        """Fail a probe, update the local health score and return the target."""
+        """Mark a probe as failed, update the local health score, and return its target."""
         probe = self._finish_probe(sequence)
         if probe is None:
             return None

@@ -157,7 +157,10 @@ class PushPull:
             self._remove_join_target(seed)  # We are the first node behind this name.
 
     async def _push_pull(self, target: NodeId | Address, seed: Address | None = None) -> None:
-        """Sync with `target`, attributing failures to the DNS `seed` it came from, if any."""
+        """Run a push/pull with `target`.
+
+        If the target was resolved from a DNS `seed`, failures are reported against that seed.
+        """
         core = self._running_core
         if target in self._in_flight:
             return
@@ -298,7 +301,7 @@ class PushPull:
                 _log.warning("%s; hint: %s", problem.message, problem.hint)
 
     def _build_join_error(self) -> GossipcacheError:
-        """Summarize why joining has failed, reporting on the seeds if there are any."""
+        """Build an error that explains why joining failed, based on the seeds if possible."""
         seeds = [seed for seed in self._seeds if seed in self._join_targets]
         targets: list[NodeId | Address] = [*(seeds or self._join_targets)]
         errors = [self._join_errors.get(target) for target in targets]
@@ -334,7 +337,7 @@ class PushPull:
         self._key_conflicts[conflict.message] = now + KEY_CONFLICT_TTL_S
 
     def _check_conflict_report(self, peer: Peer, record: Signed) -> None:
-        """Record a duplicate key if the record that `peer` forwarded is proof of one.
+        """Record a key conflict if the record that `peer` forwarded proves that there is one.
 
         The record must have a different address and a higher incarnation than the one we know.
         Older records prove nothing, because the node may simply have moved.

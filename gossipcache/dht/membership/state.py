@@ -211,7 +211,10 @@ class MembershipState:
         return tuple(records.values())[:_MAX_SUPERSEDING_RECORDS]
 
     def mark_suspect(self, node: NodeId, now: float, *, refused: bool = False) -> None:
-        """Accuse `node` after our own probe failed or, if `refused`, our connection was refused."""
+        """Mark `node` as suspect because our probe failed.
+
+        `refused` means that the node refused our connection instead.
+        """
         current = self.table.get(node)
         if current is None or not current.is_live or node == self.me.node_id:
             return

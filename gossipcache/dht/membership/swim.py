@@ -308,7 +308,10 @@ class SwimCore:
         return self._flush_effects(now)
 
     def on_lease_failure(self, node: NodeId, now: float) -> list[SwimEffect]:
-        """Fall back to another scheduler, in case all our lease schedulers have failed together."""
+        """Handle a failed lease renewal by trying another scheduler.
+
+        This lets the peer recover even if all of its lease schedulers fail at once.
+        """
         contacts = self.table.get_lease_schedulers(self.me.node_id)
         if node in contacts:
             for other in self.table.sample_schedulers(1, exclude=tuple(contacts)):
@@ -376,7 +379,7 @@ class SwimCore:
 
     @property
     def is_own_record_flushed(self) -> bool:
-        """Whether our latest record has been fully gossiped, or there is nobody to send it to."""
+        """Whether our latest record has been fully gossiped, or has no possible recipients."""
         is_alone = self.table.live_count == 1
         return is_alone or not self._queue.has_record(self.me.node_id)
 

@@ -127,7 +127,7 @@ class MemberTable:
         self._short_digest = None
 
     def remove(self, node: NodeId) -> None:
-        """Remove a member, which must not be live."""
+        """Remove a member. The member must not be live."""
         member = self._members.pop(node)
         self._release_address(member)
         del self._sorted_ids[bisect_left(self._sorted_ids, node)]
@@ -192,7 +192,10 @@ class MemberTable:
         order.insert(int(self._rng.random() * (len(order) + 1)), node)
 
     def iter_from(self, start: bytes) -> Iterator[Member]:
-        """Iterate over members in ID order from `start`. Do not modify the table meanwhile."""
+        """Iterate over the members in ID order, beginning at `start`.
+
+        The table must not be modified during iteration.
+        """
         index = bisect_left(self._sorted_ids, start)
         return (self._members[node] for node in islice(self._sorted_ids, index, None))
 

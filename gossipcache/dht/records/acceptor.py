@@ -251,7 +251,7 @@ class Acceptor:
         return ring.ring_id == self.ring.ring_id
 
     def get_register(self, key: bytes) -> Register:
-        """Return the stored register, or an empty one that carries the ballot floor."""
+        """Return the stored register, or an empty one initialized with the minimum ballot."""
         if key == NEXT_RING_KEY:
             return self.state.next_ring
         return self.registers.get(TaskId(key)) or Register(promised=self.state.ballot_floor)

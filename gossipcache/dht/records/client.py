@@ -365,7 +365,10 @@ class RecordClient:
     async def _gather_pages(
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
     ) -> dict[NodeId, ListTasksResponse]:
-        """Fetch a page from every scheduler, until all but one have responded or time is up."""
+        """Request a page from every scheduler.
+
+        Returns once all but one of them have responded, or the timeout expires.
+        """
         after = message.after
         responses: dict[NodeId, ListTasksResponse] = {}
         refusals: list[NotPermitted] = []
@@ -578,7 +581,7 @@ class RecordClient:
         deadline: float,
         retry_request: ReadRecordsRequest | WriteRecordsRequest | None = None,
     ) -> ResponseT:
-        """Send `request` to one scheduler after another, and return the first response.
+        """Send a hedged request to each scheduler in turn, and return the first response.
 
         Earlier attempts stay in flight. All attempts but the first use `retry_request`, if given.
         """

@@ -11,7 +11,7 @@ expire in a cluster that has permanently lost its other schedulers."""
 
 
 class SchedulerClock:
-    """The time that a scheduler last reported, advanced by the monotonic clock.
+    """A clock that extrapolates from the time that a scheduler last reported.
 
     All times are Unix timestamps. Reading them from worker threads is safe.
     """
@@ -50,6 +50,6 @@ class SchedulerClock:
         return self._monotonic() + self._confirmed_offset_s
 
     def latest_time(self) -> float:
-        """Return the upper bound of the cluster time, from which new TTLs are counted."""
+        """Return an upper bound on the cluster time, for use as the start of new TTLs."""
         offset_s = max(self._latest_offset_s, self._confirmed_offset_s)
         return max(self.now(), self._monotonic() + offset_s)

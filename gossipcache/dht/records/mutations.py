@@ -75,7 +75,10 @@ class TaskRecord:
 
     @property
     def generation(self) -> int:
-        """The generation of the current or deleted content, for holders to compare with theirs."""
+        """The generation of the current or deleted content.
+
+        Holders compare this with the generation of their own copy.
+        """
         if self.tombstone is not None:
             return self.tombstone.tombstone.generation
         return self.version if self.manifest is None else self.manifest.manifest.generation
@@ -213,7 +216,10 @@ class RecordMutation:
         return True
 
     def _may_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
-        """Check the write condition. Return False if the same content is already published."""
+        """Check the write's precondition, and return whether the write is needed.
+
+        It is not needed if the same content is already published.
+        """
         condition, live = self.change.condition, decode_live_manifest(value, self.now_s)
         if live is None:
             if condition not in ("", "none", "any"):

@@ -51,7 +51,7 @@ class PaxosTransport(Protocol):
 
 
 class ChangeFunction(Protocol):
-    """A function from a register's current state to its next, as in CASPaxos."""
+    """A CASPaxos change function, which computes a register's new state from its current one."""
 
     def apply(self, register: Register) -> Register | None:
         """Return the new version and value, or None to leave the register unchanged.
@@ -123,7 +123,10 @@ class Proposer:
         return found | dict.fromkeys(pending, quorum_timeout_error())
 
     async def repair(self, keys: Iterable[TaskId]) -> RegisterResults:
-        """Rewrite records unchanged to every replica, and return those that all accepted."""
+        """Write records back to all of their replicas, unchanged.
+
+        Returns the records that every replica accepted.
+        """
         return await self.write_once(dict.fromkeys(keys), require_all=True)
 
     async def purge(self, keys: Iterable[TaskId], should_purge: Callable[[Register], bool]) -> None:
@@ -190,7 +193,10 @@ class Proposer:
         *,
         require_all: bool = False,
     ) -> dict[TaskId, list[Register]]:
-        """Send one request per replica, and return the registers of each key that has a quorum."""
+        """Run one Paxos phase, sending a single request to each replica.
+
+        Returns the registers that were received for each key that reached a quorum.
+        """
         by_node: dict[NodeId, list[TaskId]] = {}
         needed: dict[TaskId, int] = {}
         for key in keys:

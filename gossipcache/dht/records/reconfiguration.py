@@ -185,7 +185,10 @@ class Reconfigurer:
         await self._exchange_rings(acceptor.ring.members)
 
     def _should_skip_quorum(self, ring: VersionedRing, now: float, timeout_s: float) -> bool:
-        """Record a stall on `ring`, and return whether it is time to proceed without a majority."""
+        """Return whether `ring` has been stalled long enough to proceed without a majority.
+
+        This also records that the ring is currently stalled.
+        """
         if self._stalled_since is None or self._stalled_since[0] != ring.ring_id:
             self._stalled_since = ring.ring_id, now
         if len(ring.members) < 3:
@@ -195,7 +198,10 @@ class Reconfigurer:
     # State transfer
 
     async def _copy_missing_records(self, live: tuple[NodeId, ...], now: float) -> None:
-        """Copy the records that we lack from a majority of their replicas on each earlier ring."""
+        """Copy the records that this scheduler is missing.
+
+        They are read from a majority of their replicas on each earlier ring.
+        """
         acceptor = self._acceptor
         ring = acceptor.ring
         sources = {NodeId(node): None for earlier in ring.earlier for node in earlier.members}
@@ -238,7 +244,7 @@ class Reconfigurer:
     async def _fetch_pages(
         self, first: StateTransferRequest, sources: Iterable[NodeId]
     ) -> tuple[list[StateTransferResponse], dict[NodeId, int]]:
-        """Page through every source until it is exhausted or stops responding.
+        """Fetch pages from each source until it has no more or stops responding.
 
         Returns the pages, and the first ring number of each source that finished.
         """

@@ -143,7 +143,7 @@ class RecordDependencies:
 
 
 class RecordServer:
-    """The RPC handlers and background loops around a scheduler's acceptor and proposer."""
+    """The service that runs a scheduler's acceptor and proposer, and handles their RPCs."""
 
     def __init__(
         self,
@@ -601,7 +601,7 @@ def estimate_clock_offset_s(wall_s: int, sent_s: float, received_s: float) -> fl
 
 
 def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None) -> list[TaskId]:
-    """Return the keys that a replica did not accept, which is all of them if it timed out."""
+    """Return the keys that a replica did not accept. If it timed out, return all keys."""
     rows = response.answers if isinstance(response, PaxosResponse) else ()
     stored = {
         proposal.key for proposal, row in zip(message.proposals, rows, strict=False) if row.is_ok

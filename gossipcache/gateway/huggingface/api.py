@@ -179,7 +179,10 @@ class HubFrontend(Frontend):
     async def _handle_repo_request(
         self, exchange: Exchange, repository: Repository, action: str, rest: Sequence[str]
     ) -> None:
-        """Dispatch a request for one repository; `rest` holds the segments after the action."""
+        """Dispatch a request that concerns a single repository.
+
+        `rest` contains the path segments that follow the action.
+        """
         revision, path = rest[0] if rest else MAIN_BRANCH, "/".join(rest[1:])
         match exchange.request.method, action:
             case "GET" | "HEAD", "resolve":
@@ -784,7 +787,7 @@ def _iter_parents(path: str) -> Iterator[str]:
 
 
 def _verify_commit(data: bytes, digest: str) -> Commit:
-    """Decode a commit. Raise `IntegrityError` unless `data` has this digest."""
+    """Decode a commit, raising `IntegrityError` if `data` does not match the digest."""
     # Under a peer's false manifest, `data` may be only a range, and ranges are not verified.
     if (found := f"sha256:{hashlib.sha256(data).hexdigest()}") != digest:
         raise IntegrityError(f"digest mismatch for a commit: expected {digest}, found {found}")

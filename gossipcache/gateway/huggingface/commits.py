@@ -48,7 +48,7 @@ class RepoFile(msgspec.Struct, frozen=True):
 
     @property
     def git_id(self) -> str:
-        """The id of the Git object, which for an LFS file is its pointer."""
+        """The Git object ID. For an LFS file, this is the ID of its pointer file."""
         return self.blob or compute_git_blob_id(self._pointer)
 
     @property
@@ -88,7 +88,7 @@ class Repository:
 
     @property
     def cid(self) -> str:
-        """The cache name under which all revisions are stored, as tags."""
+        """The cid of the repository. Each revision is stored under it as a tag."""
         return f"hub/{self.kind}/{self.id}"
 
     @property

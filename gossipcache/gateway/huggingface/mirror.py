@@ -135,7 +135,7 @@ class HubMirror:
         return _to_revision(await self._refs.find(repository.cid, revision))
 
     async def check_upload(self, repository: Repository) -> None:
-        """Raise `NotPermitted` if other gateways would ignore an upload through this node."""
+        """Raise `NotPermitted` if other gateways would not trust an upload to this node."""
         if self._origin is None or self._is_scheduler:
             return
         known = await self._find_trusted_revision(repository, MAIN_BRANCH)

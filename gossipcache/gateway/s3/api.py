@@ -190,7 +190,10 @@ class S3Frontend(Frontend):
                 raise AssertionError(operation)
 
     async def _get_bucket_ctime(self, bucket: str) -> float | None:
-        """Return the bucket's creation time (or an object's mtime), or None if it is missing."""
+        """Return a bucket's creation time, or None if the bucket does not exist.
+
+        For a bucket that was created implicitly, the mtime of one of its objects is used.
+        """
         if found := await self.refs.find(_build_cid(bucket)):
             return found.value.modified_at
         async for entry in self.refs.entries(_build_cid(bucket, "")):
@@ -558,7 +561,7 @@ class S3Frontend(Frontend):
 
 
 def _describe_error(error: GossipcacheError) -> tuple[int, str]:
-    """Return the HTTP status and the XML elements that report `error`."""
+    """Return the HTTP status and the XML elements for an error response."""
     status, name = status_for_error(error), "InternalError"
     match error:
         case S3Error():

@@ -23,7 +23,10 @@ _CHUNK_HEADER_PATTERN = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0
 
 
 class AwsChunkedDecoder:
-    """An incremental `aws-chunked` decoder that verifies chunks if given `signatures`."""
+    """An incremental decoder for `aws-chunked` bodies.
+
+    If `signatures` is given, the signature of each chunk is verified.
+    """
 
     def __init__(self, signatures: ChunkSignatureVerifier | None) -> None:
         self._signatures = signatures
@@ -62,7 +65,10 @@ class AwsChunkedDecoder:
         return b"".join(found)
 
     def finish(self) -> dict[str, str]:
-        """Return the trailers; raise `IntegrityError` if the body is truncated."""
+        """Finish decoding and return the trailers.
+
+        Raises `IntegrityError` if the body is truncated.
+        """
         if not self._is_last:
             raise IntegrityError("the body is truncated", "send it again")
         signature = self._trailers.pop("x-amz-trailer-signature", "")

@@ -92,7 +92,10 @@ def move_query_headers(request: HttpRequest) -> HttpRequest:
 
 
 def parse_sigv2(request: HttpRequest) -> SigV2Signature | None:
-    """Parse the request's Version 2 signature, if any; raise `ValueError` if it is malformed."""
+    """Parse the request's Version 2 signature, or return None if it has none.
+
+    Raises `ValueError` if the signature is malformed.
+    """
     query = request.query
     if not {"AWSAccessKeyId", "Signature", "Expires"} <= query.keys():
         return None
@@ -118,7 +121,10 @@ def parse_sigv2(request: HttpRequest) -> SigV2Signature | None:
 
 
 def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
-    """Parse the request's Version 4 signature, if any; raise `ValueError` if it is malformed."""
+    """Parse the request's Version 4 signature, or return None if it has none.
+
+    Raises `ValueError` if the signature is malformed.
+    """
     query, headers = request.query, request.headers
     if query.get("X-Amz-Algorithm") == ALGORITHM:
         fields = {name.removeprefix("X-Amz-"): text for name, text in query.items()}
@@ -176,7 +182,7 @@ def build_canonical_request(request: HttpRequest, names: list[str], content: str
 
 
 class ChunkSignatureVerifier:
-    """Verifies a chain of chunk signatures, each of which covers its predecessor."""
+    """A verifier for chunk signatures, each of which is chained to the previous one."""
 
     def __init__(self, seed: SigV4Signature, secret: str) -> None:
         self._seed = seed

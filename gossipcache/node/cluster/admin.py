@@ -80,7 +80,10 @@ async def create_invite(
 
 
 def seed_addresses(services: NodeContext) -> list[Address]:
-    """Return the addresses to join through: this node's, then those of other live schedulers."""
+    """Return the addresses that new nodes can use to join the cluster.
+
+    This node's address comes first, followed by those of the other live schedulers.
+    """
     membership = services.membership
     others = [membership.get_member(node) for node in services.other_alive_members()]
     schedulers = [member.node_id for member in others if member and member.is_scheduler]

@@ -119,7 +119,7 @@ def handle_dial_back_datagram(services: NodeContext, message: DialBackDatagram) 
 async def check_reachability(
     services: NodeContext, timeout_s: float, *, stop_on_success: bool = False
 ) -> tuple[Reachability, ...]:
-    """Have a few random members dial back, and return their results.
+    """Ask a few random members to connect back to this node, and return their results.
 
     With `stop_on_success`, return as soon as one of them can reach this node.
     """
@@ -159,7 +159,10 @@ async def check_reachability(
 
 
 async def get_reachability_warning(services: NodeContext, timeout_s: float) -> str:
-    """Return a warning if no member can download from this node, or else an empty string."""
+    """Return a warning if no member can download from this node.
+
+    The result is an empty string if there is nothing to warn about.
+    """
     views = await check_reachability(services, timeout_s, stop_on_success=True)
     if not views or any(view.on_request or not view.failure for view in views):
         return ""

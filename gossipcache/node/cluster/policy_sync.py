@@ -188,7 +188,7 @@ class PolicyService:
         return True
 
     def _merge_revocations(self, before: Policy | None) -> None:
-        """Carry revocations over from a policy that lost to a concurrent update.
+        """Preserve the revocations from a policy that was superseded by a concurrent update.
 
         This is deliberately synchronous. No other node may know these revocations, so a full disk
         or a cancellation must not interrupt it.
@@ -211,14 +211,20 @@ class PolicyService:
             await self._broadcast()
 
     async def sync_with(self, node: NodeId, number: int) -> None:
-        """Pull from or push to `node`, depending on whether its version `number` is newer."""
+        """Synchronize the policy with `node`, whose policy version is `number`.
+
+        We pull its policy if that is newer than ours, and push ours if it is older.
+        """
         if number > self.trust.version:
             await self._fetch_policy(node)
         elif number < self.trust.version:
             await self._rpc.notify(node, self._build_update())
 
     async def ensure_policy(self, number: int) -> None:
-        """Fetch policy `number` if we lack it, raising `NotReady` if no sampled member has it."""
+        """Fetch version `number` of the policy if this node does not have it yet.
+
+        Raises `NotReady` if none of the members that we ask has it.
+        """
         if number <= self.trust.policy_number:
             return
         async with self._fetch_lock:
@@ -270,7 +276,10 @@ class PolicyService:
     # Distributing the signing key
 
     async def _key_refresh_loop(self) -> None:
-        """Fetch a current certificate, and on a scheduler the signing key, whenever needed."""
+        """Renew this node's certificate whenever necessary.
+
+        A scheduler also fetches the current signing key.
+        """
         while (credentials := self.credentials) is not None:
             policy_changed = self._policy_changed
             if not self._is_admission_current(credentials.admission):
@@ -304,7 +313,7 @@ class PolicyService:
     async def _query_schedulers(
         self, request: Message, response_type: type[R], accept: Callable[[R], Awaitable[bool]]
     ) -> None:
-        """Send `request` to many schedulers concurrently, until `accept` takes a response.
+        """Query many schedulers concurrently, until `accept` approves one of the responses.
 
         The fanout is large because an attacker with a stolen key can add unresponsive schedulers.
         """

@@ -135,7 +135,10 @@ async def _find_copies(
 async def _drop_remote_copies(
     services: NodeContext, tombstone: SignedTombstone, holders: list[NodeId], deadline: float
 ) -> dict[NodeId, str]:
-    """Ask each holder to drop its copy. Return the cause for each one that did not confirm."""
+    """Ask each holder to delete its copy.
+
+    Returns the reason for the failure of each holder that did not confirm the deletion.
+    """
     message = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
     failures = dict.fromkeys(holders, "is not responding")
 
@@ -166,7 +169,10 @@ def _describe_failure(error: GossipcacheError) -> str:
 async def handle_drop(
     services: NodeContext, _peer: Peer, message: DeleteCopyRequest
 ) -> DeleteCopyResponse:
-    """Apply a deletion sent by a peer. Its signatures authorize it, whoever the sender is."""
+    """Apply a deletion that another node sent.
+
+    The sender's identity does not matter, because the signatures authorize the deletion.
+    """
     await accept_tombstone(services, message.tombstone, message.manifest)
     return DeleteCopyResponse()
 
@@ -192,11 +198,11 @@ async def accept_tombstone(services: NodeContext, tombstone: Signed, manifest: S
 async def _read_recorded_tombstone(
     services: NodeContext, verified: SignedTombstone
 ) -> SignedTombstone:
-    """Return the tombstone in the task's record. Raises `NotPermitted` if there is none.
+    """Read the tombstone from the task's record, or raise `NotPermitted` if there is none.
 
-    A malicious node can forge a manifest and then delete it as its publisher. So if a tombstone
-    names a manifest other than ours, only the record can confirm it. The same goes for a deletion
-    that the current policy forbids but an earlier one may have allowed.
+    A malicious node could forge a manifest and then delete it as its publisher. A tombstone for a
+    manifest other than ours must therefore be confirmed by the record. The same applies to a
+    deletion that the current policy forbids but an earlier policy may have allowed.
     """
     record = await services.records.read(verified.task_id, timeout_s=RECORD_TIMEOUT_S)
     if record is None or record.tombstone is None:
@@ -226,7 +232,7 @@ async def tombstone_repair_loop(services: NodeContext) -> None:
 
 
 def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId, int]]:
-    """Return the live schedulers with their start times, so that a restart changes the set."""
+    """Return the live schedulers and their start times, which reveal any restarts."""
     members = services.membership.members()
     return frozenset(
         (member.node_id, member.incarnation >> INCARNATION_COUNTER_BITS)

@@ -68,8 +68,8 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
 async def _require_successor(services: NodeContext) -> None:
     """Raise `NotPermitted` if other members would be left without a scheduler.
 
-    The caller already holds `services.draining`. So of two schedulers that drain concurrently, at
-    least one learns that the other is leaving.
+    The caller must already hold `services.draining`. This ensures that if two schedulers drain
+    concurrently, at least one of them learns that the other is leaving.
     """
     membership = services.membership
     # An offline peer needs a scheduler when it returns; an offline scheduler does not.
@@ -154,7 +154,10 @@ class _DrainOperation:
         self._record_progress(stored, stored.size)
 
     async def _replicate(self, stored: StoredTask) -> str:
-        """Copy the task as needed. Return why the local copy is still required, or ""."""
+        """Copy the task to other nodes until it has enough copies.
+
+        Returns the reason that the local copy is still required, or an empty string on success.
+        """
         services, task_id = self._services, stored.task_id
 
         def on_progress(_node: NodeId, done_bytes: int) -> None:
@@ -182,7 +185,7 @@ class _DrainOperation:
 
 
 def _achievable_copies(services: NodeContext, copies: int) -> int:
-    """Clamp `copies` to the number of other nodes that can hold one, but to at least 1."""
+    """Limit `copies` to the number of other nodes that can store one, with a minimum of 1."""
     return max(1, min(copies, len(able_nodes(services))))
 
 
@@ -203,7 +206,10 @@ def _no_destination_error(stuck: dict[str, str]) -> NoSpace:
 
 
 async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
-    """Find the tasks that no other live node holds in full. Report none if this node is alone."""
+    """Find the tasks of which no other live node has a complete copy.
+
+    If this node is the only member, no tasks are reported.
+    """
     tasks = _complete_tasks(services) if able_nodes(services) else []
     found: list[UnreplicatedTask] = []
     checked = 0

@@ -91,7 +91,7 @@ class TaskReader:
 
     @property
     def waits_for(self) -> str:
-        """See `Progress.waits_for`."""
+        """The nodes that a stalled download is waiting for. See `Progress.waits_for`."""
         return self._tracker.snapshot().waits_for
 
     @property
@@ -103,7 +103,7 @@ class TaskReader:
 
     @property
     def size(self) -> int:
-        """The size in bytes of the file, or of a directory's tar archive."""
+        """The size of the stream in bytes. For a directory, this is the tar archive's size."""
         if self._archive_member is not None:
             return self._archive_member.size
         return self._manifest.size if self._archive is None else self._archive.size
@@ -114,7 +114,7 @@ class TaskReader:
         return self._download is None or self._download.has_all_pieces
 
     async def list_files(self) -> tuple[DirectoryFile, ...]:
-        """List the files in a directory, sorted by path. Return nothing for a single file."""
+        """List the files in a directory, sorted by path. The list is empty for a single file."""
         if self._archive is None:
             return ()
         return await self._services.env.workers.run(partial(_list_files, self._archive))
@@ -187,10 +187,10 @@ class TaskReader:
         yield last
 
     async def _verify_file(self, part: ContentRange, file: ContentRange) -> None:
-        """Verify `file` if serving `part` could complete an unverified copy at the client.
+        """Verify `file` if sending `part` could give the client a complete, unverified copy.
 
-        The end of a file is served unverified only while other pieces of it are still missing. Once
-        that has happened, the check applies to every other part of the file instead.
+        The end of a file is sent without verification only while other pieces of the file are still
+        missing. After that has happened, every other part of the file is checked instead.
         """
         if self._archive is None or not self._checks_digest or self._is_digest_verified:
             return

@@ -116,10 +116,10 @@ def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
 async def _find_manifest_and_holders(
     services: NodeContext, query: TaskQuery, timeout_s: float
 ) -> tuple[SignedManifest, HolderLookup, frozenset[NodeId]]:
-    """Look up the manifest, the holders and which of them are unreachable, concurrently.
+    """Look up a task's manifest and holders concurrently, and probe the holders.
 
-    Fail as soon as no holder is known to be reachable, without waiting for the record. Its replicas
-    may be down too, and electing new ones takes seconds.
+    If no holder is reachable, this fails without waiting for the record, because the record's
+    replicas may be down too and electing new ones takes several seconds.
     """
     task_id = derive_task_id(query.cid, query.tag)
     record_deadline = trio.current_time() + RECORD_WAIT_S
@@ -289,7 +289,7 @@ async def history(services: NodeContext, query: TaskQuery, timeout_s: float) -> 
 async def wait_for_version(
     services: NodeContext, query: TaskQuery, after: int, timeout_s: float
 ) -> WatchResult:
-    """Wait until a task's content has changed since version `after`, and return the latest version.
+    """Wait for a task's content to change after version `after`, and return the new version.
 
     A deletion alone is not a change, but importing the same content again after one is. Concurrent
     callers for the same task share a single long poll.
@@ -432,7 +432,10 @@ def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[ChangeEv
 async def _query_schedulers(
     services: NodeContext, request: Message, response_type: type[R]
 ) -> tuple[list[R], tuple[NamedNode, ...]]:
-    """Send `request` to all schedulers. Return the responses, and who did not respond."""
+    """Send `request` to every scheduler.
+
+    Returns the responses, along with the schedulers that did not respond.
+    """
     schedulers = services.membership.schedulers()
     responses = await services.request_all(schedulers, request, response_type, RPC_TIMEOUT_S)
     if not responses:

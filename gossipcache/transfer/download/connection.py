@@ -66,7 +66,7 @@ class SharedDigestTree:
         self.complete.set()
 
     def next_page_range(self, parent_index: int) -> tuple[int, int, int] | None:
-        """Return the (level, first, count) of the next pages to request, or None if done.
+        """Return the next page range as (level, first, count), or None if no pages are missing.
 
         The starting point depends on `parent_index`, which spreads the pages over the parents.
         """

@@ -323,11 +323,14 @@ class DownloadCore:
 
     @property
     def stalled_since(self) -> float:
-        """The time of the last progress. It is in the future if a delay is expected."""
+        """The time at which the download last made progress.
+
+        This may be in the future if a delay is expected.
+        """
         return self._stall_detector.since
 
     def collect_faults(self, now: float) -> tuple[ParentFault, ...]:
-        """Return the latest fault of each parent that has not delivered a piece since."""
+        """Return the latest fault of each parent, unless it has since delivered a piece."""
         silent = {
             parent.node: ParentFault(parent.node, "silent", parent.last_progress_at)
             for parent in self._parents.values()
@@ -449,7 +452,10 @@ class DownloadCore:
         return max(MAX_ACTIVE_PARENTS, len(self._assigned))
 
     def _open_parents(self, now: float) -> list[Effect]:
-        """Connect to assigned parents, dropping unassigned ones only to stay within the limit."""
+        """Connect to the assigned parents.
+
+        Parents that are no longer assigned are dropped only if the limit would be exceeded.
+        """
         if self._parents.keys() == set(self._assigned):
             return []
         effects: list[Effect] = []
@@ -537,7 +543,10 @@ class DownloadCore:
         return []
 
     def _silence_deadline(self, parent: ParentState) -> float:
-        """Return when a silent parent is marked stalled or, if it already is, dropped."""
+        """Return the time at which a silent parent will be marked as stalled.
+
+        If it is already stalled, return the time at which it will be dropped.
+        """
         silence_s = PIECE_TIMEOUT_S if parent.is_stalled else PARENT_STALL_TIMEOUT_S
         return parent.last_progress_at + silence_s
 
@@ -760,7 +769,7 @@ class DownloadCore:
         return parent.is_queued or parent.is_late, latency_s, parent.load
 
     def _has_short_pipeline(self, parent: ParentState) -> bool:
-        """Return whether the requests in flight would add little delay to a new one.
+        """Return whether a new request would wait only briefly behind those in flight.
 
         If the parent's throughput is unknown, assume that the delay is significant.
         """
@@ -871,7 +880,7 @@ class DownloadCore:
 
     @property
     def _is_stall_check_suspended(self) -> bool:
-        """Whether a lack of progress is our own doing: we are busy or need no pieces right now."""
+        """Whether stall checks are paused because this node is busy or needs no pieces."""
         wants_any = self._fetch_all or self._picker.priority & self._picker.missing
         return self._is_opening_store or bool(self._verifying) or not wants_any
 
@@ -908,7 +917,7 @@ class DownloadCore:
 
 
 class StallDetector:
-    """Tracks how long a download has been ready for data without receiving any.
+    """A timer that measures how long a download has been waiting for data.
 
     A slow trickle of piece data counts as progress, but control messages do not: a parent with a
     hung disk can reopen the task indefinitely without ever sending a piece.
@@ -957,7 +966,10 @@ class StallDetector:
         return self.since + self._timeout_s
 
     def record_check(self, now: float) -> bool:
-        """Schedule the next check with exponential backoff. Return True if the deadline passed."""
+        """Record a stall check, and return whether the deadline has passed.
+
+        The next check is scheduled with exponential backoff.
+        """
         timed_out = now >= self.deadline
         later = min(self.deadline, 2 * now - self.since + 1.0)
         self.next_check_at = now + self._timeout_s if timed_out else later

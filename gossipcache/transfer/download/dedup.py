@@ -31,7 +31,10 @@ MAX_COMPARED_VERSIONS = 8
 
 @dataclass(frozen=True, slots=True)
 class _Extent:
-    """A range of the download (`start`, `size`) that also exists in `source` at `offset`."""
+    """A byte range of the download that is also stored in another task.
+
+    `start` and `size` locate it in the download, and `offset` locates it in `source`.
+    """
 
     start: int
     size: int
@@ -46,7 +49,7 @@ class LocalDedup:
     """
 
     def __init__(self, store: Store, signed: SignedManifest) -> None:
-        """Search for the entire content, either as another task or as a file in a directory."""
+        """Check whether the whole content is already stored, as a task or within a directory."""
         self._store = store
         self._signed = signed
         self._extents: list[_Extent] = []
@@ -70,7 +73,7 @@ class LocalDedup:
 
     @property
     def may_share_files(self) -> bool:
-        """Whether it is worth calling `find_files`."""
+        """Whether the download may share files with other tasks, which `find_files` can find."""
         is_tree = self._signed.manifest.kind == "tree"
         return is_tree and not self._extents and bool(self._other_tasks)
 
@@ -150,7 +153,10 @@ class LocalDedup:
             return False
 
     def _add_file_extents(self, files: Sequence[tuple[bytes, int]], start: int) -> None:
-        """Add an extent for each stored file among `files`, which are contiguous from `start`."""
+        """Add an extent for each of `files` that is already in the store.
+
+        The files are laid out contiguously, beginning at offset `start`.
+        """
         locations = self._search_store({digest: size for digest, size in files if size})
         for digest, size in files:
             if digest in locations:
@@ -159,7 +165,10 @@ class LocalDedup:
             start += size
 
     def _search_store(self, wanted: Mapping[bytes, int]) -> dict[bytes, tuple[SignedManifest, int]]:
-        """Return the (task, offset) of each stored file in `wanted`, a map of digest to size."""
+        """Search the store for files, and return the task and offset of each one found.
+
+        `wanted` maps the digest of each file to its size.
+        """
         locations: dict[bytes, tuple[SignedManifest, int]] = {}
         sizes, remaining_bytes = frozenset(wanted.values()), MAX_SCANNED_LISTING_BYTES
         for task in self._other_tasks:

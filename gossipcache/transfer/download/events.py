@@ -118,7 +118,10 @@ class BufferBudgetChanged(Struct, frozen=True):
 
 
 class DemandChanged(Struct, frozen=True):
-    """Readers are now blocked on exactly `pieces`, which take priority over all others."""
+    """The set of pieces that readers are waiting for changed to `pieces`.
+
+    These pieces take priority over all others.
+    """
 
     pieces: int
     fetch_all: bool = True
@@ -183,7 +186,10 @@ class CancelPiece(Struct, frozen=True):
 
 
 class DropParent(Struct, frozen=True):
-    """Disconnect from a parent and abandon its requests. `fault` is None if it is blameless."""
+    """Disconnect from a parent and abandon its requests.
+
+    `fault` is None if the parent did nothing wrong.
+    """
 
     parent: NodeId
     fault: str | None
@@ -197,7 +203,7 @@ class SendHave(Struct, frozen=True):
 
 
 class DiagnoseStall(Struct, frozen=True):
-    """Find out why the download has stalled. With `timed_out`, also fail it."""
+    """Diagnose why the download has stalled. If `timed_out` is set, also abort it."""
 
     timed_out: bool
 

@@ -152,7 +152,10 @@ class _SharedDownload:
         return not self.handles and self.written is None
 
     def update_demand(self) -> None:
-        """Merge the demand of all handles. With no handles, `fetch_all` keeps its value."""
+        """Combine the piece demands of all handles.
+
+        If there are no handles, `fetch_all` is left unchanged.
+        """
         pieces = 0
         for handle in self.handles:
             pieces |= handle.priority_pieces
@@ -223,7 +226,7 @@ class DownloadManager:
         return len(self._running)
 
     def active_manifest(self, task_id: TaskId) -> SignedManifest | None:
-        """Return the manifest being downloaded for `task_id`, or None if nothing is fetched."""
+        """Return the manifest being downloaded for `task_id`, or None if there is none."""
         shared = self._running.get(task_id)
         is_stopping = shared is None or shared.written is not None or shared.scope.cancel_called
         return (

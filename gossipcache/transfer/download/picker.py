@@ -76,7 +76,7 @@ class PiecePicker:
         self.add_parent_pieces(parent, 0)
 
     def remove_parent_piece(self, parent: NodeId, index: int) -> None:
-        """Correct the record of `parent` after it rejected a request for piece `index`."""
+        """Record that `parent` does not have piece `index`, because it rejected our request."""
         self._parent_pieces[parent] = self._parent_pieces.get(parent, 0) & ~(1 << index)
         self._rarity = None
 
@@ -98,7 +98,7 @@ class PiecePicker:
 
     @property
     def untried_pieces(self) -> int:
-        """Missing pieces with no request in flight."""
+        """The bitmap of the missing pieces that have no request in flight."""
         return self.unrequested & ~self._hedgeable
 
     def is_partial(self, parent: NodeId) -> bool:
@@ -106,7 +106,7 @@ class PiecePicker:
         return self._parent_pieces.get(parent, 0) != self.all_pieces
 
     def is_scarce(self, parent: NodeId) -> bool:
-        """Return whether `parent` is partial and the partial parents have few pieces we need.
+        """Return whether `parent` is a partial parent and such parents have few useful pieces.
 
         In that case we do not pipeline, because a piece queued at one parent might have come
         immediately from an idle one.
@@ -178,7 +178,7 @@ class PiecePicker:
         return new_pieces
 
     def reclaim(self, index: int) -> bool:
-        """Mark piece `index` as requested again. Return False if it already was."""
+        """Mark piece `index` as requested again, and return whether its state changed."""
         was_unrequested = bool(self.unrequested >> index & 1)
         self.unrequested &= ~(1 << index)
         return was_unrequested
@@ -226,7 +226,10 @@ class PiecePicker:
         return start + _lowest_set_bit(above) if above else _lowest_set_bit(candidates)
 
     def _rarity_levels(self) -> list[int]:
-        """Return a list whose item `n` has the pieces held by more than `n` partial parents."""
+        """Return a list of bitmaps that rank the pieces by availability.
+
+        Item `n` contains the pieces held by more than `n` partial parents.
+        """
         if self._rarity is None:
             self._rarity = []
             for parent, pieces in self._parent_pieces.items():

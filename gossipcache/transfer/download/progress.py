@@ -68,7 +68,7 @@ class DownloadProgress:
 
 @dataclass(frozen=True, slots=True)
 class DownloadResult:
-    """The sources of the bytes in a completed download."""
+    """The result of a completed download, which records where its bytes came from."""
 
     bytes_by_source: dict[NodeId, int] = field(default_factory=dict)
     resumed_bytes: int = 0

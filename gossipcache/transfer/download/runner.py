@@ -164,7 +164,10 @@ class PieceBufferPool:
 
     @contextmanager
     def track_download(self) -> Iterator[None]:
-        """Count a download as running within the block. The last one to exit empties the pool."""
+        """Register a running download for the duration of the block.
+
+        The pool is emptied when the last download exits.
+        """
         self._download_count += 1
         try:
             yield
@@ -307,7 +310,10 @@ class Downloader:
 
 
 class _DownloadRunner:
-    """The Trio tasks of one download. They pass all events to the core through `_dispatch`."""
+    """The Trio tasks that perform one download.
+
+    All of their events reach the core through `_dispatch`.
+    """
 
     def __init__(
         self,
@@ -523,7 +529,10 @@ class _DownloadRunner:
         return self._core.handle(event, now) + self._core.handle(BufferBudgetChanged(budget), now)
 
     def _handle_timeout(self, now: float) -> list[Effect]:
-        """Report received bytes before running timeouts, so that slow parents are not stalled."""
+        """Run the core's timeouts.
+
+        Received bytes are reported first, so that a slow parent is not mistaken for a stalled one.
+        """
         effects: list[Effect] = []
         for node, connection in self._connections.items():
             if received_bytes := connection.poll_received_bytes():

@@ -55,7 +55,7 @@ class PieceWriter:
         into: DiskFile | None,
         on_checked: Callable[[PieceCheckResult], None],
     ) -> None:
-        """Create a writer for the store or, if given, for the preallocated file `into`.
+        """Create a writer that writes to the store, or to the preallocated file `into`.
 
         `on_checked` runs on the event loop and must not raise.
         """
@@ -92,7 +92,7 @@ class PieceWriter:
             return None
 
     async def open(self, tree: DigestTree, *, check_digest: bool) -> PieceSet:
-        """Create or resume the partial task, and return the pieces that need no download.
+        """Create or resume the partial task, and return the pieces that are already present.
 
         The digest of the whole content is verified if `check_digest` is set or the cid is that
         digest. Directories are exempt, because their files are verified when they are unpacked.
@@ -136,7 +136,10 @@ class PieceWriter:
     def enqueue(
         self, check: CheckPiece, buffer: memoryview, size: int, *, is_priority: bool = False
     ) -> None:
-        """Queue the piece in `buffer[:size]` for verification, at the front if `is_priority`."""
+        """Queue the piece in `buffer[:size]` for verification.
+
+        If `is_priority` is set, it goes to the front of the queue.
+        """
         add = self._queue.appendleft if is_priority else self._queue.append
         add(partial(self._check_piece, check, buffer, size))
         self._idle_workers.unpark()
@@ -152,7 +155,7 @@ class PieceWriter:
             await self._workers.drain_queue(self._queue, self._on_checked)
 
     def clear_queue(self) -> None:
-        """Discard the pieces that no worker has started on."""
+        """Discard the queued pieces that no worker has started to process."""
         self._queue.clear()
 
     def _check_piece(self, check: CheckPiece, buffer: memoryview, size: int) -> PieceCheckResult:
@@ -275,7 +278,10 @@ class OutOfOrderHasher:
         return manifest.digest.startswith(("sha256:", "blake3:"))
 
     def is_beyond_window(self, index: int) -> bool:
-        """Return whether piece `index` is too far ahead to buffer, and must be read back."""
+        """Return whether piece `index` is too far ahead to be buffered in memory.
+
+        Such a piece is read back from the file later.
+        """
         return index > self._next_index + _REORDER_WINDOW_PIECES
 
     def feed(self, index: int, data: memoryview) -> None:

@@ -182,7 +182,7 @@ class StagedOutput:
         existing: dict[PathParts, None],
         conflicts: dict[PathParts, str],
     ) -> None:
-        """Add the shortest prefix of `parts` that is not an existing directory to one result."""
+        """Classify the shortest prefix of `parts` that is not an existing directory."""
         for length in range(1, len(parts) + 1):
             path = parts[:length]
             if path in self._existing_dirs:
@@ -242,7 +242,7 @@ class StagedOutput:
     def link(
         self, existing: DiskFile, parts: PathParts, attributes: FileAttributes | None = None
     ) -> None:
-        """Stage a hard link to `existing`, keeping its mode and mtime unless given `attributes`.
+        """Stage a hard link to `existing`, applying `attributes` if they are given.
 
         Raises `OSError` if the two are on different file systems.
         """
@@ -290,7 +290,10 @@ class StagedOutput:
             self._pending_modes[parts] = 0o777
 
     def _prepare_parent(self, parts: PathParts) -> tuple[DirHandle, str]:
-        """Create any missing staged parents of `parts`. Return its directory handle and name."""
+        """Create any missing parent directories of `parts` in the staging directory.
+
+        Returns a handle for the immediate parent, and the name of the entry within it.
+        """
         ancestor, missing = parts[:-1], []
         while ancestor not in self._existing_dirs and ancestor not in self._created:
             missing.append(ancestor)
@@ -328,7 +331,7 @@ class StagedOutput:
             directory.set_mode(staged[-1], mode)
 
     def _bulk_sync(self, entries: Collection[PathParts]) -> None:
-        """Write many staged files to disk together, so that syncing each of them is quick."""
+        """Flush many staged files to disk at once, which speeds up the individual syncs."""
         if len(entries) > _BULK_SYNC_THRESHOLD:
             files = [
                 self.staged_path(parts) for parts in entries if self._created.get(parts) == "file"
@@ -337,7 +340,7 @@ class StagedOutput:
                 self._disk.sync_all(files)
 
     def commit(self, paths: Iterable[PathParts] | None = None) -> None:
-        """Rename the staged entries into place: all of them, or only the reserved `paths`.
+        """Rename the staged entries into place, or only `paths` if they are given.
 
         With the `sync` option, the new names are durable on return. On any error, the renames done
         so far are rolled back.
@@ -479,7 +482,10 @@ class _RenameTransaction:
 
 
 def _sync_entry(dirs: _DirHandleCache, staged: PathParts, kind: str) -> None:
-    """Make a staged file or directory durable. A symlink is durable with its name."""
+    """Sync a staged file or directory to disk.
+
+    A symlink needs no sync of its own, because it is persisted with its directory entry.
+    """
     if kind == "directory":
         dirs.open(staged).sync()
     elif kind == "file":
@@ -488,7 +494,7 @@ def _sync_entry(dirs: _DirHandleCache, staged: PathParts, kind: str) -> None:
 
 
 def check_not_directory(disk: Disk, target: PurePath) -> None:
-    """Raise `Conflict` if `target`, where a file is to be written, is a directory."""
+    """Raise `Conflict` if the output file `target` is an existing directory."""
     if not is_directory(disk, target):
         return
     raise Conflict(
@@ -522,7 +528,10 @@ class _DirHandleCache:
         """Includes the owner, because a new directory can reuse a deleted one's inode number."""
 
     def open(self, parts: PathParts) -> DirHandle:
-        """Return a handle that stays valid until `_MAX_OPEN_DIRS` others have been opened."""
+        """Open a directory and return its handle.
+
+        The handle stays valid until `_MAX_OPEN_DIRS` other directories have been opened.
+        """
         length = len(parts)
         while length and parts[:length] not in self._open:
             length -= 1
@@ -563,7 +572,10 @@ class _DirHandleCache:
 
 
 def overwrite_in_place(content: DiskFile, file: DiskFile, *, sync: bool) -> None:
-    """Copy `content` over `file`. If space runs out, raise `NoSpace` before changing any data."""
+    """Overwrite `file` with `content`.
+
+    If there is not enough space, `NoSpace` is raised before any data is changed.
+    """
     size, offset = content.size(), 0
     file.allocate(max(size, file.size()))
     for chunk in read_chunks(content, 0, size, memoryview(bytearray(CHUNK_BYTES))):

@@ -1,4 +1,4 @@
-"""Write many small files, each one atomically, with as few syncs as possible."""
+"""Write many small files atomically, using as few syncs as possible."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MAX_OPEN_DIRS = 32
 def write_small_files(
     disk: Disk, targets: Mapping[int, SmallFile], token: str
 ) -> dict[int, GossipcacheError]:
-    """Write each file to its path. Return the errors, under the same keys as in `targets`."""
+    """Write each file to its destination, and return any errors keyed as in `targets`."""
     failed: dict[int, GossipcacheError] = {}
     remaining = dict(targets)
     while remaining:

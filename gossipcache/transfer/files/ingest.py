@@ -198,7 +198,10 @@ def ingest_file(
 
 
 def _try_hard_link(disk: Disk, source: DiskFile, new: PurePath) -> bool:
-    """Create a hard link. Return False if that fails, as across file systems or users."""
+    """Try to create a hard link, and return whether that succeeded.
+
+    It can fail if the file is on another file system or belongs to another user.
+    """
     try:
         disk.link(source, new)
     except OSError:
@@ -262,7 +265,10 @@ def resolve_symlink(disk: Disk, path: PurePath) -> PurePath:
 
 
 def resolve_and_stat(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | None]:
-    """Follow symlinks as `resolve_symlink` does. Return the path and its stat, if it exists."""
+    """Resolve symlinks like `resolve_symlink`, and return the path and its stat result.
+
+    There is no stat result if the path does not exist.
+    """
     for _ in range(_MAX_SYMLINK_HOPS):
         stamp = disk.stat(path)
         if stamp is None or stamp.kind != "link":

@@ -122,7 +122,10 @@ def decode_listing(data: bytes) -> Listing:
 
 
 def _parse_header(data: bytes) -> tuple[int, int]:
-    """Return the entry count and the offset of the first entry. Raises `IndexError` if short."""
+    """Parse the header, and return the entry count and the offset of the first entry.
+
+    Raises `IndexError` if the header is truncated.
+    """
     count, offset = _read_cbor_argument(data, 2)
     if data[:2] != b"\x82\x01" or data[2] >> 5 != 4 or count > MAX_ENTRIES:
         raise ProtocolError("listing has an invalid header or too many entries")

@@ -62,7 +62,7 @@ class ContentFile:
     """The file's mtime when the node verified it, used to detect later writes."""
 
     def mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
-        """Return the mtime to set on each of `count` files, with None for the current time."""
+        """Return the modification time for each of `count` files. None means the current time."""
         known = unpack_mtimes(self.times, count) if options.times else []
         return iter(known) if known else repeat(None, count)
 

@@ -112,7 +112,7 @@ class VirtualTar:
                 yield part.subrange(low, high)
 
     def _iter_segments(self, start: int) -> Iterator[tuple[int, bytes | ContentRange]]:
-        """Yield (archive offset, segment) pairs, from the entry that contains `start`."""
+        """Yield (archive offset, segment) pairs, starting at the entry that contains `start`."""
         for index in range(
             max(0, bisect_right(self._header_offsets, start) - 1), len(self.entries)
         ):

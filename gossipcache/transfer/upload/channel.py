@@ -49,7 +49,7 @@ MIN_UPLOAD_BYTES_PER_S = 16 * 1024
 
 
 class OfferCoordinator:
-    """Wraps a `SuperSeeder`, and wakes a child's channel when it is due another offer."""
+    """A wrapper around `SuperSeeder` that wakes a channel when its child needs a new offer."""
 
     def __init__(self, piece_count: int, start: int) -> None:
         self.core = SuperSeeder(piece_count, start)
@@ -204,7 +204,10 @@ class UploadSession:
             self._offers.record_request(self._child, index)
 
     def _finish_request(self, lost: int | None = None) -> None:
-        """Update super-seeding state. `lost` is the piece, if the channel failed to deliver it."""
+        """Update the super-seeding state after a request has ended.
+
+        `lost` is the index of the piece if the channel failed to deliver it.
+        """
         if self._offers is not None:
             self._offers.core.finish_request(self._child, lost)
 
@@ -297,7 +300,7 @@ class UploadSession:
         scope.deadline = trio.current_time() + remaining_s
 
     async def _announce_pieces(self) -> None:
-        """Advertise current and newly arriving pieces until all have been advertised."""
+        """Advertise the pieces that we have, and then each new one until the task is complete."""
         task_id, total = self._task.task_id, self._task.manifest.piece_count
         while (
             stored := self._task.current_entry()

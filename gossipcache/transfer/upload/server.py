@@ -92,10 +92,10 @@ class PieceServer:
                 self._remove_channel(child, scope)
 
     def _evict_channel_for(self, child: NodeId) -> bool:
-        """Try to free a channel for `child` by closing the oldest of the greediest child.
+        """Try to make room for a new channel from `child`, and return whether one was closed.
 
-        Without this, a few nodes could lock out all others by holding idle channels. Returns
-        whether a channel was closed.
+        We close the oldest channel of the child that has the most. Otherwise, a few nodes could
+        lock out all others by holding idle channels.
         """
         greedy = max(self._channels, key=lambda node: len(self._channels[node]))
         if len(self._channels[greedy]) <= max(
@@ -150,7 +150,10 @@ class PieceServer:
     def _join_super_seeding(
         self, task: ServedTask, child: NodeId, request: OpenTaskRequest
     ) -> Iterator[OfferCoordinator | None]:
-        """Register `child` for super-seeding within the block. Yield None if it does not apply."""
+        """Register `child` for super-seeding for the duration of the block.
+
+        Yields None if super-seeding does not apply to the task.
+        """
         stored, name = task.current_entry(), request.manifest_name
         if stored is None or not stored.have.complete or not task.manifest.piece_count:
             yield None
@@ -173,14 +176,17 @@ class PieceServer:
                 self._offers.pop(name, None)
 
     def _find_task(self, request: OpenTaskRequest) -> StoredTask | None:
-        """Look up the requested manifest, even if superseded. Return None if it has expired."""
+        """Look up the requested manifest, or return None if it has expired.
+
+        Superseded manifests are found too.
+        """
         stored = self._store.named(TaskId(request.task_id), request.manifest_name)
         return None if stored is None or stored.is_expired(self._scheduler_time()) else stored
 
     async def _open_task(
         self, request: OpenTaskRequest, stack: ExitStack
     ) -> ServedTask | TaskRefusalCode:
-        """Open the requested task, or return the code with which to refuse it."""
+        """Open the requested task, or return a refusal code if it cannot be served."""
         task_id = TaskId(request.task_id)
         if trio.current_time() < self._unreadable_until.get(task_id, 0.0):
             return "unreadable"

@@ -83,13 +83,16 @@ class UploadSlots(Generic[T]):
         return granted
 
     def _active_children(self, now: float) -> list[NodeId]:
-        """Return the child of each running upload that has not become slow, with duplicates."""
+        """Return the children of the running uploads that are not slow, once per upload."""
         threshold_s = self._slow_threshold_s
         running = self._running.items()
         return [child for (child, _), since in running if now < since + threshold_s]
 
     def next_timeout(self, now: float) -> float | None:
-        """Return when a running upload becomes slow and `grant` should be retried, or None."""
+        """Return the time at which to call `grant` again, or None if there is no need.
+
+        This is when the next running upload will be considered slow.
+        """
         if not self._waiting or len(self._running) >= self.capacity:
             return None
         ends = (since + self._slow_threshold_s for since in self._running.values())

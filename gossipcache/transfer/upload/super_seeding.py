@@ -67,7 +67,7 @@ class SuperSeeder:
     """Distributes the pieces of one complete task among the children of a seed."""
 
     def __init__(self, piece_count: int, start: int) -> None:
-        """Offer pieces from index `start`, which should differ between seeds."""
+        """Start offering pieces at index `start`. Each seed should use a different index."""
         self._all_pieces = (1 << piece_count) - 1
         self._start = start
         self._unoffered = self._all_pieces
@@ -85,7 +85,7 @@ class SuperSeeder:
 
     @property
     def has_sole_child(self) -> bool:
-        """Whether there is just one child, with nobody to trade pieces with.
+        """Whether there is only one child, which therefore cannot trade pieces.
 
         This is false until the first pieces are sent, to give children that start together time to
         connect.
@@ -106,7 +106,10 @@ class SuperSeeder:
         )
 
     def remove_child(self, child: NodeId) -> None:
-        """Unsubscribe a channel of `child`, and reclaim its offers if that was the last."""
+        """Unsubscribe one of the channels of `child`.
+
+        If it was the child's last channel, the pieces offered to the child are reclaimed.
+        """
         state = self._children.get(child)
         if state is not None and state.channels > 1:
             state.channels -= 1
