@@ -100,7 +100,8 @@ class TaskFollower:
             if entry.task_id not in self._subscriptions:
                 if len(self._subscriptions) >= MAX_FOLLOWED_TASKS:
                     raise NotPermitted(
-                        f"cannot follow {task.cid!r}: the limit of {MAX_FOLLOWED_TASKS} files is reached",
+                        f"cannot follow {task.cid!r}: "
+                        f"the limit of {MAX_FOLLOWED_TASKS} files is reached",
                         "run 'gossipcache follow --list', and unfollow one of them",
                     )
                 await self._write_state((*self._subscriptions.values(), entry))
