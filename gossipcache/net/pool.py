@@ -612,7 +612,7 @@ class ConnectionManager:
             except OSError as error:
                 raise GossipcacheError(
                     f"cannot accept connections on {port.address}: {error}",
-                    "run 'gossipcache node start'",
+                    "fix the cause, then run 'gossipcache node start'",
                 ) from error
             nursery.start_soon(
                 run_and_log_errors,

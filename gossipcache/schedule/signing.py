@@ -36,7 +36,7 @@ def verify_announcement(
     `ProtocolError` if the signed payload is malformed.
     """
     if request.signed.signer != sender:
-        raise IntegrityError("cannot accept announcement: it was signed by another node")
+        raise IntegrityError("invalid announcement: the signer is not the sender")
     announcement = decode(verify(request.signed, ANNOUNCEMENT_DOMAIN), Announcement)
     if (announcement.cluster_id, announcement.replica) != (cluster_id, replica):
         raise IntegrityError("cannot accept announcement: it is for another cluster or replica")

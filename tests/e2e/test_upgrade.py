@@ -11,7 +11,7 @@ from tests.e2e.cluster import Node, create_cluster, random_file
 PACKAGE = Path(gossipcache.__file__).parent
 NEW_FIELDS = {
     "protocol/messages/membership.py": "    digest: Annotated",
-    "protocol/messages/records.py": "    task_ids: Tasks",
+    "protocol/messages/records.py": "    task_ids: TaskIdBatch",
     "protocol/manifest.py": "    kind: Literal",
 }
 """The simulated next version adds a field before each of these lines."""
