@@ -248,17 +248,17 @@ class NotReady(GossipcacheError):
     default_hint = "try again in a moment"
 
 
-def _classes_by_code(cls: type[GossipcacheError]) -> dict[str, type[GossipcacheError]]:
+def _map_codes_to_classes(cls: type[GossipcacheError]) -> dict[str, type[GossipcacheError]]:
     """Map each error code to the most derived class that declares it."""
     classes = {cls.code: cls} if "code" in vars(cls) else {}
     for subclass in cls.__subclasses__():
-        classes.update(_classes_by_code(subclass))
+        classes.update(_map_codes_to_classes(subclass))
     return classes
 
 
 def from_code(code: str, message: str, hint: str | None = None) -> GossipcacheError:
     """Create the exception for an error code, or a plain `GossipcacheError` if it is unknown."""
-    return _classes_by_code(GossipcacheError).get(code, GossipcacheError)(message, hint)
+    return _map_codes_to_classes(GossipcacheError).get(code, GossipcacheError)(message, hint)
 
 
 def normalize_error(error: GossipcacheError | OSError) -> GossipcacheError:

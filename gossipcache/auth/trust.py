@@ -146,17 +146,13 @@ class TrustStore:
             return False
         policy = verify_policy(signed, self.signing_keys, self.cluster.cluster_id)
         # Break ties by payload, so that all nodes converge after concurrent updates.
-        known = (
-            None
-            if self.policy is None
-            else self._policy_precedence(self.policy, self.signed_policy)
-        )
-        if known is not None and self._policy_precedence(policy, signed) <= known:
+        known = None if self.policy is None else self._rank_policy(self.policy, self.signed_policy)
+        if known is not None and self._rank_policy(policy, signed) <= known:
             return False
         self.policy, self.signed_policy = policy, signed
         return True
 
-    def _policy_precedence(self, policy: Policy, signed: Signed | None) -> tuple[bool, int, bytes]:
+    def _rank_policy(self, policy: Policy, signed: Signed | None) -> tuple[bool, int, bytes]:
         assert signed is not None
         is_current = signed.key == self.signing_keys[0]
         return is_current, policy.number, signed.payload
@@ -475,7 +471,7 @@ def _issue_certificate(
         (NameOID.ORGANIZATION_NAME, invite.hex()),
     ]
     fields += [(NameOID.ORGANIZATIONAL_UNIT_NAME, role) for role in roles]
-    subject = _x509_name(x509, fields)
+    subject = _build_x509_name(x509, fields)
     is_ca = ca_depth is not None
     public_key = ed25519.Ed25519PublicKey.from_public_bytes(key)
     issuer_public_key = ed25519.Ed25519PublicKey.from_public_bytes(issuer_key)
@@ -484,7 +480,9 @@ def _issue_certificate(
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(_x509_name(x509, [(NameOID.COMMON_NAME, _key_to_common_name(issuer_key))]))
+        .issuer_name(
+            _build_x509_name(x509, [(NameOID.COMMON_NAME, _key_to_common_name(issuer_key))])
+        )
         .public_key(public_key)
         .serial_number(int.from_bytes(serial) | 1)
         .not_valid_before(_NOT_VALID_BEFORE)
@@ -500,7 +498,7 @@ def _issue_certificate(
     return builder.sign(signer, None).public_bytes(serialization.Encoding.PEM).decode()
 
 
-def _x509_name(x509_module: Any, fields: Iterable[tuple[Any, str]]) -> x509.Name:
+def _build_x509_name(x509_module: Any, fields: Iterable[tuple[Any, str]]) -> x509.Name:
     return x509_module.Name(  # type: ignore[no-any-return]
         [x509_module.NameAttribute(field, text) for field, text in fields if text]
     )

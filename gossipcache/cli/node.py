@@ -58,7 +58,7 @@ def _resolve_path(
     return None if path is None else absolute_path(path)
 
 
-def _node_setting_options(command: F) -> F:
+def _add_setting_options(command: F) -> F:
     """Add the setting flags shared by `run`, `start` and `restart`.
 
     Their values are validated in `home.settings`.
@@ -113,7 +113,7 @@ def node_group() -> None:
 
 
 @node_group.command("run", epilog=format_examples("node run --listen 127.0.0.1:7101"))
-@_node_setting_options
+@_add_setting_options
 @click.option("--invite", metavar="TOKEN",
               help="Invite token or token file to join with, if needed.")  # fmt: skip
 @global_options
@@ -140,7 +140,7 @@ def run_command(options: GlobalOptions, /, invite: str | None, **flags: object) 
 
 
 @node_group.command("start", epilog=format_examples("node start --quota 100GiB"))
-@_node_setting_options
+@_add_setting_options
 @global_options
 @pass_options
 def start_command(options: GlobalOptions, /, **flags: object) -> None:
@@ -157,7 +157,7 @@ def start_command(options: GlobalOptions, /, **flags: object) -> None:
 
 
 @node_group.command("restart", epilog=format_examples("node restart --quota 200GiB"))
-@_node_setting_options
+@_add_setting_options
 @global_options
 @pass_options
 def restart_command(options: GlobalOptions, /, **flags: object) -> None:

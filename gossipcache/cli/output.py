@@ -132,7 +132,7 @@ class ProgressBar:
         if not self._enabled:
             return
         if self._progress is None:
-            self._start()
+            self._start_display()
         assert self._progress is not None
         assert self._task_id is not None
         phase = event.get("phase") or self._phase
@@ -149,7 +149,7 @@ class ProgressBar:
             sources=f"{sources} source{'' if sources == 1 else 's'}" if sources else "",
         )
 
-    def _start(self) -> None:
+    def _start_display(self) -> None:
         from rich.console import Console
         from rich.progress import (
             BarColumn,

@@ -300,12 +300,12 @@ class ControlClient:
                     connection, method, target, body, headers, socket_timeout_s, file
                 )
             except StaleConnection:  # The node evicted this idle connection.
-                self._release(connection, False)
+                self._release_connection(connection, False)
             except BaseException:
-                self._release(connection, False)
+                self._release_connection(connection, False)
                 raise
             else:
-                response = _ApiResponse(connection, http_response, self._release)
+                response = _ApiResponse(connection, http_response, self._release_connection)
                 if http_response.status < 400:
                     return response
                 with closing(response):
@@ -315,7 +315,7 @@ class ControlClient:
                 )
         raise Busy("cannot send the request: the node has too many client connections")
 
-    def _release(self, connection: HttpConnection, reusable: bool) -> None:
+    def _release_connection(self, connection: HttpConnection, reusable: bool) -> None:
         if connection in self._active:
             self._active.remove(connection)
         if reusable and not self.is_aborted:

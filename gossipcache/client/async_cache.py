@@ -137,7 +137,7 @@ class AsyncCache:
         try:
             return await to_thread.run_sync(work, cache, abandon_on_cancel=True, limiter=limiter)
         except get_cancelled_exc_class():
-            cache._abort()
+            cache._abort_calls()
             raise
 
 

@@ -736,7 +736,7 @@ class Cache:
         clone._use_pool(self._pool)
         return clone
 
-    def _abort(self) -> None:
+    def _abort_calls(self) -> None:
         """Cancel calls in progress on other threads, and make later calls fail."""
         self._client.abort()
 

@@ -110,7 +110,7 @@ class CheckoutCache:
         # A scan after every call would make getting many small files quadratic.
         with suppress(GossipcacheError, OSError):
             stamp = self.path / ".pruned"
-            is_due = not stamp.exists() or abs(_age_s(stamp)) >= PRUNE_INTERVAL_S
+            is_due = not stamp.exists() or abs(_get_age_s(stamp)) >= PRUNE_INTERVAL_S
             if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_ALWAYS_SCANNED):
                 checkouts = self.scan()
                 with suppress(OSError):  # A full disk must not prevent pruning.
@@ -229,7 +229,7 @@ def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterat
 def _has_expired(marker: Path) -> bool:
     with suppress(OSError):
         if marker.exists():
-            return _age_s(marker) >= ORPHAN_TTL_S
+            return _get_age_s(marker) >= ORPHAN_TTL_S
         _touch(marker)
     return False
 
@@ -281,7 +281,7 @@ def _touch(path: Path) -> None:
     os.utime(path, ns=(now_ns, now_ns))
 
 
-def _age_s(path: Path) -> float:
+def _get_age_s(path: Path) -> float:
     return time.time() - path.stat().st_mtime
 
 

@@ -231,7 +231,7 @@ def _export_to_stream(
         from gossipcache.system.disk import OsFile
         from gossipcache.transfer.files.materialize import check_unmodified
 
-        result, fd = _fetch_to_file(client, _fetch_request_without_link(request), on_progress)
+        result, fd = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
         size = 0
         with closing(OsFile(fd, request.path)) as source:
             for part in _iter_content(source, result):
@@ -259,7 +259,7 @@ def _overwrite_in_place(
     from gossipcache.transfer.files.atomic_write import overwrite_in_place
     from gossipcache.transfer.files.materialize import check_unmodified
 
-    result, fd = _fetch_to_file(client, _fetch_request_without_link(request), on_progress)
+    result, fd = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
     with closing(OsFile(fd, PurePath(path))) as content:
         if result["digest"].startswith("tree:"):
             raise Conflict(
@@ -290,7 +290,7 @@ def _fetch_to_file(
     return result, fd
 
 
-def _fetch_request_without_link(request: ExportRequest) -> FetchRequest:
+def _build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
     """Return a fetch request that does not ask for a hard link."""
     return FetchRequest(request.task, local=request.local, timeout_s=request.timeout_s)
 

@@ -126,14 +126,14 @@ class TaskFile(io.RawIOBase):
         start = self._offset - self._window_start
         data = self._window[start : start + count]
         view[: len(data)] = data
-        return self._advance(len(data))
+        return self._advance_offset(len(data))
 
     def readall(self) -> bytes:
         """Read from the current position to the end."""
         buffer = io.BytesIO()  # getvalue() does not copy the data.
         if self._offset < self._size:
             self._request(buffer.write, self._offset, None)
-            self._advance(buffer.tell())
+            self._advance_offset(buffer.tell())
         return buffer.getvalue()
 
     @property
@@ -150,9 +150,9 @@ class TaskFile(io.RawIOBase):
             filled += len(part)
 
         self._request(write, self._offset, self._offset + len(view))
-        return self._advance(filled)
+        return self._advance_offset(filled)
 
-    def _advance(self, count: int) -> int:
+    def _advance_offset(self, count: int) -> int:
         self._offset += count
         self._is_version_pinned = True
         return count

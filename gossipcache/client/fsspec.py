@@ -60,10 +60,10 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         sizes: dict[str, int] = {}
         with suppress(FileNotFoundError):
             task, member = self._resolve(base, tag)
-            sizes = self._file_sizes(task, member)
+            sizes = self._get_file_sizes(task, member)
             if "" in sizes:
-                return [_file_info(path, task, sizes[""]) if detail else path]
-        sizes = self._task_sizes_under(base, tag) | sizes
+                return [_build_file_info(path, task, sizes[""]) if detail else path]
+        sizes = self._get_task_sizes_under(base, tag) | sizes
         if not sizes and base:
             raise FileNotFoundError(path)
         entries: dict[str, dict[str, Any]] = {}
@@ -82,12 +82,12 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         try:
             task, member = self._resolve(name, tag)
         except FileNotFoundError:
-            if name and not self._task_sizes_under(name, tag):
+            if name and not self._get_task_sizes_under(name, tag):
                 raise
             return directory
-        sizes = self._file_sizes(task, member)
+        sizes = self._get_file_sizes(task, member)
         if "" in sizes:
-            return _file_info(path, task, sizes[""])
+            return _build_file_info(path, task, sizes[""])
         if member and not sizes:
             raise FileNotFoundError(path)
         return directory | {"digest": task.digest}
@@ -220,7 +220,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         path = name if not tag else f"{name}?tag={tag}"
         raise FileNotFoundError(errno.ENOENT, str(cause or os.strerror(errno.ENOENT)), path)
 
-    def _file_sizes(self, task: StatResult, member: str) -> dict[str, int]:
+    def _get_file_sizes(self, task: StatResult, member: str) -> dict[str, int]:
         """Return the sizes of the files under `member`, by relative path.
 
         If `member` is itself a file, its key is the empty string.
@@ -246,7 +246,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             )
         return listing.tasks
 
-    def _task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
+    def _get_task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
         """Return the sizes of the tasks whose names start with `name/`, by relative name."""
         prefix = f"{name}/" if name else ""
         tasks = self._list_tasks(prefix)
@@ -307,7 +307,7 @@ class _StagedUpload(io.BufferedRandom):
             os.unlink(self._path)
 
 
-def _file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
+def _build_file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
     info = {"name": path, "size": size, "type": "file"}
     return info | {"digest": task.digest} if task.kind == "file" else info
 

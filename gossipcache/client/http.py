@@ -326,13 +326,13 @@ class HttpResponse:
             return b"".join(iter(lambda: self.read(MAX_LINE_BYTES), b""))
         if not self._has_more_body():
             return b""
-        return self._consume(self._reading.read(min(count, self._remaining_bytes)))
+        return self._consume_body_bytes(self._reading.read(min(count, self._remaining_bytes)))
 
     def read_line(self) -> bytes:
         """Read one line, including its newline if it has one."""
         line = b""
         while not line.endswith(b"\n") and self._has_more_body():
-            line += self._consume(
+            line += self._consume_body_bytes(
                 self._reading.readline(min(self._remaining_bytes, MAX_LINE_BYTES))
             )
             if len(line) > MAX_LINE_BYTES:
@@ -352,7 +352,7 @@ class HttpResponse:
                 self.is_complete = True
         return self._remaining_bytes > 0
 
-    def _consume(self, data: bytes) -> bytes:
+    def _consume_body_bytes(self, data: bytes) -> bytes:
         if not data:
             raise MalformedResponse("truncated response")
         self._remaining_bytes -= len(data)

@@ -88,7 +88,7 @@ class Console(Frontend):
             ):
                 await self._forward_to_api(exchange, path=("v1", *request.path[2:]))
             case ("save",) if request.method == "POST":
-                await self._download(exchange)
+                await self._handle_download(exchange)
             case () if not request.has_trailing_slash:
                 await exchange.respond(301, b"", [("location", "ui/")])
             case () | (_,) if request.method in ("GET", "HEAD"):
@@ -106,7 +106,7 @@ class Console(Frontend):
             raise NotFound(f"no such path: /ui/{name}", "open /ui/")
         await exchange.respond(200, data, [("content-type", content_type), *_RESPONSE_HEADERS])
 
-    async def _download(self, exchange: Exchange) -> None:
+    async def _handle_download(self, exchange: Exchange) -> None:
         """Respond to the download form with the content of the task that it names."""
         try:
             fields = dict(parse_qsl((await exchange.read_body()).decode(), max_num_fields=3))

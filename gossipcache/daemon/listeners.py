@@ -89,20 +89,20 @@ class ControlServer:
         try:
             async with trio.open_nursery() as nursery:
                 if http is not None:
-                    await self._start_tcp(nursery, http)
-                max_connections = _max_local_connections()
+                    await self._start_tcp_server(nursery, http)
+                max_connections = _compute_local_connection_limit()
                 if shared is not None:
                     max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
-                    await self._start_unix(nursery, _listen_shared(shared), max_per_user)
+                    await self._start_unix_server(nursery, _listen_shared(shared), max_per_user)
                 private = _listen_unix(self._home.prepare_control_path(), PRIVATE_SOCKET_MODE)
-                await self._start_unix(nursery, private, max_connections)
+                await self._start_unix_server(nursery, private, max_connections)
                 task_status.started()
         finally:
             # Leave the shared socket in place, so that `autostart` waits for the node to restart.
             with suppress(OSError):  # The disk may have become read-only.
                 self._home.control_path.unlink(missing_ok=True)
 
-    async def _start_unix(
+    async def _start_unix_server(
         self, nursery: trio.Nursery, listener: trio.SocketListener, max_connections: int
     ) -> None:
         """Start serving a Unix socket, allowing each user up to `max_connections` connections."""
@@ -168,7 +168,7 @@ class ControlServer:
             await nursery.start(partial(server.serve, listener, is_unix_socket=False))
             task_status.started(address)
 
-    async def _start_tcp(self, nursery: trio.Nursery, http: TcpEndpoint) -> None:
+    async def _start_tcp_server(self, nursery: trio.Nursery, http: TcpEndpoint) -> None:
         check_token_length(http.token, str(self._home.token_path))
         listener, address = await _listen_tcp(http.address, "--http")
         self.http_address = address
@@ -189,7 +189,7 @@ class ControlServer:
         await nursery.start(partial(server.serve, listener, is_unix_socket=False))
 
 
-def _max_local_connections() -> int:
+def _compute_local_connection_limit() -> int:
     """Return a connection limit that leaves most descriptors for files and peers."""
     open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if open_files == resource.RLIM_INFINITY:

@@ -141,10 +141,10 @@ class LineWriter:
                     self._dropped_count = 0
             if self._path is not None:
                 with suppress(OSError):  # Keep writing to the current file.
-                    self._rotate(self._path)
+                    self._rotate_if_needed(self._path)
             self._write(memoryview(data))
 
-    def _rotate(self, path: Path) -> None:
+    def _rotate_if_needed(self, path: Path) -> None:
         """Open a new file if the current one is too large or has been moved away from `path`."""
         current = os.fstat(self._descriptor)
         if path.exists() and os.path.samestat(current, path.stat()):

@@ -158,7 +158,7 @@ async def _serve(
             control = ControlServer(home, node, stopping.set, limits)
             shared = settings["shared_socket"]
             await nursery.start(
-                control.serve, _tcp_endpoint(home, settings), shared and Path(shared)
+                control.serve, _build_tcp_endpoint(home, settings), shared and Path(shared)
             )
             gateway = node.services.config.gateway
             gateway_address = None
@@ -262,7 +262,7 @@ def _exit_now(code: int) -> None:
     os._exit(code)
 
 
-def _tcp_endpoint(home: Home, settings: Settings) -> TcpEndpoint | None:
+def _build_tcp_endpoint(home: Home, settings: Settings) -> TcpEndpoint | None:
     if settings["http"] is None:
         return None
     return TcpEndpoint(settings["http"], home.ensure_http_token())

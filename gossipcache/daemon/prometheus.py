@@ -50,17 +50,17 @@ class _NodeCollector(Collector):
             name_and_help = metric.full_name, metric.help
             if metric.kind == "counter":
                 counter = CounterMetricFamily(*name_and_help, labels=metric.labels)
-                for labels, count in _labeled_values(metric, self._metrics.counters, 0):
+                for labels, count in _list_labeled_values(metric, self._metrics.counters, 0):
                     counter.add_metric(labels, count)
                 yield counter
             elif metric.kind == "gauge":
                 gauge = GaugeMetricFamily(*name_and_help, labels=metric.labels)
-                for labels, value in _labeled_values(metric, self._metrics.gauges, 0.0):
+                for labels, value in _list_labeled_values(metric, self._metrics.gauges, 0.0):
                     gauge.add_metric(labels, value)
                 yield gauge
             else:
                 family = HistogramMetricFamily(*name_and_help, labels=metric.labels)
-                for labels, histogram in _labeled_values(
+                for labels, histogram in _list_labeled_values(
                     metric, self._metrics.histograms, Histogram()
                 ):
                     buckets = zip(_BUCKET_LABELS, accumulate(histogram.counts), strict=True)
@@ -68,7 +68,7 @@ class _NodeCollector(Collector):
                 yield family
 
 
-def _labeled_values(
+def _list_labeled_values(
     metric: MetricDefinition, values: Mapping[SeriesKey, V], default: V
 ) -> list[tuple[SeriesKey, V]]:
     """Return the label values and the current value of each series of `metric`.

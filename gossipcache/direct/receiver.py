@@ -226,7 +226,7 @@ async def run_receiver(
             await trio.to_thread.run_sync(download.adopt_layout, listing, offer.size)
             resumed_bytes = await _receive_parts(peer, offer, download, progress)
             if not merge:
-                _refuse_directory(str(target))  # One may have appeared during the transfer.
+                _check_not_directory(str(target))  # One may have appeared during the transfer.
             content = ContentFile(
                 download.file,
                 offer.size,
@@ -399,7 +399,7 @@ async def _receive_parts(
     return offer.size - offer.listing_size - received_bytes
 
 
-def _refuse_directory(path: str) -> None:
+def _check_not_directory(path: str) -> None:
     """Raise `Conflict` if `path` is a directory, so that a sender cannot plant files in it."""
     if os.path.isdir(path):
         raise Conflict(
@@ -430,7 +430,7 @@ def _resolve_output_path(
                 f"to accept it, add -O {shlex.quote(os.path.join(directory or '.', name))}",
             )
         if offer.listing_size:
-            _refuse_directory(path)
+            _check_not_directory(path)
         if output is None and os.path.lexists(path) and not overwrite:
             raise Conflict(
                 f"{path} already exists",

@@ -126,12 +126,12 @@ class PeerConnection:
         try:
             yield
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise self._connection_lost_error() from error
+            raise self._make_connection_lost_error() from error
 
-    def _connection_lost_error(self) -> ConnectionLost:
+    def _make_connection_lost_error(self) -> ConnectionLost:
         return ConnectionLost(f"lost the connection to {self.name}", _RESUME_HINT)
 
-    def _timeout_error(self) -> PeerUnresponsive:
+    def _make_timeout_error(self) -> PeerUnresponsive:
         return PeerUnresponsive(
             f"{self.name} has not responded for {IDLE_TIMEOUT_S:g} s",
             f"check for a suspended process or a hung disk or network; {_RESUME_HINT}",
@@ -148,7 +148,7 @@ class PeerConnection:
                     await self.stream.send_file(BytesFile(data), 0, len(data), head)
 
         # A slow peer blocks the write just as a frozen one does; only its heartbeats differ.
-        failure: ConnectionLost = self._timeout_error()
+        failure: ConnectionLost = self._make_timeout_error()
 
         async def watch_heartbeats() -> None:
             nonlocal failure
@@ -208,13 +208,13 @@ class PeerConnection:
                 with trio.move_on_after(HEARTBEAT_INTERVAL_S) as poll:
                     count = await self.stream.receive_into(buffer)
                     if not count:
-                        raise self._connection_lost_error()
+                        raise self._make_connection_lost_error()
                     buffer = buffer[count:]
                 # On a slow link, one encrypted record can take longer than the timeout.
                 is_idle = poll.cancelled_caught and self.stream.undecrypted_bytes == unopened_bytes
                 idle_s = idle_s + HEARTBEAT_INTERVAL_S if is_idle else 0.0
                 if idle_s >= IDLE_TIMEOUT_S:
-                    raise self._timeout_error()
+                    raise self._make_timeout_error()
 
 
 def progress_event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
@@ -255,20 +255,20 @@ def connect_and_run(
                 except NodeUnreachable:
                     raise error from None  # A hint about firewalls would be misleading here.
 
-    key_path = _client_key_path(code, home)
-    result = _run_trio(partial(run, _create_tls(code.secret, _load_client_key(key_path))))
+    key_path = _get_client_key_path(code, home)
+    result = _run_trio(partial(run, _create_tls(code.secret, _load_or_create_client_key(key_path))))
     with suppress(OSError):
         os.unlink(key_path)
     return result
 
 
-def _client_key_path(code: TransferCode, home: str) -> str:
+def _get_client_key_path(code: TransferCode, home: str) -> str:
     name = hashlib.blake2b(os.fsencode(home), key=code.secret, digest_size=16).hexdigest()
     directory = os.environ.get("TMPDIR") or "/var/tmp"  # Unlike /tmp, it survives a reboot.
     return os.path.join(directory, f"gossipcache-{os.geteuid()}-{name}.key")
 
 
-def _load_client_key(path: str) -> bytes:
+def _load_or_create_client_key(path: str) -> bytes:
     """Load the key seed saved at `path`, or generate and save a new one.
 
     If the file cannot be used, the new key lasts only as long as this process.

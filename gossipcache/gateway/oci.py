@@ -140,7 +140,7 @@ class RegistryFrontend(Frontend):
             case "DELETE":
                 await self._delete_manifest(exchange, repository, reference)
             case _:
-                raise _method_not_allowed_error(exchange.request)
+                raise _make_method_not_allowed_error(exchange.request)
 
     async def _send_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         if ":" in reference:
@@ -309,7 +309,7 @@ class RegistryFrontend(Frontend):
             await self._delete_content(exchange, text, "BLOB_UNKNOWN")
             return
         if exchange.request.method not in ("GET", "HEAD"):
-            raise _method_not_allowed_error(exchange.request)
+            raise _make_method_not_allowed_error(exchange.request)
         digest = _parse_digest(text)
         content = await self.blobs.find(digest)
         if content is None:
@@ -362,7 +362,7 @@ class RegistryFrontend(Frontend):
                 content = await self.blobs.finish_upload(upload, _parse_digest(query["digest"]))
                 await _respond_blob_created(exchange, repository, content)
             case _:
-                raise _method_not_allowed_error(exchange.request)
+                raise _make_method_not_allowed_error(exchange.request)
 
 
 def _build_referrers_cid(repository: str, subject: str) -> str:
@@ -419,5 +419,5 @@ def _parse_manifest(data: bytes) -> OciManifest:
         raise RegistryError(400, "MANIFEST_INVALID", f"invalid manifest: {error}") from error
 
 
-def _method_not_allowed_error(request: HttpRequest) -> RegistryError:
+def _make_method_not_allowed_error(request: HttpRequest) -> RegistryError:
     return RegistryError(405, "UNSUPPORTED", f"method not allowed: {request.method}")

@@ -48,7 +48,7 @@ class WebDavFrontend(Frontend):
             case "DELETE" if digest is None and names_file:
                 version = await self.check_preconditions(request.headers, cid)
                 if not await self.refs.delete(cid, version=version):
-                    raise _file_not_found_error(cid)
+                    raise _make_file_not_found_error(cid)
                 await exchange.respond(204, b"", [])
             case "OPTIONS":
                 await exchange.respond(
@@ -74,7 +74,7 @@ class WebDavFrontend(Frontend):
             if await self._is_directory(cid):
                 await exchange.respond(301, b"", [("location", _build_href(cid + "/"))])
                 return
-            raise _file_not_found_error(cid)
+            raise _make_file_not_found_error(cid)
         value = found.value
         if matches_etag(exchange.request.headers.get("if-none-match"), value.etag):
             await exchange.respond(304, b"", [("etag", value.etag)])
@@ -125,7 +125,7 @@ class WebDavFrontend(Frontend):
                 entries = self.refs.entries(cid + "/", delimiter="/")
                 rows += [_format_properties(entry) async for entry in entries]
         else:
-            raise _file_not_found_error(cid)
+            raise _make_file_not_found_error(cid)
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
         await exchange.respond(207, f"{text}{''.join(rows)}</D:multistatus>".encode(), [XML_HEADER])
 
@@ -163,5 +163,5 @@ def _format_http_date(value: Value) -> str:
     return formatdate(value.modified_at, usegmt=True)
 
 
-def _file_not_found_error(cid: str) -> GossipcacheError:
+def _make_file_not_found_error(cid: str) -> GossipcacheError:
     return NotFound(f"no such file: /{cid}", "check the path")

@@ -119,7 +119,7 @@ class Home:
     @property
     def is_per_host(self) -> bool:
         """Whether this is the default home of one of several hosts that share `$HOME`."""
-        return self.is_default and self.path.name == _per_host_home_name()
+        return self.is_default and self.path.name == _get_per_host_home_name()
 
     @property
     def control_path(self) -> Path:
@@ -129,7 +129,7 @@ class Home:
         another user owns it.
         """
         with suppress(FileNotFoundError, NotPermitted):
-            if (fallback := self._fallback_control_path()).exists():
+            if (fallback := self._get_fallback_control_path()).exists():
                 return fallback
         return self.path / CONTROL_SOCKET
 
@@ -140,13 +140,13 @@ class Home:
             self.control_path.unlink(missing_ok=True)
             default.unlink(missing_ok=True)
             return default
-        make_private_directories(self._fallback_control_path().parent)
+        make_private_directories(self._get_fallback_control_path().parent)
         # Check the owner again, because another user could have created the directory first.
-        fallback = self._fallback_control_path()
+        fallback = self._get_fallback_control_path()
         fallback.unlink(missing_ok=True)
         return fallback
 
-    def _fallback_control_path(self) -> Path:
+    def _get_fallback_control_path(self) -> Path:
         status = self.path.stat()
         directory = _require_owned_by_user(f"{_user_temp_path()}-sockets")
         return Path(directory, f"{status.st_dev:x}-{status.st_ino:x}")
@@ -513,8 +513,8 @@ def _choose_default_home() -> Home:
     which other hosts are running. An unused directory on a local disk is adopted, because it
     usually means that the host was renamed or the container was recreated.
     """
-    default = Home(Path(_default_home_path()), is_default=True)
-    per_host = Home(default.path / _per_host_home_name(), is_default=True)
+    default = Home(Path(_get_default_home_path()), is_default=True)
+    per_host = Home(default.path / _get_per_host_home_name(), is_default=True)
     if os.path.isdir(per_host.path):
         return per_host
     if default.has_run_on_this_host():
@@ -527,7 +527,7 @@ def _choose_default_home() -> Home:
     return per_host if is_shared else default
 
 
-def _per_host_home_name() -> str:
+def _get_per_host_home_name() -> str:
     return f"{_PER_HOST_PREFIX}{get_host_name()}"
 
 
@@ -543,7 +543,7 @@ def absolute_path(path: str) -> str:
     return os.path.abspath(path)
 
 
-def _default_home_path() -> str:
+def _get_default_home_path() -> str:
     """Return the user's data directory, or a temporary one if the user has no home directory."""
     import platformdirs
 

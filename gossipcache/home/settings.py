@@ -162,7 +162,7 @@ class Settings:
         """
         return NodeConfig(
             home=home,
-            name=self["name"] or _default_node_name(host_name),
+            name=self["name"] or _derive_default_node_name(host_name),
             listen=self["listen"] if networked else None,
             join=self["join"] if networked else (),
             advertise=self["advertise"] if networked else None,
@@ -363,6 +363,6 @@ def _suggest_variable(variable: str) -> str:
     return next(iter(difflib.get_close_matches(variable, known, n=1, cutoff=0.85)), "")
 
 
-def _default_node_name(host_name: str) -> str:
+def _derive_default_node_name(host_name: str) -> str:
     """Return the first label of the host name, truncated to the limit for node names."""
     return host_name.partition(".")[0].encode()[:MAX_NAME_BYTES].decode(errors="ignore") or "node"

@@ -78,7 +78,7 @@ class OutcomeWriter:
         self.count += 1
         if isinstance(outcome, GossipcacheError):
             self.failed += 1
-            self._pending.append(encode_line({"entry": index, "error": _error_fields(outcome)}))
+            self._pending.append(encode_line({"entry": index, "error": _error_to_dict(outcome)}))
         else:
             self._pending.append(encode_line({"entry": index, "result": outcome}))
         self._wakeup.set()
@@ -115,8 +115,8 @@ def encode_line(value: object) -> bytes:
 
 def encode_error_line(error: GossipcacheError) -> bytes:
     """Encode `error` as a line of the form `{"error": {"code", "message", "hint"}}`."""
-    return encode_line({"error": _error_fields(error)})
+    return encode_line({"error": _error_to_dict(error)})
 
 
-def _error_fields(error: GossipcacheError) -> dict[str, str]:
+def _error_to_dict(error: GossipcacheError) -> dict[str, str]:
     return {"code": error.code, "message": error.message, "hint": error.hint}

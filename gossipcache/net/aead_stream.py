@@ -145,7 +145,7 @@ class AeadStream(ByteStream):
                     raise OSError("unexpected end of file while sending a piece")
                 start = len(unsent)
                 records[:start] = unsent
-                unsent = records[: start + _record_size(len(part))]
+                unsent = records[: start + _compute_record_size(len(part))]
                 self._send_cipher.encrypt(part, unsent[start:])
                 offset += len(part)
             count = _try_nonblocking_io(lambda: os.write(fd, unsent))  # noqa: B023
@@ -155,7 +155,7 @@ class AeadStream(ByteStream):
         return offset, unsent
 
     def _encrypt_record(self, plaintext: memoryview) -> bytearray:
-        record = bytearray(_record_size(len(plaintext)))
+        record = bytearray(_compute_record_size(len(plaintext)))
         self._send_cipher.encrypt(plaintext, memoryview(record))
         return record
 
@@ -188,7 +188,7 @@ class AeadStream(ByteStream):
             if count is not None:
                 self.undecrypted_bytes = 0
                 return count
-            self.undecrypted_bytes = max(0, self._end - self._start - _record_size(0))
+            self.undecrypted_bytes = max(0, self._end - self._start - _compute_record_size(0))
             with trio.move_on_after(_PROGRESS_INTERVAL_S):
                 await self._raw.wait_readable()
 
@@ -233,7 +233,7 @@ class AeadStream(ByteStream):
             return _LENGTH_BYTES - buffered
         if not 0 < self._peek_plaintext_size() <= MAX_RECORD_BYTES:
             raise trio.BrokenResourceError(f"invalid record length: {self._peek_plaintext_size()}")
-        return max(0, _record_size(self._peek_plaintext_size()) - buffered)
+        return max(0, _compute_record_size(self._peek_plaintext_size()) - buffered)
 
     def _peek_plaintext_size(self) -> int:
         return int.from_bytes(self._ciphertext[self._start : self._start + _LENGTH_BYTES])
@@ -253,7 +253,7 @@ class AeadStream(ByteStream):
         size = self._peek_plaintext_size()
         if plaintext is None:
             plaintext = memoryview(bytearray(size))
-        start, self._start = self._start, self._start + _record_size(size)
+        start, self._start = self._start, self._start + _compute_record_size(size)
         self._receive_cipher.decrypt(memoryview(self._ciphertext)[start : self._start], plaintext)
         return plaintext
 
@@ -267,11 +267,11 @@ class AeadStream(ByteStream):
 
 
 def _allocate_buffers() -> tuple[memoryview, memoryview]:
-    capacity = _SMALL_IO_BYTES + _record_size(MAX_RECORD_BYTES)
+    capacity = _SMALL_IO_BYTES + _compute_record_size(MAX_RECORD_BYTES)
     return memoryview(bytearray(MAX_RECORD_BYTES)), memoryview(bytearray(capacity))
 
 
-def _record_size(plaintext_size: int) -> int:
+def _compute_record_size(plaintext_size: int) -> int:
     return _LENGTH_BYTES + plaintext_size + _TAG_BYTES
 
 

@@ -47,7 +47,7 @@ class DatagramCipher:
         self._sequence_number += 1
         nonce = (
             self._run_id
-            + self._direction_byte(self._own_key, receiver)
+            + self._get_direction_byte(self._own_key, receiver)
             + self._sequence_number.to_bytes(_SEQUENCE_BYTES)
         )
         return self._own_key + bytes(self._get_box(receiver).encrypt(data, nonce))
@@ -62,7 +62,9 @@ class DatagramCipher:
             data = self._get_box(sender).decrypt(encrypted)
         except (nacl.exceptions.CryptoError, ValueError, TypeError) as error:
             raise IntegrityError("cannot decrypt datagram: authentication failed") from error
-        if nonce[_RUN_ID_BYTES : _RUN_ID_BYTES + 1] != self._direction_byte(sender, self._own_key):
+        if nonce[_RUN_ID_BYTES : _RUN_ID_BYTES + 1] != self._get_direction_byte(
+            sender, self._own_key
+        ):
             raise IntegrityError("datagram was reflected back to its sender")
         self._check_replay(
             (sender, nonce[:_RUN_ID_BYTES]), int.from_bytes(nonce[_RUN_ID_BYTES + 1 :])
@@ -70,7 +72,7 @@ class DatagramCipher:
         return sender, data
 
     @staticmethod
-    def _direction_byte(sender: PublicKey, receiver: PublicKey) -> bytes:
+    def _get_direction_byte(sender: PublicKey, receiver: PublicKey) -> bytes:
         """Return the nonce byte that distinguishes the two directions, which share a key."""
         return b"\1" if sender > receiver else b"\0"
 

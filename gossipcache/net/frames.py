@@ -126,7 +126,7 @@ class FrameScanner:
             frame_size = header.size + header.payload_size
             if len(self._buffer) < frame_size:
                 break
-            frame = self._consume(frame_size)
+            frame = self._consume_bytes(frame_size)
             self._pending_header = None
             if header.opcode in (CLOSE, PING, PONG):
                 if header.opcode == CLOSE:
@@ -134,7 +134,7 @@ class FrameScanner:
                     self._buffer.clear()
                 self._update_message_timer(now)
                 return PassthroughData(frame)
-            if (message := self._reassemble(header, frame)) is not None:
+            if (message := self._reassemble_message(header, frame)) is not None:
                 self._update_message_timer(now)
                 return MessageReceived(message)
         self._update_message_timer(now)
@@ -142,7 +142,7 @@ class FrameScanner:
 
     def read_buffered_body(self) -> bytes:
         """Consume and return the part of the current piece that is already buffered."""
-        data = self._consume(self.body_remaining_bytes)
+        data = self._consume_bytes(self.body_remaining_bytes)
         self.body_remaining_bytes -= len(data)
         return data
 
@@ -184,17 +184,17 @@ class FrameScanner:
         head = (
             None
             if self._in_handshake
-            else PassthroughData(self._consume(end + len(_HTTP_HEAD_END)))
+            else PassthroughData(self._consume_bytes(end + len(_HTTP_HEAD_END)))
         )
         self._update_message_timer(now)
         return head
 
-    def _consume(self, count: int) -> bytes:
+    def _consume_bytes(self, count: int) -> bytes:
         data = bytes(self._buffer[:count])
         del self._buffer[:count]
         return data
 
-    def _reassemble(self, header: _FrameHeader, frame: bytes) -> bytes | None:
+    def _reassemble_message(self, header: _FrameHeader, frame: bytes) -> bytes | None:
         """Add a data frame and return the complete message, or None if more fragments follow."""
         payload = frame[header.size :]
         if header.masked:

@@ -395,7 +395,7 @@ class RpcConnection:
             await waiter.done.wait()
         finally:
             del self._waiters[call_id]
-            self._dispatch(self._protocol.cancel_request(call_id))
+            self._dispatch_events(self._protocol.cancel_request(call_id))
         if isinstance(waiter.outcome, GossipcacheError):
             raise waiter.outcome
         return cast(R, waiter.outcome)
@@ -455,9 +455,9 @@ class RpcConnection:
                 return
             self._last_used_at = self._last_received_at = trio.current_time()
             self._awaiting_traffic = False
-            self._dispatch(self._protocol.receive(message))
+            self._dispatch_events(self._protocol.receive(message))
 
-    def _dispatch(self, events: list[RpcEvent]) -> None:
+    def _dispatch_events(self, events: list[RpcEvent]) -> None:
         for event in events:
             match event:
                 case RequestReceived(call_id, message):
@@ -507,7 +507,7 @@ class RpcConnection:
             self._check_signature_limit()
             response = await self._handlers.get_handler(message)(self.peer, message)
         except GossipcacheError as error:
-            self._penalize_bad_signature(error)
+            self._penalize_if_bad_signature(error)
             # The peer is a clone of another node. Close, so that it gets none of that node's
             # traffic.
             self._closing = self._closing or isinstance(error, DuplicateNodeKey)
@@ -525,7 +525,7 @@ class RpcConnection:
             self._metrics.count("rpc_messages_dropped", reason="rate_limited")
             raise Busy("too many invalid signatures from this node")
 
-    def _penalize_bad_signature(self, error: GossipcacheError) -> None:
+    def _penalize_if_bad_signature(self, error: GossipcacheError) -> None:
         """Charge the peer if it sent a message that failed signature verification."""
         if isinstance(error, IntegrityError):
             self._signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
@@ -542,7 +542,7 @@ class RpcConnection:
             self._check_signature_limit()
             await self._handlers.get_handler(message)(self.peer, message)
         except GossipcacheError as error:
-            self._penalize_bad_signature(error)
+            self._penalize_if_bad_signature(error)
             _log.debug("rejected notification from %s: %s", self.peer.node_id.hex(), error)
         except Exception:
             _log.exception("handler for %s failed", type(message).__name__)

@@ -131,7 +131,7 @@ class TlsSecurity(DatagramCipher):
         )
         server.verify_mode = ssl.CERT_OPTIONAL  # joining nodes have no certificate yet
         server.num_tickets = 0
-        with _in_memory_path(pem.encode()) as name:
+        with _create_in_memory_file(pem.encode()) as name:
             for context in (server, client, pieces, upload):
                 context.load_cert_chain(name)
         client.set_alpn_protocols([_ALPN_CONTROL])
@@ -218,7 +218,7 @@ class TlsStream(ByteStream):
 
 
 @contextmanager
-def _in_memory_path(data: bytes) -> Iterator[str]:
+def _create_in_memory_file(data: bytes) -> Iterator[str]:
     """Yield the path of an in-memory file that contains `data`.
 
     The `ssl` module can only load a key from a path. We avoid a temporary file because the disk may

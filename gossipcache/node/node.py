@@ -153,7 +153,7 @@ class Node:
             lambda: open_store(
                 self._env.disk,
                 self._config.home / "store",
-                self._scheduler_time,
+                self._get_scheduler_time,
                 self._config.store,
             )
         )
@@ -183,7 +183,7 @@ class Node:
                 with log_errors(self.metrics, "closing the store"):
                     await run_in_worker(store.close)
 
-    def _scheduler_time(self) -> float:
+    def _get_scheduler_time(self) -> float:
         services = self._services
         return self._env.wall_time() if services is None else services.records.clock.now()
 
@@ -403,10 +403,10 @@ class Node:
             max_uploads=limits.slots.capacity,
             uploads_running=limits.slots.running_count,
             uploads_waiting=limits.slots.waiting,
-            tasks=tuple(self._task_limits(task_id) for task_id in task_ids),
+            tasks=tuple(self._get_task_limits(task_id) for task_id in task_ids),
         )
 
-    def _task_limits(self, task_id: TaskId) -> TaskLimits:
+    def _get_task_limits(self, task_id: TaskId) -> TaskLimits:
         limits, stored = self.services.limits, self.services.store.find(task_id)
         return TaskLimits(
             task_id=task_id.hex(),
@@ -511,10 +511,10 @@ class Node:
         with trio.move_on_after(timeout_s):
             while True:
                 seen = membership.version
-                if self._alive_count() == expect:
+                if self._count_alive_members() == expect:
                     return self.members()
                 await membership.wait_for_change(seen)
-        alive = format_count(self._alive_count(), "member is", "members are")
+        alive = format_count(self._count_alive_members(), "member is", "members are")
         message = f"timed out after {timeout_s:.3g} s: {alive} alive, expected {expect}"
         for problem in membership.list_problems():
             raise TimedOut(f"{message}: {problem.message}", problem.hint)
@@ -522,7 +522,7 @@ class Node:
             message, "run 'gossipcache members', and check the logs of the missing nodes"
         )
 
-    def _alive_count(self) -> int:
+    def _count_alive_members(self) -> int:
         return sum(member.state == "alive" for member in self.services.membership.members())
 
     async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
@@ -593,7 +593,7 @@ class Node:
             version=__version__,
             listen=None if self.address is None else str(self.address),
             roles=tuple(sorted(self._config.roles)),
-            members_alive=self._alive_count(),
+            members_alive=self._count_alive_members(),
             tasks=len(services.store.tasks()),
             store_bytes=services.store.used_bytes,
             quota_bytes=services.store.quota_bytes,

@@ -84,7 +84,7 @@ STARTUP_MIGRATION_WAIT_S = 5.0
 """How long startup waits for local tasks to be republished in a newly joined cluster."""
 ADDRESS_POLL_INTERVAL_S = 2.0
 """How often to check whether this machine's address has changed."""
-DUPLICATE_POLL_INTERVAL_S = 1.0
+DUPLICATE_KEY_POLL_INTERVAL_S = 1.0
 """How often a node that shares its key with a running member checks whether it may join."""
 
 
@@ -134,8 +134,8 @@ class NodeServices:
             transport,
             metrics,
             config.home / credentials_file.CREDENTIALS_FILE_NAME,
-            get_schedulers=self._other_schedulers,
-            get_members=self._other_live_members,
+            get_schedulers=self._list_other_schedulers,
+            get_members=self._list_other_live_members,
             on_change=self._on_policy_changed,
             on_renewed=self._on_certificate_renewed,
         )
@@ -290,7 +290,7 @@ class NodeServices:
             if "scheduler" in self._config.roles:
                 await nursery.start(self._scheduler.run)
             metrics = services.metrics
-            self._last_live_members = self._live_members()
+            self._last_live_members = self._get_live_member_addresses()
             watch = self._watch_membership
             nursery.start_soon(supervise, metrics, "membership watcher", watch)
             if self._membership.joined.is_set():
@@ -308,7 +308,7 @@ class NodeServices:
                 await settle_all(services)
             if migrated:
                 published = trio.Event()
-                nursery.start_soon(self._publish_migrated, migrated, published)
+                nursery.start_soon(self._publish_migrated_tasks, migrated, published)
                 with trio.move_on_after(STARTUP_MIGRATION_WAIT_S):
                     await published.wait()
             for description, loop in (
@@ -324,7 +324,9 @@ class NodeServices:
             nursery.start_soon(self._policy.run)
             task_status.started()
 
-    async def _publish_migrated(self, migrated: list[SignedManifest], done: trio.Event) -> None:
+    async def _publish_migrated_tasks(
+        self, migrated: list[SignedManifest], done: trio.Event
+    ) -> None:
         with log_errors(self.services.metrics, "publishing migrated tasks"):
             await publish_taken(self.services, migrated)
         done.set()
@@ -353,7 +355,7 @@ class NodeServices:
 
     # Callbacks that connect the services
 
-    def _other_schedulers(self) -> list[NodeId]:
+    def _list_other_schedulers(self) -> list[NodeId]:
         return [node for node in self._membership.schedulers() if node != self.services.node_id]
 
     def _is_sole_scheduler(self) -> bool:
@@ -363,8 +365,8 @@ class NodeServices:
         )
         return count == 1 and self._membership.joined.is_set()
 
-    def _other_live_members(self) -> list[NodeId]:
-        return [node for node in self._live_members() if node != self.services.node_id]
+    def _list_other_live_members(self) -> list[NodeId]:
+        return [node for node in self._get_live_member_addresses() if node != self.services.node_id]
 
     def _on_policy_changed(self) -> None:
         self._membership.reauthorize_members()
@@ -388,7 +390,10 @@ class NodeServices:
         """Notify the other services of ring changes and of members that fail or move."""
         while True:
             seen = self._membership.version
-            before, self._last_live_members = self._last_live_members, self._live_members()
+            before, self._last_live_members = (
+                self._last_live_members,
+                self._get_live_member_addresses(),
+            )
             self._records.on_members_changed()
             self.services.announcer.on_ring_change()
             for node, address in before.items():
@@ -398,7 +403,7 @@ class NodeServices:
                     self._pool.on_peer_address_changed(node, self._last_live_members[node].host)
             await self._membership.wait_for_change(seen)
 
-    def _live_members(self) -> dict[NodeId, Address]:
+    def _get_live_member_addresses(self) -> dict[NodeId, Address]:
         members = self._membership.members()
         return {member.node_id: member.address for member in members if member.is_live}
 
@@ -412,7 +417,7 @@ class NodeServices:
         with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
             await self._membership.join_attempted.wait()
         while self._membership.has_duplicate_key:
-            with trio.move_on_after(DUPLICATE_POLL_INTERVAL_S):
+            with trio.move_on_after(DUPLICATE_KEY_POLL_INTERVAL_S):
                 await self._membership.joined.wait()
         attempted = trio.Event()
 

@@ -89,7 +89,7 @@ def encode(message: msgspec.Struct) -> bytes:
 
     Raises `ProtocolError` if a field is out of bounds, since the receiver would reject it.
     """
-    return _encode_in_key_order(to_checked_builtins(message), _canonical_keys(type(message)))
+    return _encode_in_key_order(to_checked_builtins(message), _list_canonical_keys(type(message)))
 
 
 def encode_unchecked(message: msgspec.Struct) -> bytes:
@@ -97,7 +97,7 @@ def encode_unchecked(message: msgspec.Struct) -> bytes:
 
     Use this on hot paths and for size estimates.
     """
-    return _encode_in_key_order(_to_builtins(message), _canonical_keys(type(message)))
+    return _encode_in_key_order(_to_builtins(message), _list_canonical_keys(type(message)))
 
 
 def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> T:
@@ -108,7 +108,7 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
     plain = _load_cbor(data, limit_bytes)
     message: T = convert(plain, _select_union_member(kind, plain))
     message_type: Any = type(message)
-    if (keys := _canonical_keys(message_type)) is not None:
+    if (keys := _list_canonical_keys(message_type)) is not None:
         # The sender may omit fields that have a default.
         present_keys = (
             keys if len(keys) == len(plain) else tuple(key for key in keys if key in plain)
@@ -178,10 +178,10 @@ def _load_cbor(data: bytes, limit_bytes: int) -> Any:
             allow_duplicate_keys=False,
         )
     except (cbor2.CBORError, ValueError, TypeError, RecursionError, MemoryError) as error:
-        raise _invalid_cbor_error(error) from error
+        raise _make_invalid_cbor_error(error) from error
 
 
-def _invalid_cbor_error(error: Exception) -> ProtocolError:
+def _make_invalid_cbor_error(error: Exception) -> ProtocolError:
     return ProtocolError(f"invalid CBOR ({type(error).__name__})")
 
 
@@ -191,7 +191,7 @@ def _check_canonical(data: bytes, canonical: bytes) -> None:
 
 
 @cache
-def _canonical_keys(kind: Any) -> tuple[str, ...] | None:
+def _list_canonical_keys(kind: Any) -> tuple[str, ...] | None:
     """Return the keys of `kind` in canonical order, or an empty tuple if it is an array.
 
     Returns None if `kind` contains values that can only be canonicalized during encoding.
@@ -230,9 +230,9 @@ def _select_union_member(kind: Any, plain: Any) -> Any:
     This is an optimization: msgspec would rebuild its index of the union on every call.
     """
     tag = plain.get("t") if isinstance(kind, UnionType) and isinstance(plain, dict) else None
-    return _members_by_tag(kind).get(tag, kind) if isinstance(tag, str) else kind
+    return _index_members_by_tag(kind).get(tag, kind) if isinstance(tag, str) else kind
 
 
 @cache
-def _members_by_tag(union: UnionType) -> dict[str, Any]:
+def _index_members_by_tag(union: UnionType) -> dict[str, Any]:
     return {str(member.__struct_config__.tag): member for member in get_args(union)}

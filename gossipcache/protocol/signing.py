@@ -122,7 +122,7 @@ def verify_batched(signed: Signed, domain: bytes) -> bytes:
         return verify(signed, domain)
     signature, proof = signed.signature[:SIGNATURE_BYTES], signed.signature[SIGNATURE_BYTES:]
     _verify_root_signature(
-        signed.key, _root_from_proof(_hash_leaf(domain, signed.payload), proof), signature
+        signed.key, _compute_root_from_proof(_hash_leaf(domain, signed.payload), proof), signature
     )
     return signed.payload
 
@@ -140,7 +140,7 @@ def _verify_root_signature(key: bytes, root: bytes, signature: bytes) -> None:
     _verify_signature(key, _prefix_domain(BATCH_DOMAIN, root), signature)
 
 
-def _root_from_proof(leaf: bytes, proof: bytes) -> bytes:
+def _compute_root_from_proof(leaf: bytes, proof: bytes) -> bytes:
     """Compute the Merkle root from a leaf and its inclusion proof.
 
     The proof is the leaf index followed by one sibling hash per level. Bit `i` of the index is set

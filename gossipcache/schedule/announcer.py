@@ -145,7 +145,7 @@ class Announcer:
         queue = self._queues.get(sent.replica, AnnounceQueue())
         if not queue.finish_request(sent.message):
             return []
-        queue.record_success(now + LEASE_RENEWAL_INTERVAL_S * self._jitter())
+        queue.record_success(now + LEASE_RENEWAL_INTERVAL_S * self._draw_jitter_factor())
         if isinstance(sent.message, AnnounceBatch) and isinstance(response, AnnounceResponse):
             return self._on_batch_response(queue, sent.message, response, now)
         if isinstance(response, HeartbeatResponse) and response.resync:
@@ -169,7 +169,7 @@ class Announcer:
         needs_retry = {*rejected, *response.unknown}
         for held in batch.held:
             if held.task_id in needs_retry:
-                queue.schedule_retry(TaskId(held.task_id), now, self._jitter())
+                queue.schedule_retry(TaskId(held.task_id), now, self._draw_jitter_factor())
             else:
                 queue.rejections.pop(TaskId(held.task_id), None)
         sent_ids = {held.task_id for held in batch.held}
@@ -192,7 +192,7 @@ class Announcer:
             return
         if isinstance(sent.message, AnnounceBatch):
             queue.requeue(sent.message)
-        queue.back_off(now, self._jitter())
+        queue.back_off(now, self._draw_jitter_factor())
 
     def is_flushed(self, task_id: TaskId) -> bool:
         """Return whether the task's latest announcement or withdrawal has been delivered.
@@ -291,7 +291,7 @@ class Announcer:
         self, replica: NodeId, queue: AnnounceQueue, now: float
     ) -> list[AnnouncerEffect]:
         if not self._is_alive(replica):
-            queue.back_off(now, self._jitter())
+            queue.back_off(now, self._draw_jitter_factor())
             return []
         queue.in_flight = self._build_batch(queue)
         if queue.in_flight is None and queue.announced and queue.heartbeat_at <= now:
@@ -317,7 +317,7 @@ class Announcer:
         fresh, queue.needs_reset = queue.needs_reset, False
         return AnnounceBatch(fresh=fresh, held=tuple(held), withdrawn=tuple(withdrawn))
 
-    def _jitter(self) -> float:
+    def _draw_jitter_factor(self) -> float:
         return 0.8 + 0.4 * self._rng.random()
 
 

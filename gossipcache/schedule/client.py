@@ -114,7 +114,7 @@ class SchedulerClient:
         self._is_alive = is_alive
         self._on_deleted = on_deleted
         self._restore_record = restore
-        self._announcer = Announcer(self._replicas_of, is_alive, env.rng)
+        self._announcer = Announcer(self._get_replicas, is_alive, env.rng)
         self._wakeup = Wakeup()
         self._request_finished = trio.Event()
 
@@ -196,7 +196,7 @@ class SchedulerClient:
 
     async def find_holders(self, task_id: TaskId, timeout_s: float) -> HolderLookup:
         """Query the task's replicas for its holders. Raises `NodeUnreachable` if none responds."""
-        replicas = [replica for replica in self._replicas_of(task_id) if self._is_alive(replica)]
+        replicas = [replica for replica in self._get_replicas(task_id) if self._is_alive(replica)]
         found: dict[NodeId, HolderInfo] = {}
         queried: dict[NodeId, None] = {}
         response_count = 0
@@ -252,7 +252,7 @@ class SchedulerClient:
         copy, and hold no eviction grant themselves. A replica that does not respond counts as a
         refusal.
         """
-        replicas = self._replicas_of(task_id)
+        replicas = self._get_replicas(task_id)
         request = EvictRequest(task_id=task_id, others=tuple(others))
         granted = 0
 
@@ -288,7 +288,7 @@ class SchedulerClient:
             manifest,
             have,
             session_id=session_id,
-            replicas_of=self._replicas_of,
+            replicas_of=self._get_replicas,
             is_alive=self._is_alive,
         )
         scope = trio.CancelScope()
@@ -301,9 +301,9 @@ class SchedulerClient:
             scope.cancel()
             if session.deletion_proof is not None:
                 with trio.CancelScope(shield=True):
-                    await self._drop_deleted(session.deletion_proof)
+                    await self._drop_deleted_task(session.deletion_proof)
 
-    def _replicas_of(self, task_id: TaskId) -> tuple[NodeId, ...]:
+    def _get_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
         return self._ring().replicas(task_id)
 
     async def _on_assign(self, peer: Peer, message: AssignParents) -> None:
@@ -321,7 +321,7 @@ class SchedulerClient:
                         nursery, task_id, partial(self._restore_record, task_id)
                     )
                 case DropDeletedTask(proof):
-                    drop = partial(self._drop_deleted, proof)
+                    drop = partial(self._drop_deleted_task, proof)
                     self._drop_queue.add(nursery, TaskId(proof.task_id), drop)
 
     async def _send(self, nursery: trio.Nursery, sent: SendToReplica) -> None:
@@ -347,7 +347,7 @@ class SchedulerClient:
         )
         return await self._transport.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
 
-    async def _drop_deleted(self, proof: DeletionProof) -> None:
+    async def _drop_deleted_task(self, proof: DeletionProof) -> None:
         try:
             await self._on_deleted(proof.tombstone, proof.manifest)
         except (GossipcacheError, OSError):  # The next heartbeat response triggers a retry.

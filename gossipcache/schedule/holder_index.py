@@ -73,7 +73,7 @@ class HolderIndex:
             self._remove_node(sender)
         lease = self._renew_lease(sender, now)
         for task_id in batch.withdrawn:
-            self._withdraw(sender, lease, TaskId(task_id))
+            self._withdraw_entry(sender, lease, TaskId(task_id))
         return self._add_entries(sender, lease, batch)
 
     def on_heartbeat(
@@ -178,7 +178,7 @@ class HolderIndex:
         current = self._cluster.get_current_version(task_id)
         for node_id, held in list(self._holders.get(task_id, {}).items()):
             if current != (held.manifest_name, held.piece_count):
-                self._withdraw(node_id, self._leases[node_id], task_id)
+                self._withdraw_entry(node_id, self._leases[node_id], task_id)
 
     def next_timeout(self) -> float | None:
         """Return the time at which the next lease expires, if any."""
@@ -224,7 +224,7 @@ class HolderIndex:
                 holders[sender] = held
                 self._unmark_lost(task_id, sender)
                 continue
-            self._withdraw(sender, lease, task_id)
+            self._withdraw_entry(sender, lease, task_id)
         deleted = self._collect_deletion_proofs(deleted_tasks)
         proven = {proof.task_id for proof in deleted}
         refused.extend(task_id for task_id in deleted_tasks if task_id not in proven)
@@ -243,7 +243,7 @@ class HolderIndex:
             limit = min(limit, MAX_TOTAL_ENTRIES // len(self._leases))
         return task_id in lease.announced or len(lease.announced) < limit
 
-    def _withdraw(self, sender: NodeId, lease: _HolderLease, task_id: TaskId) -> None:
+    def _withdraw_entry(self, sender: NodeId, lease: _HolderLease, task_id: TaskId) -> None:
         lease.announced.remove(task_id)
         lease.deleted_tasks.pop(task_id, None)
         self._unmark_lost(task_id, sender)

@@ -307,7 +307,7 @@ class Scheduler:
         self._assigner.scores.remove_node(node_id)
         for child in self._sessions.get_peer_sessions(node_id):
             self._close_session(child)
-        return self._reassign(self._assigner.get_children(node_id), now)
+        return self._reassign_children(self._assigner.get_children(node_id), now)
 
     def on_generation_ended(self, task_id: TaskId) -> list[SchedulerEffect]:
         """Handle the deletion or replacement of a task.
@@ -347,7 +347,7 @@ class Scheduler:
         effects: list[SchedulerEffect] = []
         for node_id in self._holder_index.list_expired(now):
             self._holder_index.mark_offline(node_id)
-            effects += self._reassign(self._assigner.get_children(node_id), now)
+            effects += self._reassign_children(self._assigner.get_children(node_id), now)
         while self._reviews and self._reviews[0][0] <= now:
             child = self._get_review_child(heapq.heappop(self._reviews))
             if child is None:
@@ -357,7 +357,7 @@ class Scheduler:
             elif self._cluster.get_deletion_proof(child.task_id) is not None:
                 effects += self.on_generation_ended(child.task_id)
             elif not child.is_complete:
-                effects += self._review(child, now)
+                effects += self._review_assignment(child, now)
         return effects
 
     def _is_replica(self, task_id: TaskId) -> bool:
@@ -435,16 +435,16 @@ class Scheduler:
         child = self._sessions.get_child(node_id, task_id)
         return child if child is not None and child.review_at == at else None
 
-    def _reassign(
+    def _reassign_children(
         self, children: Iterable[tuple[NodeId, TaskId]], now: float
     ) -> list[SchedulerEffect]:
         effects: list[SchedulerEffect] = []
         for node_id, task_id in children:
             child = self._sessions.get_child(node_id, task_id)
-            effects += self._review(child, now) if child is not None else []
+            effects += self._review_assignment(child, now) if child is not None else []
         return effects
 
-    def _review(self, child: ChildSession, now: float) -> list[SchedulerEffect]:
+    def _review_assignment(self, child: ChildSession, now: float) -> list[SchedulerEffect]:
         if not self._assign_parents(child, now):
             return []
         message = _build_assignment(

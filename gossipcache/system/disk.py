@@ -326,9 +326,9 @@ class OsDirHandle:
 
     def is_owned_by_user(self) -> bool:
         owner = os.fstat(self._require_fd()).st_uid
-        return owner == os.geteuid() or owner == self._owner_of_new_files()
+        return owner == os.geteuid() or owner == self._probe_new_file_owner()
 
-    def _owner_of_new_files(self) -> int:
+    def _probe_new_file_owner(self) -> int:
         # Network and FAT file systems may report an owner other than the file's creator.
         with suppress(OSError), closing(self.open(".owner", "create")) as probe:
             os.unlink(".owner", dir_fd=self._require_fd())
@@ -511,7 +511,7 @@ def _lstat(name: PurePath | str, dir_fd: int | None = None) -> FileStat | None:
 
 def _to_file_stat(result: os.stat_result) -> FileStat:
     return FileStat(
-        kind=_file_kind(result.st_mode),
+        kind=_get_file_kind(result.st_mode),
         inode=result.st_ino,
         size=result.st_size,
         mtime_ns=result.st_mtime_ns,
@@ -601,7 +601,7 @@ def _sync_file_system(path: PurePath) -> None:
         os.close(descriptor)
 
 
-def _file_kind(mode: int) -> Literal["file", "directory", "link", "other"]:
+def _get_file_kind(mode: int) -> Literal["file", "directory", "link", "other"]:
     if stat.S_ISREG(mode):
         return "file"
     if stat.S_ISDIR(mode):
@@ -635,7 +635,7 @@ def _call_libc(name: str, *arguments: object) -> int:
 
     Raises `OSError` on failure, with ENOSYS if libc does not have the function.
     """
-    call = getattr(_libc(), name, None)
+    call = getattr(_load_libc(), name, None)
     if call is None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     result: int = call(*arguments)
@@ -646,5 +646,5 @@ def _call_libc(name: str, *arguments: object) -> int:
 
 
 @cache
-def _libc() -> ctypes.CDLL:
+def _load_libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)

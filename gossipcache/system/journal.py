@@ -454,7 +454,7 @@ def _parse_entry(window: bytes, at: int, offset: int) -> _Entry | None:
     )
 
 
-def _claimed_entry_size(window: bytes, at: int) -> int:
+def _peek_entry_size(window: bytes, at: int) -> int:
     """Return the size of the entry at `at` according to its unverified prefix."""
     if at + _ENTRY_PREFIX.size > len(window):
         return _ENTRY_PREFIX.size
@@ -468,13 +468,13 @@ def _scan_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
     while True:
         entry = _parse_entry(window, at, base + at)
         if entry is None:
-            entry_size = _claimed_entry_size(window, at)
+            entry_size = _peek_entry_size(window, at)
             if at + entry_size <= len(window):
                 return
             base, at = base + at, 0
             window = file.read_at(base, max(_CHUNK_BYTES, entry_size))
-            if len(window) >= _ENTRY_PREFIX.size and _claimed_entry_size(window, 0) > len(window):
-                window = file.read_at(base, _claimed_entry_size(window, 0))
+            if len(window) >= _ENTRY_PREFIX.size and _peek_entry_size(window, 0) > len(window):
+                window = file.read_at(base, _peek_entry_size(window, 0))
             entry = _parse_entry(window, 0, base)
         if entry is None:
             return
@@ -490,7 +490,7 @@ def _salvage_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
         at = window.find(_ENTRY_MARKER)
         while at >= 0:
             prefix = file.read_at(start + at, _ENTRY_PREFIX.size)
-            raw = file.read_at(start + at, _claimed_entry_size(prefix, 0))
+            raw = file.read_at(start + at, _peek_entry_size(prefix, 0))
             if (entry := _parse_entry(raw, 0, start + at)) is not None:
                 yield entry
             at = window.find(_ENTRY_MARKER, at + 1)

@@ -104,7 +104,7 @@ class BandwidthLimiter:
         """The limit for all tasks combined. Use `set_rate` to change it."""
         self.task_rate = task_rate
         """The default per-task limit."""
-        self._node_bucket = TokenBucket(rate, _burst_bytes(rate))
+        self._node_bucket = TokenBucket(rate, _compute_burst_bytes(rate))
         self._task_buckets: WeakValueDictionary[TaskId, TokenBucket] = WeakValueDictionary()
 
     def create_limiter(self, task_id: TaskId) -> RateLimiter:
@@ -112,13 +112,13 @@ class BandwidthLimiter:
         bucket = self._task_buckets.get(task_id)
         if bucket is None:
             rate = self.get_task_rate(task_id)
-            bucket = self._task_buckets[task_id] = TokenBucket(rate, _burst_bytes(rate))
+            bucket = self._task_buckets[task_id] = TokenBucket(rate, _compute_burst_bytes(rate))
         return RateLimiter(self._node_bucket, bucket)
 
     def set_rate(self, rate: int | None, now: float) -> None:
         """Set the node-wide limit, including for transfers in progress."""
         self.rate = rate
-        self._node_bucket.set_rate(rate, _burst_bytes(rate), now)
+        self._node_bucket.set_rate(rate, _compute_burst_bytes(rate), now)
 
     def set_default_task_rate(self, task_rate: int | None, now: float) -> None:
         """Set the limit for tasks that have no override."""
@@ -144,10 +144,10 @@ class BandwidthLimiter:
         bucket = self._task_buckets.get(task_id)
         if bucket is not None:
             rate = self.get_task_rate(task_id)
-            bucket.set_rate(rate, _burst_bytes(rate), now)
+            bucket.set_rate(rate, _compute_burst_bytes(rate), now)
 
 
-def _burst_bytes(rate: int | None) -> float:
+def _compute_burst_bytes(rate: int | None) -> float:
     return 0.0 if rate is None else max(THROTTLED_SLICE_BYTES, rate * MAX_BURST_S)
 
 
@@ -181,30 +181,30 @@ class PerSourceRateLimiter:
 
     def is_exhausted(self, source: Hashable, now: float) -> bool:
         """Return whether `source` has used up its budget."""
-        debt = self._current_debt(source, now)
+        debt = self._get_current_debt(source, now)
         if not debt:
             self._debts.pop(source, None)
         return debt >= self._burst
 
     def charge(self, source: Hashable, checks: int, now: float) -> None:
         """Deduct `checks` from the budget of `source`."""
-        self._debts[source] = (self._current_debt(source, now) + checks, now)
+        self._debts[source] = (self._get_current_debt(source, now) + checks, now)
         if len(self._debts) > self._prune_threshold:
-            self._prune(now)
+            self._prune_debts(now)
 
     def penalize(self, source: Hashable, invalid_count: int, now: float) -> None:
         """Charge `source` extra for sending invalid signatures."""
         self.charge(source, invalid_count * INVALID_SIGNATURE_COST, now)
 
-    def _prune(self, now: float) -> None:
+    def _prune_debts(self, now: float) -> None:
         self._debts = {
             source: debt
             for source, debt in self._debts.items()
-            if self._current_debt(source, now) > 0
+            if self._get_current_debt(source, now) > 0
         }
         # Doubling keeps the amortized cost of pruning constant.
         self._prune_threshold = max(_MIN_PRUNE_THRESHOLD, 2 * len(self._debts))
 
-    def _current_debt(self, source: Hashable, now: float) -> float:
+    def _get_current_debt(self, source: Hashable, now: float) -> float:
         debt, charged_at = self._debts.get(source, (0.0, now))
         return max(0.0, debt - (now - charged_at) * self._per_s)

@@ -207,7 +207,7 @@ class TcpStream(ByteStream):
                     file.read_at, offset, min(READ_CHUNK_BYTES, end - offset)
                 )
                 if not chunk:
-                    raise _short_file_error(offset, end)
+                    raise _make_unexpected_eof_error(offset, end)
                 await self._stream.send_all(chunk)
                 offset += len(chunk)
 
@@ -253,7 +253,7 @@ class TcpStream(ByteStream):
                     raise
                 raise trio.BrokenResourceError(f"connection lost: {error}") from error
             if sent == 0:
-                raise _short_file_error(offset, end)
+                raise _make_unexpected_eof_error(offset, end)
             offset += sent
         return offset
 
@@ -404,7 +404,7 @@ def _read_ahead(descriptor: int, start: int, end: int) -> None:
         os.pread(descriptor, 1, offset)
 
 
-def _short_file_error(offset: int, end: int) -> OSError:
+def _make_unexpected_eof_error(offset: int, end: int) -> OSError:
     return OSError(errno.EIO, f"unexpected end of file: {end - offset} bytes missing")
 
 

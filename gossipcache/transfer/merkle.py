@@ -30,7 +30,7 @@ def piece_digest(data: Buffer) -> bytes:
 
 
 @lru_cache(maxsize=4)
-def _digest_of_zeros(size: int) -> bytes:
+def _hash_zeros(size: int) -> bytes:
     return piece_digest(bytes(size))
 
 
@@ -105,7 +105,7 @@ class DigestTree:
 
     def find_zero_pieces(self, piece_size: int) -> list[int]:
         """Return the indexes of the full-size pieces that contain only zeros."""
-        zeros = _digest_of_zeros(piece_size)
+        zeros = _hash_zeros(piece_size)
         if zeros not in self.digests:
             return []
         return [index for index in range(self.piece_count) if self.digest_at(index) == zeros]
@@ -152,9 +152,9 @@ class DigestTreeBuilder:
             raise IntegrityError(f"digest mismatch for tree page {index} at level {level}")
         self._pages[index] = page
         if all(page is not None for page in self._pages):
-            self._descend()
+            self._descend_to_next_level()
 
-    def _descend(self) -> None:
+    def _descend_to_next_level(self) -> None:
         joined = b"".join(page for page in self._pages if page is not None)
         if self._level == 0:
             self.tree = DigestTree(joined)

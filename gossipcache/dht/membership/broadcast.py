@@ -85,16 +85,16 @@ class BroadcastQueue:
     def add_record(self, subject: NodeId, record: Signed) -> None:
         """Queue a record, superseding all queued updates about the same member."""
         self.discard(subject)
-        self._add(subject, b"", record)
+        self._add_item(subject, b"", record)
 
     def add_accusation(self, accusation: Accusation) -> None:
         """Queue an accusation, superseding an earlier one by the same accuser."""
-        self._add(NodeId(accusation.subject), accusation.accuser, accusation)
+        self._add_item(NodeId(accusation.subject), accusation.accuser, accusation)
 
     def discard(self, subject: NodeId) -> None:
         """Remove all queued updates about `subject`."""
         for entry in self._by_subject.pop(subject, {}).values():
-            self._invalidate(entry)
+            self._invalidate_entry(entry)
 
     def discard_all_except(self, subject: NodeId) -> None:
         for other in [node for node in self._by_subject if node != subject]:
@@ -142,26 +142,26 @@ class BroadcastQueue:
             else:
                 accusations.append(entry.item)
         for entry in skipped:
-            self._push(entry)
+            self._push_entry(entry)
         for entry in selected:
             entry.transmits += 1
             if entry.transmits < max_transmits:
-                self._push(entry)
+                self._push_entry(entry)
             else:
                 self._remove(entry)
         return records, accusations
 
-    def _add(self, subject: NodeId, slot: bytes, item: Signed | Accusation) -> None:
+    def _add_item(self, subject: NodeId, slot: bytes, item: Signed | Accusation) -> None:
         slots = self._by_subject.setdefault(subject, {})
         if (old := slots.get(slot)) is not None:
-            self._invalidate(old)
+            self._invalidate_entry(old)
         self._order += 1
         entry = _Broadcast(subject, slot, item, max_encoded_size(item), self._order)
         slots[slot] = self._entries[item] = entry
         self.count += 1
-        self._push(entry)
+        self._push_entry(entry)
 
-    def _push(self, entry: _Broadcast) -> None:
+    def _push_entry(self, entry: _Broadcast) -> None:
         heapq.heappush(self._heap, (entry.transmits, -entry.order, entry))
 
     def _remove(self, entry: _Broadcast) -> None:
@@ -169,9 +169,9 @@ class BroadcastQueue:
         del slots[entry.slot]
         if not slots:
             del self._by_subject[entry.subject]
-        self._invalidate(entry)
+        self._invalidate_entry(entry)
 
-    def _invalidate(self, entry: _Broadcast) -> None:
+    def _invalidate_entry(self, entry: _Broadcast) -> None:
         entry.replaced = True
         del self._entries[entry.item]
         self.count -= 1

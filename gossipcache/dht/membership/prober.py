@@ -105,7 +105,7 @@ class Prober:
         if sequence is None:
             sequence = self._start_direct_probe(target, now)
         if urgent:
-            self._escalate(sequence, now)
+            self._escalate_to_indirect_probe(sequence, now)
 
     def on_port_unreachable(self, target: Member, now: float) -> None:
         """Escalate a probe immediately after an ICMP port unreachable error from `target`.
@@ -123,7 +123,7 @@ class Prober:
             self.on_relay_timeout(sequence)
         self.start_probe(target, now)
         tcp_only = bool(relayed) or target.state != "alive"
-        self._escalate(self._sequences[target.node_id], now, tcp_only=tcp_only)
+        self._escalate_to_indirect_probe(self._sequences[target.node_id], now, tcp_only=tcp_only)
 
     def start_indirect_probe(self, sequence: int, now: float, *, tcp_only: bool = False) -> None:
         """Ping the target over TCP and, unless `tcp_only`, through relays."""
@@ -157,7 +157,7 @@ class Prober:
         """Ping the target of `request` on behalf of `origin`."""
         target = self._table.get(NodeId(request.target))
         if target is None or not target.is_live or len(self._relayed_pings) >= MAX_RELAYED_PINGS:
-            self._reply(Nack, source, origin, request.sequence)
+            self._send_reply(Nack, source, origin, request.sequence)
             return
         sequence = self._allocate_sequence()
         self._relayed_pings[sequence] = _RelayedPing(
@@ -171,7 +171,7 @@ class Prober:
     def on_relay_timeout(self, sequence: int) -> None:
         """Send a nack to the origin of a relayed ping that timed out."""
         relay = self._relayed_pings.pop(sequence)
-        self._reply(Nack, relay.origin_address, relay.origin, relay.origin_sequence)
+        self._send_reply(Nack, relay.origin_address, relay.origin, relay.origin_sequence)
 
     def handle_ack(self, sequence: int, sender: NodeId) -> NodeId | None:
         """Handle an ack from a target or relay, and return the target if it completes our probe."""
@@ -179,7 +179,7 @@ class Prober:
         if relay is not None and relay.target == sender:
             del self._relayed_pings[sequence]
             self._timers.cancel(("relay", sequence))
-            self._reply(Ack, relay.origin_address, relay.origin, relay.origin_sequence)
+            self._send_reply(Ack, relay.origin_address, relay.origin, relay.origin_sequence)
             return None
         probe = self._probes.get(sequence)
         if probe is None or (sender != probe.target and sender not in probe.relays):
@@ -216,14 +216,16 @@ class Prober:
         self._timers.set(probe.timer, now + config.probe_timeout_s * factor)
         return sequence
 
-    def _escalate(self, sequence: int, now: float, *, tcp_only: bool = False) -> None:
+    def _escalate_to_indirect_probe(
+        self, sequence: int, now: float, *, tcp_only: bool = False
+    ) -> None:
         """Move a probe to its indirect phase now, if it is still in the direct phase."""
         key = self._probes[sequence].timer
         if key[0] == "direct":
             self._timers.cancel(key)
             self.start_indirect_probe(sequence, now, tcp_only=tcp_only)
 
-    def _reply(
+    def _send_reply(
         self, message_type: type[Ack | Nack], address: Address, origin: NodeId, sequence: int
     ) -> None:
         self._writer.send(message_type, address, self._table.get(origin), sequence=sequence)

@@ -285,7 +285,7 @@ class PushPull:
         if isinstance(error, DuplicateNodeKey):
             address = target if isinstance(target, Address) else self._join_targets.get(target)
             if address is not None and error.message.startswith(REFUSAL_PREFIX):
-                error = _duplicate_key_error(self._core.me.address, address)
+                error = _make_duplicate_key_error(self._core.me.address, address)
             self._record_key_conflict(error)
         if target not in self._join_targets or not self._is_join_pending:
             return
@@ -350,7 +350,7 @@ class PushPull:
         if reported is None or known is None or reported.address == known.address:
             return
         if reported.incarnation > known.incarnation:
-            self._record_key_conflict(_duplicate_key_error(known.address, reported.address))
+            self._record_key_conflict(_make_duplicate_key_error(known.address, reported.address))
 
     async def _check_duplicate_key(self, peer: Peer, record: Signed) -> None:
         """Raise `DuplicateNodeKey` if another live node is using the key of `peer`.
@@ -379,7 +379,7 @@ class PushPull:
             self._key_check_limiter.consume(1.0, trio.current_time())
             return
         if other.node_id == peer.node_id:
-            conflict = _duplicate_key_error(member.address, claimed)
+            conflict = _make_duplicate_key_error(member.address, claimed)
             self._record_key_conflict(conflict)
             raise conflict
 
@@ -432,5 +432,5 @@ def _describe_join_failure(address: Address, error: GossipcacheError | None) -> 
     return f"{address} is reachable, but {message}"
 
 
-def _duplicate_key_error(first: Address, second: Address) -> DuplicateNodeKey:
+def _make_duplicate_key_error(first: Address, second: Address) -> DuplicateNodeKey:
     return DuplicateNodeKey(f"{min(first, second)} and {max(first, second)} use the same key")

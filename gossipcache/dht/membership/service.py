@@ -267,7 +267,7 @@ class MembershipService:
             verify_limiter=self._verify_limiter,
         )
         self._transport.datagrams = datagrams
-        self._timer_deadline = _next_deadline(core)
+        self._timer_deadline = _get_next_deadline(core)
         self._on_member_changed(core.me)
         self._push_pull.start(core, seeds, saved_members)
         try:
@@ -455,7 +455,7 @@ class MembershipService:
                 case RenewLease(node):
                     self._spawn(self._renew_lease, node)
         if self._core is not None:
-            self._reschedule_timer(_next_deadline(self._core))
+            self._reschedule_timer(_get_next_deadline(self._core))
 
     def _spawn(self, async_fn: Callable[..., Awaitable[None]], *args: object) -> None:
         if self._nursery is not None:
@@ -590,6 +590,6 @@ async def keepalive_loop(rpc: RpcTransport, membership: MembershipService, me: N
                     version = await membership.wait_for_change(version)
 
 
-def _next_deadline(core: SwimCore) -> float:
+def _get_next_deadline(core: SwimCore) -> float:
     due = core.next_timeout()
     return math.inf if due is None else due

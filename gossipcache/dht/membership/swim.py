@@ -160,8 +160,8 @@ class SwimCore:
         is_trusted = self._is_authenticated or self.table.get(sender) is not None
         if is_trusted and (message.records or message.accusations):
             records, accusations = (
-                self._filter_echoes(message.records),
-                self._filter_echoes(message.accusations),
+                self._exclude_queued_updates(message.records),
+                self._exclude_queued_updates(message.accusations),
             )
             self._apply_updates(records, accusations, now, source)
             newer = self.state.find_superseding_records(accusations)
@@ -403,7 +403,7 @@ class SwimCore:
         effects, self._effects = self._effects, []
         return effects
 
-    def _filter_echoes(self, items: Iterable[T]) -> list[T]:
+    def _exclude_queued_updates(self, items: Iterable[T]) -> list[T]:
         """Return the updates that are not already in our broadcast queue."""
         return [item for item in items if not self._queue.count_echo(item)]
 

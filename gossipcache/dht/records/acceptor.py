@@ -198,7 +198,7 @@ class Acceptor:
         before, self.state = self.state, replace(self.state, **fields)
         self._pending_writes.append(PendingWrite(_STATE_KEY, encode(self.state), before))
 
-    def _store(self, key: TaskId, register: Register) -> None:
+    def _store_register(self, key: TaskId, register: Register) -> None:
         if key == NEXT_RING_KEY:
             self._update_state(next_ring=register)
             return
@@ -231,7 +231,7 @@ class Acceptor:
                 self.observe_ring(sender, message.ring)
                 return RingExchangeResponse(ring=self.ring, is_ready=self.state.is_ready)
             case StateTransferRequest():
-                return self._handle_copy(message, sender)
+                return self._handle_state_transfer(message, sender)
         assert isinstance(message, PaxosReadRequest | PaxosPrepareRequest | PaxosAcceptRequest)
         if not self._reconcile_ring(message.ring):
             return PaxosResponse(ring=self.ring)
@@ -240,7 +240,7 @@ class Acceptor:
             case PaxosReadRequest(keys=keys):
                 results = map(self._read, keys)
             case PaxosPrepareRequest(keys=keys, ballot=ballot):
-                results = (self._prepare(key, ballot) for key in keys)
+                results = (self._prepare_register(key, ballot) for key in keys)
             case PaxosAcceptRequest(proposals=proposals, ballot=ballot):
                 results = (self._accept(proposal, ballot) for proposal in proposals)
         return PaxosResponse(answers=take_page(results, _estimate_row_size))
@@ -259,12 +259,12 @@ class Acceptor:
     def _read(self, key: bytes) -> RegisterResult:
         return RegisterResult(self.is_ready(key), self.get_register(key))
 
-    def _prepare(self, key: bytes, ballot: Ballot) -> RegisterResult:
+    def _prepare_register(self, key: bytes, ballot: Ballot) -> RegisterResult:
         known = self.get_register(key)
         if not self.is_ready(key) or ballot <= known.promised:
             return RegisterResult(False, Register(promised=known.promised))
         promised = Register(ballot, known.accepted, known.version, known.value)
-        self._store(TaskId(key), promised)
+        self._store_register(TaskId(key), promised)
         return RegisterResult(True, promised)
 
     def _accept(self, proposal: Proposal, ballot: Ballot) -> RegisterResult:
@@ -273,7 +273,7 @@ class Acceptor:
         if not self.is_ready(key) or ballot < known.promised:
             return RegisterResult(False, Register(promised=known.promised))
         if proposal.value:
-            self._store(key, Register(ballot, ballot, proposal.version, proposal.value))
+            self._store_register(key, Register(ballot, ballot, proposal.version, proposal.value))
         else:
             max_purged_version = max(self.state.max_purged_version, known.version)
             self._update_state(
@@ -358,7 +358,7 @@ class Acceptor:
             if not any(self.me in get_replicas(members, key) for members in groups):
                 self._delete(key)
 
-    def _handle_copy(
+    def _handle_state_transfer(
         self, message: StateTransferRequest, requester: NodeId
     ) -> StateTransferResponse:
         if not self._reconcile_ring(message.ring):
@@ -381,15 +381,15 @@ class Acceptor:
             ):
                 size_bytes += len(register.value) + ROW_OVERHEAD_BYTES
                 if rows and size_bytes > MAX_RESPONSE_ROWS_BYTES:
-                    return self._build_copy_response(rows, scanned[index - 1])
+                    return self._build_state_transfer_response(rows, scanned[index - 1])
                 rows.append(
                     TransferredRegister(key, register.accepted, register.version, register.value)
                 )
-        return self._build_copy_response(
+        return self._build_state_transfer_response(
             rows, scanned[-1] if start + len(scanned) < len(keys) else b""
         )
 
-    def _build_copy_response(
+    def _build_state_transfer_response(
         self, rows: list[TransferredRegister], until: bytes
     ) -> StateTransferResponse:
         floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
@@ -418,7 +418,7 @@ class Acceptor:
             if not self.is_ready(key):
                 best = _merge_registers(registers)
                 promised = max(self.get_register(key).promised, best.accepted)
-                self._store(key, replace(best, promised=promised))
+                self._store_register(key, replace(best, promised=promised))
         self._update_state(
             is_ready=True,
             rings_since_ready=(),

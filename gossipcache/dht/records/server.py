@@ -468,8 +468,8 @@ class RecordServer:
             for key, change in changes.items()
             if key not in outcomes
         }
-        if not self._charge_quota(writes, sender):
-            outcomes |= dict.fromkeys(writes, _record_quota_error())
+        if not self._try_charge_quota(writes, sender):
+            outcomes |= dict.fromkeys(writes, _make_record_quota_error())
             writes.clear()
         async with self._lock_records(writes, sender):
             written = await self._proposer.write(writes)
@@ -488,7 +488,7 @@ class RecordServer:
         if invalid_count := sum(isinstance(error, IntegrityError) for error in results.values()):
             self._dependencies.on_invalid_signatures(sender, invalid_count)
 
-    def _charge_quota(self, keys: Collection[TaskId], sender: NodeId) -> bool:
+    def _try_charge_quota(self, keys: Collection[TaskId], sender: NodeId) -> bool:
         """Count new records against the quota of `sender`, and return whether they are allowed.
 
         Failed writes count too, because their promises take up space. Writes from this node itself
@@ -613,7 +613,7 @@ def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None)
     ]
 
 
-def _record_quota_error() -> NoSpace:
+def _make_record_quota_error() -> NoSpace:
     return NoSpace(
         "cannot create the entry: this node has reached its record quota",
         "import the files together as a directory, which needs only one record",

@@ -212,7 +212,7 @@ class HubFrontend(Frontend):
                 await self._create_tag(exchange, repository, revision)
             case "DELETE", "branch" | "tag":
                 if revision == MAIN_BRANCH or not await self.refs.delete(repository.cid, revision):
-                    raise _revision_not_found_error(repository, revision)
+                    raise _make_revision_not_found_error(repository, revision)
                 await exchange.respond(200, b"", [])
             case "GET", "xet-write-token":
                 # The client's error shows only the URL, so we put the instructions there.
@@ -246,7 +246,7 @@ class HubFrontend(Frontend):
             revision != MAIN_BRANCH
             and await self.refs.find(repository.cid, MAIN_BRANCH) is not None
         ):
-            raise _revision_not_found_error(repository, revision)
+            raise _make_revision_not_found_error(repository, revision)
         raise HubNotFound(
             "RepoNotFound", f"no such repository: {repository.path}", "upload it first"
         )
@@ -256,10 +256,10 @@ class HubFrontend(Frontend):
         if commit is None:
             content = value.contents[0]
             if content.size > MAX_COMMIT_BYTES:
-                raise _commit_too_large_error()
+                raise _make_commit_too_large_error()
             data = await self.blobs.read(content)
-            commit = await self._offload(
-                partial(_verify_commit, data, value.digest),
+            commit = await self._run_in_thread_if_slow(
+                partial(_verify_and_decode_commit, data, value.digest),
                 is_long=len(data) > MAX_BATCHED_FILE_BYTES,
             )
         self._commits[value.digest] = commit
@@ -270,7 +270,7 @@ class HubFrontend(Frontend):
             del self._commits[next(iter(self._commits))]
         return commit
 
-    async def _offload(self, work: Callable[[], T], *, is_long: bool) -> T:
+    async def _run_in_thread_if_slow(self, work: Callable[[], T], *, is_long: bool) -> T:
         """Run `work`, in a worker thread if it is long, so that the event loop stays responsive.
 
         Long jobs run one at a time, because they compete with the event loop for the GIL.
@@ -284,7 +284,7 @@ class HubFrontend(Frontend):
         self, exchange: Exchange, commit: Commit, build_body: Callable[[], object]
     ) -> None:
         """Build a JSON response from a commit, in a worker thread if necessary, and send it."""
-        body = await self._offload(
+        body = await self._run_in_thread_if_slow(
             lambda: msgspec.json.encode(build_body()),
             is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES,
         )
@@ -296,7 +296,7 @@ class HubFrontend(Frontend):
         commit = await self._resolve_commit(repository, revision)
         file = commit.files.get(path)
         if file is None:
-            raise _entry_not_found_error(repository, path)
+            raise _make_entry_not_found_error(repository, path)
         etag = f'"{file.etag}"'
         headers = [
             ("x-repo-commit", commit.id),
@@ -322,11 +322,11 @@ class HubFrontend(Frontend):
             found = _list_directory(commit.files, directory, recursive=is_recursive)
             return found, sorted(path for path in found if path > start)
 
-        found, paths = await self._offload(
+        found, paths = await self._run_in_thread_if_slow(
             list_paths, is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES
         )
         if directory and not found:
-            raise _entry_not_found_error(repository, directory)
+            raise _make_entry_not_found_error(repository, directory)
         headers = []
         if len(paths) > TREE_PAGE_SIZE:
             paths = paths[:TREE_PAGE_SIZE]
@@ -349,7 +349,7 @@ class HubFrontend(Frontend):
             try:
                 form = parse_qsl(data.decode("utf-8", "replace"), max_num_fields=MAX_FILES)
             except ValueError as error:
-                raise _commit_too_large_error() from error
+                raise _make_commit_too_large_error() from error
             paths = [text for name, text in form if name == "paths"]
             query = _PathsInfoRequest(paths, _is_true(dict(form).get("expand")))
         commit = await self._resolve_commit(repository, revision)
@@ -526,7 +526,9 @@ class HubFrontend(Frontend):
             if changes.parent not in ("", parent.id):
                 raise PreconditionFailed(f"{branch} has a newer commit", "download it first")
             is_long = len(parent.files) + len(changes.files) > OFFLOAD_THRESHOLD_FILES
-            files = await self._offload(partial(changes.apply, parent.files), is_long=is_long)
+            files = await self._run_in_thread_if_slow(
+                partial(changes.apply, parent.files), is_long=is_long
+            )
             if files == parent.files:
                 return parent.id
             commit = Commit(files, changes.title, self._format_now(), parent.id, about=parent.about)
@@ -565,9 +567,11 @@ class HubFrontend(Frontend):
     async def _store_commit(self, repository: Repository, commit: Commit) -> _StoredCommit:
         """Store a commit and create the ref for its id."""
         is_long = len(commit.files) > OFFLOAD_THRESHOLD_FILES
-        commit_id, data = await self._offload(partial(encode_commit, commit), is_long=is_long)
+        commit_id, data = await self._run_in_thread_if_slow(
+            partial(encode_commit, commit), is_long=is_long
+        )
         if len(data) > MAX_COMMIT_BYTES:
-            raise _commit_too_large_error()
+            raise _make_commit_too_large_error()
         referrer = derive_task_id(f"sha256:{hashlib.sha256(data).hexdigest()}", "")
         await self.collector.note_need(
             [file.digest for file in commit.files.values() if not file.source], referrer
@@ -703,7 +707,7 @@ class _CommitChanges:
                 self._deleted_directories.add(path)
         self.count += 1
         if self.count > MAX_FILES:
-            raise _commit_too_large_error()
+            raise _make_commit_too_large_error()
 
     def apply(self, files: Mapping[str, RepoFile]) -> dict[str, RepoFile]:
         """Return `files` with the changes applied; raise `UsageError` if the result is invalid."""
@@ -718,7 +722,7 @@ class _CommitChanges:
         for path in after:
             directories.update(_iter_parents(path))
             if max(len(after), len(directories)) > MAX_FILES:
-                raise _commit_too_large_error()
+                raise _make_commit_too_large_error()
         if both := directories & after.keys():
             raise UsageError(
                 f"cannot commit {min(both)!r}: it would be both a file and a directory",
@@ -786,7 +790,7 @@ def _iter_parents(path: str) -> Iterator[str]:
     return accumulate(parts, "{}/{}".format)
 
 
-def _verify_commit(data: bytes, digest: str) -> Commit:
+def _verify_and_decode_commit(data: bytes, digest: str) -> Commit:
     """Decode a commit, raising `IntegrityError` if `data` does not match the digest."""
     # Under a peer's false manifest, `data` may be only a range, and ranges are not verified.
     if (found := f"sha256:{hashlib.sha256(data).hexdigest()}") != digest:
@@ -860,15 +864,15 @@ def _is_true(text: str | None) -> bool:
     return (text or "").lower() in ("true", "1")
 
 
-def _commit_too_large_error() -> GossipcacheError:
+def _make_commit_too_large_error() -> GossipcacheError:
     return UsageError(
         f"invalid commit: more than {MAX_FILES} files or directories", "use several repositories"
     )
 
 
-def _revision_not_found_error(repository: Repository, revision: str) -> GossipcacheError:
+def _make_revision_not_found_error(repository: Repository, revision: str) -> GossipcacheError:
     return HubNotFound("RevisionNotFound", f"{repository.path} has no revision {revision!r}")
 
 
-def _entry_not_found_error(repository: Repository, path: str) -> GossipcacheError:
+def _make_entry_not_found_error(repository: Repository, path: str) -> GossipcacheError:
     return HubNotFound("EntryNotFound", f"no such file in {repository.path}: {path!r}", "upload it")

@@ -110,11 +110,11 @@ class HubMirror:
             return _to_revision(await self._refs.find(repository.cid, revision))
         if (known := await self._find_trusted_revision(repository, revision)) is not None:
             if self._is_stale(known.value):
-                return await self._refresh(origin, repository, revision, known)
+                return await self._refresh_revision(origin, repository, revision, known)
             return known
         publisher = await self._refs.find_publisher(repository.cid, revision, wait_for_ring=True)
         is_by_peer = publisher is not None and not self._refs.is_trusted(publisher)
-        if is_by_peer and await self._is_absent(origin, repository):
+        if is_by_peer and await self._is_missing_upstream(origin, repository):
             return _to_revision(await self._refs.find(repository.cid, revision))
         cid = repository.cid if self._is_scheduler else self._build_private_cid(repository)
         fetch = partial(self._fetch_revision, origin, repository, revision)
@@ -128,7 +128,7 @@ class HubMirror:
             if (known := await self._find_trusted_revision(repository, revision)) is not None:
                 return known
             try:
-                if not await self._is_absent(self._origin, repository):
+                if not await self._is_missing_upstream(self._origin, repository):
                     return None
             except GossipcacheError:
                 return None
@@ -141,7 +141,9 @@ class HubMirror:
         known = await self._find_trusted_revision(repository, MAIN_BRANCH)
         is_mirrored = known is not None and UPSTREAM_KEY in known.value.metadata
         with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
-            is_mirrored = is_mirrored or not await self._is_absent(self._origin, repository)
+            is_mirrored = is_mirrored or not await self._is_missing_upstream(
+                self._origin, repository
+            )
         if is_mirrored:
             raise NotPermitted(
                 f"cannot upload to {repository.path}: it already exists on {self._origin.address}",
@@ -178,7 +180,7 @@ class HubMirror:
             await put(self._build_private_cid(repository))
         return Revision(found.value)
 
-    async def _refresh(
+    async def _refresh_revision(
         self, origin: UpstreamHub, repository: Repository, revision: str, known: Revision
     ) -> Revision:
         """Check the upstream for a newer commit on a branch.
@@ -245,7 +247,7 @@ class HubMirror:
             value, metadata=value.metadata | {UPSTREAM_KEY: origin.address}
         )
 
-    async def _is_absent(self, origin: UpstreamHub, repository: Repository) -> bool:
+    async def _is_missing_upstream(self, origin: UpstreamHub, repository: Repository) -> bool:
         """Return whether a repository is missing upstream, in which case peers may use its name.
 
         The absence is recorded, so that uploads from peers remain available while the upstream is

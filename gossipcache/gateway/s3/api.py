@@ -111,7 +111,9 @@ class S3Frontend(Frontend):
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an S3 XML error document."""
         status, fields = _describe_error(error)
-        await exchange.respond(status, _xml_document("Error", fields, namespace=""), [XML_HEADER])
+        await exchange.respond(
+            status, _build_xml_document("Error", fields, namespace=""), [XML_HEADER]
+        )
 
     # Signatures
 
@@ -158,19 +160,21 @@ class S3Frontend(Frontend):
                 await exchange.respond(200, EMPTY_TAGGING_XML, [XML_HEADER])
             case "GetBucketVersioning":
                 await exchange.respond(
-                    200, _xml_document("VersioningConfiguration", ""), [XML_HEADER]
+                    200, _build_xml_document("VersioningConfiguration", ""), [XML_HEADER]
                 )
             case "GetBucketLocation":
-                await self._check_bucket(bucket)
-                await exchange.respond(200, _xml_document("LocationConstraint", ""), [XML_HEADER])
+                await self._check_bucket_exists(bucket)
+                await exchange.respond(
+                    200, _build_xml_document("LocationConstraint", ""), [XML_HEADER]
+                )
             case "ListMultipartUploads":
                 await exchange.respond(
-                    200, _xml_document("ListMultipartUploadsResult", ""), [XML_HEADER]
+                    200, _build_xml_document("ListMultipartUploadsResult", ""), [XML_HEADER]
                 )
             case "ListObjects":
                 await self._list_objects(exchange, bucket)
             case "HeadBucket":
-                await self._check_bucket(bucket)
+                await self._check_bucket_exists(bucket)
                 await exchange.respond(200, b"", [])
             case "CreateBucket":
                 await self._read_document(exchange, _get_headers(exchange))
@@ -201,11 +205,11 @@ class S3Frontend(Frontend):
                 return entry.value.modified_at
         return None
 
-    async def _check_bucket(self, bucket: str) -> None:
+    async def _check_bucket_exists(self, bucket: str) -> None:
         if await self.refs.find(_build_cid(bucket)) is None and not await self.refs.any(
             _build_cid(bucket, "")
         ):
-            raise _no_such_bucket_error(bucket)
+            raise _make_no_such_bucket_error(bucket)
 
     async def _list_buckets(self, exchange: Exchange) -> None:
         names = [entry.cid async for entry in self.refs.entries("s3/", delimiter="/")]
@@ -214,15 +218,17 @@ class S3Frontend(Frontend):
             created_at = await self._get_bucket_ctime(name)
             if created_at is not None:
                 rows.append(
-                    _xml_element(
+                    _format_xml_element(
                         "Bucket",
-                        _xml_text("Name", name),
-                        _xml_text("CreationDate", _format_timestamp(created_at)),
+                        _format_xml_text("Name", name),
+                        _format_xml_text("CreationDate", _format_timestamp(created_at)),
                     )
                 )
         owner = "<Owner><ID>gossipcache</ID><DisplayName>gossipcache</DisplayName></Owner>"
-        fields = owner + _xml_element("Buckets", *rows)
-        await exchange.respond(200, _xml_document("ListAllMyBucketsResult", fields), [XML_HEADER])
+        fields = owner + _format_xml_element("Buckets", *rows)
+        await exchange.respond(
+            200, _build_xml_document("ListAllMyBucketsResult", fields), [XML_HEADER]
+        )
 
     async def _list_objects(self, exchange: Exchange, bucket: str) -> None:
         """Handle ListObjects and ListObjectsV2 (`list-type=2`)."""
@@ -254,34 +260,40 @@ class S3Frontend(Frontend):
                     break
                 last = entry.cid.removeprefix(base)
                 if entry.value is None:
-                    rows.append(_xml_element("CommonPrefixes", _xml_text("Prefix", encode(last))))
+                    rows.append(
+                        _format_xml_element(
+                            "CommonPrefixes", _format_xml_text("Prefix", encode(last))
+                        )
+                    )
                 else:
-                    rows.append(_xml_object_entry(encode(last), entry.value))
+                    rows.append(_format_object_entry(encode(last), entry.value))
         if not rows:
-            await self._check_bucket(bucket)
+            await self._check_bucket_exists(bucket)
         fields = [
-            _xml_text("Name", bucket),
-            _xml_text("Prefix", encode(prefix)),
-            _xml_text("MaxKeys", count),
-            _xml_text("IsTruncated", "true" if is_truncated else "false"),
+            _format_xml_text("Name", bucket),
+            _format_xml_text("Prefix", encode(prefix)),
+            _format_xml_text("MaxKeys", count),
+            _format_xml_text("IsTruncated", "true" if is_truncated else "false"),
         ]
         if delimiter:
-            fields.append(_xml_text("Delimiter", encode(delimiter)))
+            fields.append(_format_xml_text("Delimiter", encode(delimiter)))
         if encode is quote:
-            fields.append(_xml_text("EncodingType", "url"))
+            fields.append(_format_xml_text("EncodingType", "url"))
         if is_v1:
-            fields.append(_xml_text("Marker", encode(after)))
-            fields += [_xml_text("NextMarker", encode(last))] if is_truncated else []
+            fields.append(_format_xml_text("Marker", encode(after)))
+            fields += [_format_xml_text("NextMarker", encode(last))] if is_truncated else []
         else:
-            fields.append(_xml_text("KeyCount", len(rows)))
-            fields += [_xml_text("StartAfter", encode(after))] if after else []
-            fields += [_xml_text("ContinuationToken", token)] if token else []
+            fields.append(_format_xml_text("KeyCount", len(rows)))
+            fields += [_format_xml_text("StartAfter", encode(after))] if after else []
+            fields += [_format_xml_text("ContinuationToken", token)] if token else []
             fields += (
-                [_xml_text("NextContinuationToken", _encode_base64url(last.encode()))]
+                [_format_xml_text("NextContinuationToken", _encode_base64url(last.encode()))]
                 if is_truncated
                 else []
             )
-        await exchange.respond(200, _xml_document("ListBucketResult", *fields, *rows), [XML_HEADER])
+        await exchange.respond(
+            200, _build_xml_document("ListBucketResult", *fields, *rows), [XML_HEADER]
+        )
 
     async def _delete_objects(self, exchange: Exchange, bucket: str) -> None:
         objects, options = await self._read_xml(
@@ -294,20 +306,20 @@ class S3Frontend(Frontend):
         rows: list[str] = []
 
         async def delete(entry: dict[str, str]) -> None:
-            key = _xml_text("Key", entry["Key"])
+            key = _format_xml_text("Key", entry["Key"])
             try:
                 check_delete_entry(entry)
                 conditions = {"if-match": entry["ETag"]} if "ETag" in entry else {}
                 await self._delete(_build_cid(bucket, entry["Key"]), conditions)
             except GossipcacheError as error:
-                rows.append(_xml_element("Error", key, _describe_error(error)[1]))
+                rows.append(_format_xml_element("Error", key, _describe_error(error)[1]))
             else:
                 if not is_quiet:
-                    rows.append(_xml_element("Deleted", key))
+                    rows.append(_format_xml_element("Deleted", key))
 
         unique = {tuple(entry.items()): entry for entry in objects}
         await for_each_concurrent(unique.values(), delete, limit=MAX_CONCURRENT_DELETES)
-        await exchange.respond(200, _xml_document("DeleteResult", *rows), [XML_HEADER])
+        await exchange.respond(200, _build_xml_document("DeleteResult", *rows), [XML_HEADER])
 
     # Objects
 
@@ -329,11 +341,11 @@ class S3Frontend(Frontend):
                 instead_of = await self.check_preconditions(headers, cid)
                 await self.refs.put(cid, value, instead_of=instead_of)
                 fields = (
-                    _xml_text("LastModified", _format_timestamp(value.modified_at)),
-                    _xml_text("ETag", value.etag),
+                    _format_xml_text("LastModified", _format_timestamp(value.modified_at)),
+                    _format_xml_text("ETag", value.etag),
                 )
                 await exchange.respond(
-                    200, _xml_document("CopyObjectResult", *fields), [XML_HEADER]
+                    200, _build_xml_document("CopyObjectResult", *fields), [XML_HEADER]
                 )
             case "PutObject":
                 instead_of = await self.check_preconditions(headers, cid)
@@ -400,17 +412,19 @@ class S3Frontend(Frontend):
                 headers = msgspec.json.encode(
                     UploadHeaders(*_extract_metadata(_get_headers(exchange)), salt)
                 )
-                fields = [_xml_text("Bucket", bucket), _xml_text("Key", key)]
-                fields.append(_xml_text("UploadId", _encode_base64url(headers)))
-                document = _xml_document("InitiateMultipartUploadResult", *fields)
+                fields = [_format_xml_text("Bucket", bucket), _format_xml_text("Key", key)]
+                fields.append(_format_xml_text("UploadId", _encode_base64url(headers)))
+                document = _build_xml_document("InitiateMultipartUploadResult", *fields)
                 await exchange.respond(200, document, [XML_HEADER])
             case "UploadPartCopy":
                 part = await self._copy_part(_get_headers(exchange))
                 fields = [
-                    _xml_text("LastModified", _format_timestamp(self.now())),
-                    _xml_text("ETag", _format_part_etag(part)),
+                    _format_xml_text("LastModified", _format_timestamp(self.now())),
+                    _format_xml_text("ETag", _format_part_etag(part)),
                 ]
-                await exchange.respond(200, _xml_document("CopyPartResult", *fields), [XML_HEADER])
+                await exchange.respond(
+                    200, _build_xml_document("CopyPartResult", *fields), [XML_HEADER]
+                )
             case "UploadPart":
                 part = await self._receive(exchange, ())
                 await exchange.respond(200, b"", [("etag", _format_part_etag(part))])
@@ -468,11 +482,15 @@ class S3Frontend(Frontend):
         )
         if headers.get("x-amz-mp-object-size", str(value.size)) != str(value.size):
             raise UsageError(f"invalid x-amz-mp-object-size: the parts have {value.size} bytes")
-        await self._verify_stored(parts, checksums)
+        await self._verify_stored_checksums(parts, checksums)
         await self.refs.put(cid, value, instead_of=await self.check_preconditions(headers, cid))
-        fields = _xml_text("Bucket", bucket), _xml_text("Key", key), _xml_text("ETag", value.etag)
-        location = _xml_text("Location", request.target)
-        document = _xml_document("CompleteMultipartUploadResult", location, *fields)
+        fields = (
+            _format_xml_text("Bucket", bucket),
+            _format_xml_text("Key", key),
+            _format_xml_text("ETag", value.etag),
+        )
+        location = _format_xml_text("Location", request.target)
+        document = _build_xml_document("CompleteMultipartUploadResult", location, *fields)
         await exchange.respond(200, document, [XML_HEADER])
 
     # Bodies
@@ -489,12 +507,14 @@ class S3Frontend(Frontend):
         # With `Expect: 100-continue`, we can skip a body that is already cached.
         is_optional = is_large and "expect" in headers
         if digest and is_optional and (kept := await self.blobs.kept(digest)):
-            await self._verify_stored([kept], headers)
+            await self._verify_stored_checksums([kept], headers)
             return kept
         async with aclosing(self._iter_verified_body(exchange, headers)) as body:
             return await self.blobs.put(body, digest, needed_by)
 
-    async def _verify_stored(self, contents: Sequence[Content], headers: Mapping[str, str]) -> None:
+    async def _verify_stored_checksums(
+        self, contents: Sequence[Content], headers: Mapping[str, str]
+    ) -> None:
         """Raise `IntegrityError` unless `contents` match the checksums in `headers`, if any."""
         checksums = Checksums(headers)
         if checksums.is_empty:
@@ -578,7 +598,7 @@ def _describe_error(error: GossipcacheError) -> tuple[int, str]:
             name = "InvalidRequest"
         case _ if status == 503:
             name = "ServiceUnavailable"
-    return status, _xml_text("Code", name) + _xml_text("Message", str(error))
+    return status, _format_xml_text("Code", name) + _format_xml_text("Message", str(error))
 
 
 def _get_headers(exchange: Exchange) -> dict[str, str]:
@@ -646,7 +666,7 @@ def _decode_base64url(text: str) -> bytes:
     return urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
-def _no_such_bucket_error(bucket: str) -> S3Error:
+def _make_no_such_bucket_error(bucket: str) -> S3Error:
     hint = f"create it with `aws s3 mb s3://{bucket}`, or upload an object to it"
     return S3Error(404, "NoSuchBucket", f"no such bucket: {bucket!r}", hint)
 
@@ -654,21 +674,21 @@ def _no_such_bucket_error(bucket: str) -> S3Error:
 # XML
 
 
-def _xml_text(name: str, value: object) -> str:
+def _format_xml_text(name: str, value: object) -> str:
     """Build a text element, escaping control characters so that parsers preserve them."""
-    return _xml_element(name, escape(str(value)).translate(_CONTROL_CHAR_ESCAPES))
+    return _format_xml_element(name, escape(str(value)).translate(_CONTROL_CHAR_ESCAPES))
 
 
-def _xml_element(name: str, *inner: str) -> str:
+def _format_xml_element(name: str, *inner: str) -> str:
     return f"<{name}>{''.join(inner)}</{name}>"
 
 
-def _xml_document(name: str, *inner: str, namespace: str = XMLNS_ATTRIBUTE) -> bytes:
+def _build_xml_document(name: str, *inner: str, namespace: str = XMLNS_ATTRIBUTE) -> bytes:
     text = f'<?xml version="1.0" encoding="UTF-8"?>\n<{name}{namespace}>{"".join(inner)}</{name}>'
     return text.encode()
 
 
-def _xml_object_entry(key: str, value: Value) -> str:
+def _format_object_entry(key: str, value: Value) -> str:
     fields = {
         "Key": key,
         "LastModified": _format_timestamp(value.modified_at),
@@ -676,7 +696,9 @@ def _xml_object_entry(key: str, value: Value) -> str:
         "Size": value.size,
         "StorageClass": "STANDARD",
     }
-    return _xml_element("Contents", *(_xml_text(name, text) for name, text in fields.items()))
+    return _format_xml_element(
+        "Contents", *(_format_xml_text(name, text) for name, text in fields.items())
+    )
 
 
 def _format_timestamp(at: float) -> str:

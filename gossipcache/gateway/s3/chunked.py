@@ -58,7 +58,7 @@ class AwsChunkedDecoder:
             self._partial_line += head[:end] if end else head
             rest = rest[end or len(head) :]
             if end:
-                self._read_line(self._partial_line.strip())
+                self._handle_line(self._partial_line.strip())
                 self._partial_line = b""
             elif len(self._partial_line) > MAX_LINE_BYTES:
                 raise UsageError("invalid chunk header")
@@ -76,7 +76,7 @@ class AwsChunkedDecoder:
             _require_valid_signature(self._signatures.check_trailers(self._trailers, signature))
         return self._trailers
 
-    def _read_line(self, line: bytes) -> None:
+    def _handle_line(self, line: bytes) -> None:
         if not line:
             return  # A blank line terminates a chunk or the body.
         if self._is_last:

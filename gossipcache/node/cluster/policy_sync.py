@@ -208,7 +208,7 @@ class PolicyService:
         while True:
             await self._broadcast_needed.wait()
             self._broadcast_needed = trio.Event()
-            await self._broadcast()
+            await self._broadcast_policy()
 
     async def sync_with(self, node: NodeId, number: int) -> None:
         """Synchronize the policy with `node`, whose policy version is `number`.
@@ -248,7 +248,7 @@ class PolicyService:
         assert policy is not None
         return PolicyUpdate(signing_keys=keys, policy=policy)
 
-    async def _broadcast(self) -> None:
+    async def _broadcast_policy(self) -> None:
         update = self._build_update()
 
         async def notify(node: NodeId) -> None:

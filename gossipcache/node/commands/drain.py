@@ -131,15 +131,15 @@ class _DrainOperation:
             and self.released.get(task.task_id) != task.manifest_name
         ]:
             self._tracker.total_bytes += sum(stored.size for stored in tasks)
-            await for_each_concurrent(tasks, self._release, limit=MAX_CONCURRENT_TASKS)
+            await for_each_concurrent(tasks, self._hand_off_task, limit=MAX_CONCURRENT_TASKS)
             if self._stuck:
-                raise _no_destination_error(self._stuck)
+                raise _make_no_destination_error(self._stuck)
             await self._services.announcer.flush_all(self.released, FLUSH_TIMEOUT_S)
         return DrainResult(len(self.released), len(self._copied), sum(self._copied.values()))
 
-    async def _release(self, stored: StoredTask) -> None:
+    async def _hand_off_task(self, stored: StoredTask) -> None:
         try:
-            cause = await self._replicate(stored)
+            cause = await self._replicate_task(stored)
         except GossipcacheError as error:
             cause = error.message
         current = self._services.store.find(stored.task_id)
@@ -153,7 +153,7 @@ class _DrainOperation:
         self.released[stored.task_id] = stored.manifest_name
         self._record_progress(stored, stored.size)
 
-    async def _replicate(self, stored: StoredTask) -> str:
+    async def _replicate_task(self, stored: StoredTask) -> str:
         """Copy the task to other nodes until it has enough copies.
 
         Returns the reason that the local copy is still required, or an empty string on success.
@@ -164,16 +164,16 @@ class _DrainOperation:
             self._record_progress(stored, done_bytes)
 
         for extra_copies in range(MAX_REPLICATION_ATTEMPTS):
-            goal = _achievable_copies(services, stored.copies + extra_copies)
+            goal = _count_achievable_copies(services, stored.copies + extra_copies)
             holders = await answering_holders(services, stored.signed, goal)
             if len(holders) < goal:
                 result = await spread(services, stored.signed, holders, goal, note=on_progress)
-                if len(result.holders) < _achievable_copies(services, stored.copies):
+                if len(result.holders) < _count_achievable_copies(services, stored.copies):
                     is_stale = await drop_if_over(services, task_id)
                     return "" if is_stale else why_no_more(services, result)
                 self._copied[task_id] = stored.size
             if await has_other_copies(
-                services, task_id, _achievable_copies(services, stored.copies)
+                services, task_id, _count_achievable_copies(services, stored.copies)
             ):
                 return ""
         return "other holders are dropping their copies too"
@@ -184,16 +184,16 @@ class _DrainOperation:
         self._tracker.done_bytes += max(0, done_bytes - before)
 
 
-def _achievable_copies(services: NodeContext, copies: int) -> int:
+def _count_achievable_copies(services: NodeContext, copies: int) -> int:
     """Limit `copies` to the number of other nodes that can store one, with a minimum of 1."""
     return max(1, min(copies, len(able_nodes(services))))
 
 
-def _complete_tasks(services: NodeContext) -> list[StoredTask]:
+def _list_complete_tasks(services: NodeContext) -> list[StoredTask]:
     return [stored for stored in services.unexpired_tasks() if stored.complete]
 
 
-def _no_destination_error(stuck: dict[str, str]) -> NoSpace:
+def _make_no_destination_error(stuck: dict[str, str]) -> NoSpace:
     names = ", ".join(sorted(stuck)[:MAX_NAMES_IN_MESSAGE])
     if len(stuck) > MAX_NAMES_IN_MESSAGE:
         names += f" and {len(stuck) - MAX_NAMES_IN_MESSAGE} more"
@@ -210,7 +210,7 @@ async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
 
     If this node is the only member, no tasks are reported.
     """
-    tasks = _complete_tasks(services) if able_nodes(services) else []
+    tasks = _list_complete_tasks(services) if able_nodes(services) else []
     found: list[UnreplicatedTask] = []
     checked = 0
 

@@ -73,7 +73,7 @@ class TaskFollower:
     async def load(self) -> None:
         """Load the saved list of followed tasks. A corrupt file is logged and ignored."""
         try:
-            self._add(await self._services.env.workers.run(self._read_state))
+            self._add_subscriptions(await self._services.env.workers.run(self._read_state))
         except (OSError, ValueError, KeyError, TypeError) as error:
             _log.warning("cannot read the followed files from %s: %s", self._path, error)
 
@@ -85,7 +85,7 @@ class TaskFollower:
                 self._task_added = trio.Event()
                 for entry in self._subscriptions.values():
                     if entry not in running:
-                        nursery.start_soon(self._follow, entry)
+                        nursery.start_soon(self._run_subscription, entry)
                 running = tuple(self._subscriptions.values())
                 await self._task_added.wait()
 
@@ -105,8 +105,8 @@ class TaskFollower:
                         "run 'gossipcache follow --list', and unfollow one of them",
                     )
                 await self._write_state((*self._subscriptions.values(), entry))
-                self._add([entry])
-        return self._describe(self._subscriptions[entry.task_id])
+                self._add_subscriptions([entry])
+        return self._describe_subscription(self._subscriptions[entry.task_id])
 
     async def unfollow(self, task: TaskQuery) -> None:
         """Stop following a task. Its content stays until it is evicted.
@@ -126,17 +126,17 @@ class TaskFollower:
 
     def tasks(self) -> tuple[FollowedTask, ...]:
         """Return the followed tasks, sorted by cid and tag."""
-        found = map(self._describe, self._subscriptions.values())
+        found = map(self._describe_subscription, self._subscriptions.values())
         return tuple(sorted(found, key=lambda entry: (entry.cid, entry.tag)))
 
-    def _describe(self, entry: _Subscription) -> FollowedTask:
+    def _describe_subscription(self, entry: _Subscription) -> FollowedTask:
         if entry.state == "complete" and self._services.store.find(entry.task_id) is None:
             return FollowedTask(entry.cid, entry.tag, "waiting", "")  # It was deleted a moment ago.
         return FollowedTask(entry.cid, entry.tag, entry.state, entry.digest, entry.cause)
 
     # Persistence
 
-    def _add(self, added: Iterable[_Subscription]) -> None:
+    def _add_subscriptions(self, added: Iterable[_Subscription]) -> None:
         self._subscriptions |= {entry.task_id: entry for entry in added}
         self._services.followed_tasks.update(self._subscriptions)
         self._task_added.set()
@@ -159,7 +159,7 @@ class TaskFollower:
 
     # Updates
 
-    async def _follow(self, entry: _Subscription) -> None:
+    async def _run_subscription(self, entry: _Subscription) -> None:
         with entry.scope:
             loop = partial(self._sync_loop, entry)
             await supervise(self._services.metrics, "following a task", loop)

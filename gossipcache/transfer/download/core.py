@@ -377,14 +377,14 @@ class DownloadCore:
                 effects += self._on_piece_refused(self._in_flight[request_id], now)
             case ParentRefused(node, code) if node in parents:
                 self._remove_parent(node)
-                self._penalize(node, _CAUSE_BY_REFUSAL_CODE.get(code, "missing"), now)
+                self._penalize_parent(node, _CAUSE_BY_REFUSAL_CODE.get(code, "missing"), now)
             case ParentLost(node, graceful=True) if node in parents and not parents[node].requests:
                 self._remove_parent(node)
                 self._backoffs.pop(node, None)
                 self._back_off(node, now)
             case ParentLost(node, hostile=hostile, cause=cause) if node in parents:
                 self._remove_parent(node)
-                self._penalize(node, "hostile" if hostile else cause, now)
+                self._penalize_parent(node, "hostile" if hostile else cause, now)
                 if hostile:
                     self._banned.add(node)
             case BufferBudgetChanged(pieces):
@@ -400,7 +400,7 @@ class DownloadCore:
         """Return the time at which to call `handle_timeout`, or None if no timer is pending."""
         if self._finished:
             return None
-        deadlines = [self._parent_deadline(parent) for parent in self._parents.values()]
+        deadlines = [self._get_parent_deadline(parent) for parent in self._parents.values()]
         if self._parents.keys() != set(self._assigned) and len(self._parents) < self._max_parents:
             deadlines += [
                 self._backoffs[node].until
@@ -411,7 +411,9 @@ class DownloadCore:
             deadlines.append(self._throttled_until)
         elif self._has_buffer_budget() and self._fetch_all:
             deadlines += [
-                at for parent in self._idle_parents() for at, _ in self._endgame_candidates(parent)
+                at
+                for parent in self._iter_idle_parents()
+                for at, _ in self._iter_endgame_candidates(parent)
             ]
             if self._idle_since is not None and not self._may_request_unoffered:
                 deadlines.append(self._idle_since + self._offer_timeout_s)
@@ -459,7 +461,7 @@ class DownloadCore:
         if self._parents.keys() == set(self._assigned):
             return []
         effects: list[Effect] = []
-        wanted = [node for node in self._assigned if self._may_open(node, now)]
+        wanted = [node for node in self._assigned if self._may_open_parent(node, now)]
         former = [other for other in self._parents.values() if other.node not in self._assigned]
         surplus = len(self._parents) + len(wanted) - self._max_parents
         for parent in former[: max(0, surplus)]:
@@ -474,11 +476,11 @@ class DownloadCore:
             effects.append(OpenParent(node, connections))
         return effects
 
-    def _may_open(self, node: NodeId, now: float) -> bool:
+    def _may_open_parent(self, node: NodeId, now: float) -> bool:
         is_backing_off = node in self._backoffs and now < self._backoffs[node].until
         return not (node in self._parents or node in self._banned or is_backing_off)
 
-    def _penalize(self, node: NodeId, cause: FaultCause, now: float) -> None:
+    def _penalize_parent(self, node: NodeId, cause: FaultCause, now: float) -> None:
         """Record a fault and back off before using the parent again."""
         self._faults[node] = ParentFault(node, cause, now)
         retry_at = self._back_off(node, now)
@@ -508,11 +510,11 @@ class DownloadCore:
 
     # Parent timeouts
 
-    def _parent_deadline(self, parent: ParentState) -> float:
+    def _get_parent_deadline(self, parent: ParentState) -> float:
         """Return the earliest time at which one of the parent's timeouts can expire."""
         at = inf if parent.slots else parent.last_progress_at + PARENT_OPEN_TIMEOUT_S
         if parent.requests or parent.is_stalled:
-            at = min(at, self._silence_deadline(parent), self._late_deadline(parent))
+            at = min(at, self._get_silence_deadline(parent), self._get_overdue_deadline(parent))
             if parent.queued_since is not None:
                 at = min(at, parent.queued_since + PARENT_QUEUE_TIMEOUT_S)
         return at
@@ -528,21 +530,21 @@ class DownloadCore:
             parent.queued_since is not None and now >= parent.queued_since + PARENT_QUEUE_TIMEOUT_S
         ):
             fault, cause = "timed out waiting for an upload slot", "busy"
-        elif now >= self._silence_deadline(parent):
+        elif now >= self._get_silence_deadline(parent):
             if parent.is_stalled:
                 fault = "stopped sending data"
             parent.is_stalled = True
             self._allow_hedging(*parent.requests.values())
         if fault is not None:
-            self._penalize(parent.node, cause, now)
+            self._penalize_parent(parent.node, cause, now)
             return self._drop_parent(parent, fault)
-        if now >= self._late_deadline(parent):
+        if now >= self._get_overdue_deadline(parent):
             # The parent may be trickling data, possibly on purpose.
             parent.is_late = True
             self._allow_hedging(*parent.requests.values(), is_late=True)
         return []
 
-    def _silence_deadline(self, parent: ParentState) -> float:
+    def _get_silence_deadline(self, parent: ParentState) -> float:
         """Return the time at which a silent parent will be marked as stalled.
 
         If it is already stalled, return the time at which it will be dropped.
@@ -550,7 +552,7 @@ class DownloadCore:
         silence_s = PIECE_TIMEOUT_S if parent.is_stalled else PARENT_STALL_TIMEOUT_S
         return parent.last_progress_at + silence_s
 
-    def _late_deadline(self, parent: ParentState) -> float:
+    def _get_overdue_deadline(self, parent: ParentState) -> float:
         """Return when the parent's oldest unhedged request becomes overdue."""
         oldest = next((item for item in parent.requests.values() if not item.is_hedgeable), None)
         if oldest is None:
@@ -669,7 +671,7 @@ class DownloadCore:
                 self._faults.pop(node, None)
             return []
         self._allow_hedging(request)
-        self._penalize(node, "damaged", now)
+        self._penalize_parent(node, "damaged", now)
         self._banned.add(node)
         parent = self._parents.get(node)
         fault = f"digest mismatch for piece {request.index}"
@@ -681,7 +683,7 @@ class DownloadCore:
         self._on_progress(parent, now)
         self._allow_hedging(request)
         if self._picker.is_super_seeding(parent.node):
-            self._penalize(parent.node, "missing", now)
+            self._penalize_parent(parent.node, "missing", now)
             return self._drop_parent(parent, "rejected a request for an advertised piece")
         self._picker.remove_parent_piece(parent.node, request.index)
         return [CancelPiece(parent.node, request.slot, request.request_id)]  # Frees the buffer.
@@ -744,7 +746,7 @@ class DownloadCore:
             parent for parent in self._parents.values() if self._can_request_priority_from(parent)
         ]
         while ready and picker.priority & picker.unrequested:
-            parent = min(ready, key=self._latency_rank)
+            parent = min(ready, key=self._rank_by_latency)
             index = picker.find_priority_piece(parent.node, parent.requested_pieces)
             if index is None or not self._can_request_priority_from(parent):
                 ready.remove(parent)
@@ -761,7 +763,7 @@ class DownloadCore:
             return False
         return (parent.requested_pieces & self._picker.priority).bit_count() < parent.window
 
-    def _latency_rank(self, parent: ParentState) -> tuple[bool, float, tuple[float, float]]:
+    def _rank_by_latency(self, parent: ParentState) -> tuple[bool, float, tuple[float, float]]:
         """Return a sort key that orders parents by the expected latency of one more request."""
         latency_s = parent.estimate_drain_s() + parent.estimate_transfer_s(
             self._manifest.piece_size
@@ -841,22 +843,24 @@ class DownloadCore:
 
     def _request_endgame_pieces(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
-        for parent in self._idle_parents():
+        for parent in self._iter_idle_parents():
             at, request = min(
-                self._endgame_candidates(parent), key=itemgetter(0), default=(inf, None)
+                self._iter_endgame_candidates(parent), key=itemgetter(0), default=(inf, None)
             )
             if request is not None and at <= now and self._may_request(now):
                 effects.append(self._send_request(parent, request.index, now))
         return effects
 
-    def _idle_parents(self) -> Iterator[ParentState]:
+    def _iter_idle_parents(self) -> Iterator[ParentState]:
         if self._picker.untried_pieces or not self._is_store_ready:
             return
         for parent in self._parents.values():
             if self._can_request_from(parent) and len(parent.requests) < len(parent.slots):
                 yield parent
 
-    def _endgame_candidates(self, idle: ParentState) -> Iterator[tuple[float, InFlightRequest]]:
+    def _iter_endgame_candidates(
+        self, idle: ParentState
+    ) -> Iterator[tuple[float, InFlightRequest]]:
         """Yield (time, request) for each request that `idle` could duplicate, newest first.
 
         The time is when duplicating becomes worthwhile. A piece is never requested from more than

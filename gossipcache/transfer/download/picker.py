@@ -113,7 +113,7 @@ class PiecePicker:
         """
         if parent in self._super_seeds or not self.is_partial(parent):
             return False
-        levels = self._rarity_levels()
+        levels = self._get_rarity_levels()
         known = levels[0] & self.unrequested if levels else 0
         return known.bit_count() < SCARCE_PIECES_PER_PARENT * len(self._parent_pieces)
 
@@ -210,7 +210,7 @@ class PiecePicker:
         return pieces
 
     def _choose_rarest(self, candidates: int) -> int:
-        levels = self._rarity_levels()
+        levels = self._get_rarity_levels()
         if not levels:
             return _lowest_set_bit(candidates)
         for common in levels:
@@ -225,7 +225,7 @@ class PiecePicker:
         above = candidates >> start
         return start + _lowest_set_bit(above) if above else _lowest_set_bit(candidates)
 
-    def _rarity_levels(self) -> list[int]:
+    def _get_rarity_levels(self) -> list[int]:
         """Return a list of bitmaps that rank the pieces by availability.
 
         Item `n` contains the pieces held by more than `n` partial parents.

@@ -291,16 +291,16 @@ class OutOfOrderHasher:
         """
         blocking = not self._buffers_available and not self.is_beyond_window(index)
         if not self._hash_lock.acquire(blocking=blocking):
-            self._defer(index, data)
+            self._defer_piece(index, data)
             return
         try:
-            self._catch_up(_REORDER_WINDOW_PIECES if blocking else _MAX_CATCH_UP_PIECES)
+            self._hash_deferred_pieces(_REORDER_WINDOW_PIECES if blocking else _MAX_CATCH_UP_PIECES)
             if index == self._next_index:
                 self._state.update(data)
                 self._next_index += 1
             else:
-                self._defer(index, data)
-            self._catch_up(_MAX_CATCH_UP_PIECES)
+                self._defer_piece(index, data)
+            self._hash_deferred_pieces(_MAX_CATCH_UP_PIECES)
         finally:
             self._hash_lock.release()
 
@@ -321,7 +321,7 @@ class OutOfOrderHasher:
         with self._pending_lock:
             self._pending.update(pieces)
 
-    def _defer(self, index: int, data: memoryview) -> None:
+    def _defer_piece(self, index: int, data: memoryview) -> None:
         size = self._manifest.piece_size
         with self._pending_lock:
             if not self._buffers_available or self.is_beyond_window(index):
@@ -334,7 +334,7 @@ class OutOfOrderHasher:
             self._buffered[index] = copy
             self._pending.add(index)
 
-    def _catch_up(self, limit: int) -> None:
+    def _hash_deferred_pieces(self, limit: int) -> None:
         for _ in range(limit):
             with self._pending_lock:
                 if self._next_index not in self._pending:

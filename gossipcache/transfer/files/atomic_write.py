@@ -165,9 +165,9 @@ class StagedOutput:
         for parts, kind in entries:
             self._classify_path(parts, kind, new, existing, conflicts)
         if conflicts:
-            raise self._type_conflict_error(conflicts)
+            raise self._make_type_conflict_error(conflicts)
         if existing and not self._options.overwrite:
-            raise self._exists_error(list(existing))
+            raise self._make_exists_error(list(existing))
         staging = dict.fromkeys((*parts[:-1], self._staging_name) for parts in (*new, *existing))
         self._create_staging_dirs([parts for parts in staging if parts not in self._staging_dirs])
         for parts in (*new, *existing):
@@ -372,7 +372,7 @@ class StagedOutput:
                 self._dirs.open(staging[:-1]).remove(staging[-1])
         self._dirs.close()
 
-    def _exists_error(self, existing: list[PathParts]) -> Conflict:
+    def _make_exists_error(self, existing: list[PathParts]) -> Conflict:
         if len(existing) == 1:
             return file_exists_error(self._path.joinpath(*existing[0]))
         names = _format_names("/".join(parts) for parts in existing)
@@ -381,7 +381,7 @@ class StagedOutput:
             "add --overwrite to replace them (other files are kept), or choose another output path",
         )
 
-    def _type_conflict_error(self, conflicts: dict[PathParts, str]) -> Conflict:
+    def _make_type_conflict_error(self, conflicts: dict[PathParts, str]) -> Conflict:
         names = _format_names(
             f"{self._path.joinpath(*parts)} {why}" for parts, why in conflicts.items()
         )
@@ -465,17 +465,17 @@ class _RenameTransaction:
         for staged, target in reversed(self._exchanged):
             with suppress(OSError, GossipcacheError):
                 source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
-                if self._is_ours(directory, target):
+                if self._is_own_entry(directory, target):
                     source.rename(staged[-1], directory, target[-1], "exchange")
         # Remove entries individually, since other programs may have added files to our directories.
         for parts in reversed(list(created)):
             if any(parts[:length] in self._new for length in range(1, len(parts) + 1)):
                 with suppress(OSError, GossipcacheError):
                     directory = self._dirs.open(parts[:-1])
-                    if self._is_ours(directory, parts):
+                    if self._is_own_entry(directory, parts):
                         directory.remove(parts[-1])
 
-    def _is_ours(self, directory: DirHandle, target: PathParts) -> bool:
+    def _is_own_entry(self, directory: DirHandle, target: PathParts) -> bool:
         """Return whether `target` is still the entry that we wrote."""
         stamp = directory.stat(target[-1])
         return stamp is not None and self._our_inodes.get(target, stamp.inode) == stamp.inode

@@ -138,7 +138,7 @@ class TreeIngester:
         """Bytes still expected for the current file."""
         self._file_hasher = blake3()
         self._has_file = False
-        self._next_file()
+        self._advance_to_next_file()
 
     def feed(self, data: Buffer) -> None:
         """Append file data, in listing order. Raises `ProtocolError` if there is too much."""
@@ -155,9 +155,9 @@ class TreeIngester:
             view = view[len(part) :]
             if not self._remaining_bytes:
                 self._digests.append(self._file_hasher.digest())
-                self._next_file()
+                self._advance_to_next_file()
 
-    def _next_file(self) -> None:
+    def _advance_to_next_file(self) -> None:
         """Advance to the next non-empty file."""
         for entry in self._remaining_files:
             self._has_file, self._remaining_bytes, self._file_hasher = True, entry.size, blake3()

@@ -64,7 +64,7 @@ class VirtualTar:
             self._header_offsets.append(at)
             self._content_offsets.append(content)
             size = entry.size if isinstance(entry, FileEntry) else 0
-            at += _header_size(entry) + size + -size % tarfile.BLOCKSIZE
+            at += _compute_header_size(entry) + size + -size % tarfile.BLOCKSIZE
             content += size
         self.served_file_ends: dict[int, bool] = {}
         """Files whose last byte was served in a range request, keyed by content offset.
@@ -130,7 +130,7 @@ def _split_path(entry: TreeEntry) -> list[bytes]:
     return entry.path.split(b"/")
 
 
-def _header_size(entry: TreeEntry) -> int:
+def _compute_header_size(entry: TreeEntry) -> int:
     """Return the size of an entry's header, avoiding the cost of building it if possible."""
     target = entry.target if isinstance(entry, SymlinkEntry) else b""
     size = entry.size if isinstance(entry, FileEntry) else 0

@@ -67,7 +67,7 @@ class PieceServer:
         """Serve a channel until it closes, disconnecting the child on a protocol error."""
         self._metrics.count("piece_channels")
         try:
-            await self._admit(channel)
+            await self._admit_channel(channel)
         except* ProtocolError:
             self._metrics.count("piece_protocol_errors")
         except* (trio.EndOfChannel, NodeUnreachable):
@@ -77,7 +77,7 @@ class PieceServer:
         finally:
             await channel.aclose()
 
-    async def _admit(self, channel: PieceChannel) -> None:
+    async def _admit_channel(self, channel: PieceChannel) -> None:
         child = channel.peer.node_id
         if sum(map(len, self._channels.values())) >= MAX_CHANNELS and not self._evict_channel_for(
             child

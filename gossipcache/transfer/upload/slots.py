@@ -61,7 +61,7 @@ class UploadSlots(Generic[T]):
     def grant(self, now: float) -> list[T]:
         """Assign free slots, and return the uploads that may start."""
         granted: list[T] = []
-        active = self._active_children(now)
+        active = self._list_active_children(now)
         while self._waiting and len(self._running) < self.capacity:
             child = min(self._waiting, key=self._running_by_child.__getitem__)
             # A child's extra uploads must not crowd out a child that has none.
@@ -82,7 +82,7 @@ class UploadSlots(Generic[T]):
             granted.append(upload)
         return granted
 
-    def _active_children(self, now: float) -> list[NodeId]:
+    def _list_active_children(self, now: float) -> list[NodeId]:
         """Return the children of the running uploads that are not slow, once per upload."""
         threshold_s = self._slow_threshold_s
         running = self._running.items()
