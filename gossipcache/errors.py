@@ -101,7 +101,7 @@ class TimedOut(GossipcacheError):
 
 
 class IntegrityError(GossipcacheError):
-    """Data failed a digest or signature check, or every copy of it is corrupt."""
+    """Data failed a digest or signature check, or all copies are corrupt."""
 
     code = "integrity"
     exit_code = 6

@@ -184,7 +184,7 @@ class TrustStore:
     def may_write(self, node: NodeId, publisher: NodeId) -> bool:
         """Return whether `node` may delete or replace tasks published by `publisher`.
 
-        Schedulers may do so once `publisher` has been revoked, to reclaim the names that it used.
+        Schedulers may do so once `publisher` has been revoked, to reclaim that publisher's names.
         """
         if self.policy is None or self.policy.write == "anyone" or node == publisher:
             return True

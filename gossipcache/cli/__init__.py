@@ -1,9 +1,9 @@
 """The `gossipcache` command line.
 
-Start with `app`, which holds the command table and turns exceptions into messages and exit codes.
-`options` defines the options that commands share, and `output` formats what they print. Most other
-modules implement a few related commands by calling the node's control API through
-`gossipcache.client`; `objects` (import, export, stat, delete) is a typical one.
+Start with `app`, whose command table maps each command to its module. `app` also turns exceptions
+into messages and exit codes. `options` defines the options that commands share, and `output`
+formats what they print. Most other modules implement a few related commands by calling the node's
+control API through `gossipcache.client`; `objects` (import, export, stat, delete) is a typical one.
 
 Start-up time dominates short commands. Command modules are therefore loaded on demand, and they
 import Trio, msgspec, rich and the cryptography libraries only inside the functions that need them.

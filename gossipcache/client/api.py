@@ -391,7 +391,7 @@ def _map_connection_errors() -> Iterator[None]:
 class _ApiResponse:
     """A response from the control API.
 
-    Closing it calls `release` once, with the connection and whether it can be reused.
+    Closing the response calls `release` once, passing the connection and a reusability flag.
     """
 
     def __init__(

@@ -572,7 +572,7 @@ class Cache:
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> PushResult:
-        """Copy an entry to selected nodes, so that it is already cached when they need it.
+        """Copy an entry to selected nodes to warm their caches.
 
         Args:
             to: "all", a node name or id, "zone=ZONE", or an iterable of these.

@@ -73,8 +73,9 @@ class CheckoutCache:
     ) -> Path:
         """Return the checkout with `task.digest`, and prune expired ones.
 
-        If it does not exist, `write(path)` must create it durably. Other processes and threads
-        wait for that, up to `timeout_s`. Raises `TimedOut` and the errors of `write`.
+        A missing checkout is created by calling `write(path)`, which must write durably. Other
+        processes and threads wait up to `timeout_s` for the write to finish. Raises `TimedOut` and
+        the errors of `write`.
         """
         assert task.digest is not None
         task_id = derive_task_id(task.cid, task.tag).hex()

@@ -107,7 +107,7 @@ class Console(Frontend):
         await exchange.respond(200, data, [("content-type", content_type), *_RESPONSE_HEADERS])
 
     async def _handle_download(self, exchange: Exchange) -> None:
-        """Respond to the download form with the content of the task that it names."""
+        """Handle the download form by sending the requested task's content."""
         try:
             fields = dict(parse_qsl((await exchange.read_body()).decode(), max_num_fields=3))
         except ValueError as error:

@@ -485,7 +485,7 @@ async def _open_received_file(
 
 @contextmanager
 def _as_descriptor(file: DiskFile) -> Iterator[int]:
-    """Yield a descriptor for `file`, copying it to a memfd if it has none."""
+    """Yield the descriptor of `file`, or of a memfd copy if `file` has no descriptor."""
     if (fd := file.fileno()) is not None:
         yield fd
         return

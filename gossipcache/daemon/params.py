@@ -313,7 +313,7 @@ def _iter_leaf_fields(request_type: type) -> Iterator[_Field]:
 def _build_request(
     request_type: Any, limits: Limits, uid: int | None, remaining: dict[str, object]
 ) -> Any:
-    """Instantiate `request_type`, removing the parameters that it uses from `remaining`."""
+    """Instantiate `request_type`, consuming its parameters from `remaining`."""
     arguments: dict[str, object] = {}
     for field in _list_fields(request_type):
         limit = limits.get(field.name, field.convert)

@@ -266,7 +266,7 @@ def _write_output(content: ContentFile, target: PurePath, options: OutputOptions
 class StreamOutput:
     """A pipe or device that receives the content sequentially.
 
-    It remembers what was written, so that the transfer can resume after a reconnect.
+    Writes are tracked so that the transfer can resume after a reconnect.
     """
 
     def __init__(self, descriptor: int, name: str) -> None:

@@ -499,7 +499,7 @@ def _explain_dial_failure(
 
 
 def _is_connection_reset(error: BaseException | None) -> bool:
-    """Return whether `error` means that the peer closed a connection that it had accepted."""
+    """Return whether `error` means that the peer closed the connection after accepting it."""
     if isinstance(error, ConnectionResetError | trio.BrokenResourceError | ConnectionLost):
         return True
     return error is not None and _is_connection_reset(error.__cause__)

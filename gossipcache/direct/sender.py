@@ -207,7 +207,7 @@ class SourceReader:
 async def run_sender(
     peer: PeerConnection, source: SendSource, progress: RawProgressCallback
 ) -> str:
-    """Send `source` to `peer`, skipping the parts that it already has, and return its name.
+    """Send `source` to `peer`, skipping parts already received, and return the peer's name.
 
     Raises `SourceChanged`, `NotPermitted` or `ConnectionLost`.
     """

@@ -159,7 +159,7 @@ def matches_etag(header: str | None, etag: str | None) -> bool:
 
 
 def is_modified_since(header: str | None, value: Value) -> bool | None:
-    """Return whether `value` was modified after the date in `header`, or None if it is absent.
+    """Return whether `value` was modified after the date in `header` (None if no such header).
 
     Raises `UsageError` if the date is invalid, since ignoring it would drop a condition.
     """

@@ -167,8 +167,8 @@ class RegistryFrontend(Frontend):
     async def _put_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         """Store a manifest, and move its tag only if every referenced blob exists.
 
-        A blob may have been collected since the client checked for it; the client then uploads it
-        again.
+        A blob may have been collected since the client's existence check, in which case the client
+        uploads the blob again.
         """
         data = await exchange.read_body(MAX_MANIFEST_BYTES)
         manifest = _parse_manifest(data)

@@ -279,7 +279,7 @@ class Home:
     def write_credentials(self, credentials: Credentials) -> None:
         """Save `credentials` for the next start.
 
-        When the node first joins a cluster, this also forgets the loopback nodes that it knew.
+        When the node first joins a cluster, this also forgets any previously known loopback nodes.
         """
         is_new = not self.cluster_path.exists()
         write_private(self.cluster_path, encode_credentials(credentials))
@@ -509,9 +509,9 @@ def resolve_home(path: str | None) -> Home:
 def _choose_default_home() -> Home:
     """Return the default home directory, or a per-host subdirectory if `$HOME` is shared.
 
-    A host keeps using the directory that it used before, so that its identity does not depend on
-    which other hosts are running. An unused directory on a local disk is adopted, because it
-    usually means that the host was renamed or the container was recreated.
+    A host keeps using its previous directory, so that its identity does not depend on which other
+    hosts are running. An unused directory on a local disk is adopted, because it usually means that
+    the host was renamed or the container was recreated.
     """
     default = Home(Path(_get_default_home_path()), is_default=True)
     per_host = Home(default.path / _get_per_host_home_name(), is_default=True)
@@ -788,7 +788,7 @@ class FileLock:
             return False
 
     def detach(self) -> int:
-        """Return the descriptor and give up ownership of it, without releasing the lock."""
+        """Transfer ownership of the descriptor to the caller without releasing the lock."""
         descriptor, self._descriptor = self._descriptor, -1
         return descriptor
 

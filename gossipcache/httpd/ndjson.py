@@ -86,7 +86,7 @@ class OutcomeWriter:
     async def run(
         self, operation: Callable[[Callable[[int, BatchItemResult], None]], Awaitable[None]]
     ) -> None:
-        """Run `operation`, writing each outcome that it reports."""
+        """Run `operation`, writing each reported outcome."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_lines)
             await operation(self.report)

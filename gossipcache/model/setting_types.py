@@ -140,7 +140,7 @@ def _parse_bytes(value: object) -> int:
 def _parse_size_or_percentage(value: object) -> str:
     """Validate a size or percentage and return it as text.
 
-    It cannot be converted to bytes here because only the store knows the size of its disk.
+    The value cannot be converted to bytes here because only the store knows the size of its disk.
     """
     text = str(value) if is_number(value) else _parse_string(value)
     parse_size_or_percentage(text)

@@ -413,7 +413,7 @@ class _Handshake:
         )
 
     async def _send_hello(self, secured: SecureSession) -> frozenset[str]:
-        """Authorize the dialler, tell it the outcome, and return its roles.
+        """Authorize the dialler, send the outcome, and return the dialler's roles.
 
         TLS alone does not tell a client whether it was accepted. A joining node gets no greeting
         and has no roles.

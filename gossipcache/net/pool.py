@@ -451,7 +451,7 @@ class ConnectionManager:
         dial: Callable[[trio.Event], Awaitable[T]],
         reverse_dial: Callable[[], Awaitable[T]],
     ) -> T:
-        """Run `dial`, racing it against `reverse_dial` if a firewall seems to block it.
+        """Run `dial`, and race it against `reverse_dial` if a firewall seems to be in the way.
 
         Returns the first successful result. If both fail, raises the error from `dial`.
         """

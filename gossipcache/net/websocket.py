@@ -347,7 +347,7 @@ class WebSocketStream(trio.abc.Stream):
             await trio.sleep(delay_s)
 
     async def _receive_piece(self, head: PieceStarted) -> None:
-        """Receive a piece into its buffer, or discard it if it is cancelled before it completes."""
+        """Receive a piece into its buffer, discarding the data if the piece is cancelled midway."""
         expected = self._pop_expected(head.request_id, head.size)
         if expected is not None:
             buffer, on_received = expected

@@ -341,7 +341,7 @@ class Node:
         return self.follower.tasks()
 
     async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
-        """Copy this node's tasks to other nodes as needed, so that it can be stopped safely."""
+        """Copy this node's tasks to other nodes as needed, so that this node can stop safely."""
         async with track_progress(progress) as tracker:
             return await draining.drain(self.services, tracker)
 

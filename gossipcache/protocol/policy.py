@@ -146,9 +146,9 @@ def sign_admission(admission: Admission, signing_key: Identity) -> bytes:
 def verify_admission(
     encoded: bytes, keys: Iterable[PublicKey], cluster_id: bytes, node: NodeId
 ) -> tuple[Admission, PublicKey]:
-    """Verify the admission of `node`, and return it with the key that signed it.
+    """Verify the admission of `node`, and return the admission and its signing key.
 
-    Raises `IntegrityError` or `ProtocolError` if it is invalid.
+    Raises `IntegrityError` or `ProtocolError` if the admission is invalid.
     """
     signed = decode(encoded, SignedAdmission, MAX_ADMISSION_BYTES)
     for key in keys:

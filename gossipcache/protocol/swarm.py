@@ -60,4 +60,4 @@ class ParentSource(Protocol):
         """Report the pieces received since the last call. Reports are sent in batches."""
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
-        """Report that `parent` sent bad data, refused or disconnected, so that it is replaced."""
+        """Request a replacement for `parent`, which sent bad data, refused or disconnected."""

@@ -60,7 +60,7 @@ class RestoreRecord:
 
 @dataclass(frozen=True, slots=True)
 class DropDeletedTask:
-    """Drop a local task, because a replica sent proof that it was deleted."""
+    """Drop a local task after a replica has sent proof of the task's deletion."""
 
     proof: DeletionProof
 

@@ -200,7 +200,7 @@ class ParentScores:
         return sum(1 for at in stats.reports.values() if now - at < FAILURE_REPORT_TTL_S)
 
     def remove_node(self, parent: NodeId) -> None:
-        """Discard a departed node's statistics, so that it starts fresh if it rejoins."""
+        """Discard a departed node's statistics, so that the node starts fresh on rejoining."""
         self._stats.pop(parent, None)
 
     def _get_or_create_stats(self, parent: NodeId) -> _NodeStats:

@@ -128,7 +128,7 @@ class SessionState:
         self._has_updates = True
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
-        """Queue an immediate report that `parent` failed, so that it gets replaced."""
+        """Queue an immediate report that `parent` failed, to request a replacement."""
         self._failed_parents[parent] = ParentFailure(parent, reason[:MAX_REASON_LENGTH])
         self._has_updates = self._is_urgent = True
 

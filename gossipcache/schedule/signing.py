@@ -1,8 +1,8 @@
 """Sign and verify announcement batches.
 
 A signature covers the cluster and the receiving replica, and is accepted only on the signer's own
-connection. Nobody else can replay it, so it needs no timestamp or counter, and a wrong clock cannot
-invalidate it.
+connection. Replay by another node is therefore impossible, so batches need no timestamp or counter
+and are unaffected by clock errors.
 """
 
 from __future__ import annotations

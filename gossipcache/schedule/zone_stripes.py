@@ -86,8 +86,8 @@ class ZoneStripes:
     def _find_starved_stripe(self, child: ChildSession, now: float) -> int | None:
         """Return a stripe from which `child` has stopped receiving pieces, if any.
 
-        A child takes over only one stripe at a time, so it must outperform the previous relay
-        before it gets more.
+        A child takes over only one stripe at a time, and must outperform the previous relay before
+        taking another.
         """
         if any(now < self._trial_until[stripe] for stripe in self._list_stripes(child)):
             return None

@@ -105,7 +105,7 @@ async def for_each_concurrent(
 
 
 async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
-    """Run `work` and return its result, or the gossipcache or OS error that it raised."""
+    """Run `work` and return its result, or the exception if a gossipcache or OS error occurs."""
     try:
         return await work()
     except (GossipcacheError, OSError) as error:

@@ -18,7 +18,7 @@ RenameMode = Literal["new", "replace", "exchange"]
 
 
 class DiskFile(Protocol):
-    """An open file with positional I/O. Do not close it while another thread is using it."""
+    """An open file with positional I/O. Must not be closed while in use by another thread."""
 
     def read_at(self, offset: int, count: int) -> bytes:
         """Read `count` bytes at `offset`, or fewer at EOF."""

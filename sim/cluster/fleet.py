@@ -140,7 +140,7 @@ class Fleet:
         return machine
 
     async def start(self, name: str) -> None:
-        """Start the machine's node, if it is not running, and wait until it is serving."""
+        """Start the machine's node if necessary, and wait until the node is serving."""
         machine = self.machines[name]
         if machine.is_up:
             return

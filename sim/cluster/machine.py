@@ -89,7 +89,7 @@ class NodeInstance:
         self._calls: dict[_PendingCall, None] = {}
 
     async def run(self, on_failure: Callable[[BaseException], None]) -> None:
-        """Run the node until it exits, calling `on_failure` if it crashes."""
+        """Run the node until it exits, calling `on_failure` on a crash."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery

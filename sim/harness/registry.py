@@ -62,7 +62,7 @@ RUN_TO_COMPLETION = StopCondition()
 
 @dataclass(slots=True)
 class RunContext:
-    """The inputs of one run and the report that it fills in.
+    """The inputs and the report of a single simulation run.
 
     `plan`, if given, replaces the scenario's own faults. `log` receives the trace.
     """

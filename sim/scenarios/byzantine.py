@@ -61,8 +61,8 @@ async def lying_parent(ctx: ScenarioContext) -> None:
 async def endless_promise(ctx: ScenarioContext) -> None:
     """Make a parent queue every piece request without ever serving it.
 
-    A child with an honest parent must not wait for it. A child with no other parent must drop it,
-    and finish once an honest holder returns.
+    A child with an honest parent must not wait for the stalling parent. A child with no other
+    parent must drop the stalling parent and finish once an honest holder returns.
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -178,7 +178,7 @@ async def false_accuser(ctx: ScenarioContext) -> None:
 
 @scenario("forged-records")
 async def forged_records(ctx: ScenarioContext) -> None:
-    """Forge a member's record with a different address and check that it is rejected."""
+    """Forge a member's record with a different address and check that the forgery is rejected."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     victim, attacker, *others = cluster.machines

@@ -57,7 +57,7 @@ async def delete_dead_holder(ctx: ScenarioContext) -> None:
 
 @scenario("import-again", nodes=3)
 async def import_again(ctx: ScenarioContext) -> None:
-    """Import a task again immediately after deleting it, then export it."""
+    """Delete a task, then immediately re-import and export it."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     await cluster.import_content("n0", CID, FILE_BYTES)

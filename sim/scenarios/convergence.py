@@ -102,7 +102,7 @@ async def deliver_gossip(
 def build_death_report(
     cluster: SimCluster, subject_machine: SimMachine
 ) -> tuple[Signed, list[Accusation]]:
-    """Return a running node's record and two signed accusations that it is dead."""
+    """Return a running node's record and two signed accusations declaring the node dead."""
     rng, me = (
         cluster.streams.get("rumours"),
         cluster.node(subject_machine.name).services.membership.me,

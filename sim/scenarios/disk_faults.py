@@ -83,7 +83,8 @@ async def child_power_loss(ctx: ScenarioContext) -> None:
 async def child_killed_after_export(ctx: ScenarioContext) -> None:
     """Kill a child right after an export, before its copy is synced to disk.
 
-    After a restart its copy must be complete, and it must serve it once the publisher is dead.
+    After restarting, the child must hold a complete copy and serve the task to other nodes once the
+    publisher is dead.
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)

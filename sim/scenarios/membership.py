@@ -100,7 +100,7 @@ async def lossy_network(ctx: ScenarioContext) -> None:
 
 @scenario("pause")
 async def pause(ctx: ScenarioContext) -> None:
-    """Pause a node for 30 s; the others must drop it, then readmit it."""
+    """Pause a node for 30 s; the other members must drop and later readmit the node."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     await cluster.import_content("n0", CID, PIECE_BYTES)

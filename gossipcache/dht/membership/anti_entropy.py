@@ -144,8 +144,8 @@ class AntiEntropy:
     def on_reconnect_tick(self, now: float, *, is_isolated: bool = False) -> None:
         """Retry dead members, saved members and seeds.
 
-        An isolated peer also dials the addresses of schedulers that it believes to be alive,
-        because replacement nodes may have taken those addresses and nothing else would reveal it.
+        An isolated peer also dials the addresses of schedulers still marked alive, because
+        replacement nodes may have taken those addresses and nothing else would reveal the change.
         """
         phase = self._table.me.phase
         is_alone, is_joining = self._table.is_alone, phase == "joining"

@@ -237,7 +237,7 @@ class GossipVerifier:
         return member if roles == member.roles else replace(member, roles=roles)
 
     def authorize_self(self, me: Member) -> Member:
-        """Authorize this node. If it has been revoked, it gets no roles and no error is raised."""
+        """Authorize this node. A revoked node gets no roles, and no error is raised."""
         try:
             return self.authorize(me)
         except NotPermitted:

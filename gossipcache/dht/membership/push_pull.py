@@ -123,7 +123,7 @@ class PushPull:
             self._mark_joined()
 
     async def sync(self, node: NodeId) -> None:
-        """Run a push/pull with a member. If it fails, a later sync will make up for it."""
+        """Run a push/pull with a member. A failure is left for a later sync to repair."""
         if len(self._in_flight) < MAX_CONCURRENT_SYNCS:
             await self._push_pull(node)
 

@@ -144,7 +144,7 @@ class MembershipState:
             self._emit(StartJoin(member.address))
 
     def apply_accusation(self, accusation: Accusation, now: float) -> None:
-        """Count an accusation, or refute it if it is about this node.
+        """Count an accusation against another member, or refute one against this node.
 
         Raises:
             IntegrityError: The signature is invalid.

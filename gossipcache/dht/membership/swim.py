@@ -255,7 +255,7 @@ class SwimCore:
     def on_port_unreachable(self, address: Address, now: float) -> list[SwimEffect]:
         """Probe the member at `address` after an ICMP port unreachable error.
 
-        We do not accuse it yet, because the error does not identify the datagram that caused it.
+        The member is not accused yet, because the error does not identify which datagram failed.
         """
         member = self.table.get_by_address(address) if self.me.is_scheduler else None
         if (

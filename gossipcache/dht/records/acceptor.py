@@ -246,7 +246,7 @@ class Acceptor:
         return PaxosResponse(answers=take_page(results, _estimate_row_size))
 
     def _reconcile_ring(self, ring: VersionedRing) -> bool:
-        """Adopt `ring` if it is newer, and return whether we are now on it."""
+        """Adopt `ring` if it is newer, and return whether `ring` is now our current ring."""
         self.adopt_ring(ring)
         return ring.ring_id == self.ring.ring_id
 
@@ -301,8 +301,8 @@ class Acceptor:
         adopted only if it lists ours as a predecessor, because records could otherwise be lost.
         `Reconfigurer` creates such rings.
 
-        A scheduler with an empty disk refuses any ring that lists it as a member. The others must
-        first remove it and add it back, which makes it copy all of its records again.
+        A scheduler with an empty disk refuses any ring that lists it as a member. The other members
+        must first remove and re-add the scheduler, which forces a full state transfer.
         """
         current = self.ring
         if ring.ring_id == current.ring_id or not ring.number:
@@ -338,8 +338,8 @@ class Acceptor:
     def observe_ring(self, other: NodeId, ring: VersionedRing) -> None:
         """Process the ring reported by `other`, adopting it if it is newer.
 
-        If `other` is a member of our ring but can never adopt it, its disk was wiped or restored
-        from an old backup.
+        If `other` is a member of our ring but can never adopt that ring, its disk was wiped or
+        restored from an old backup.
         """
         self.adopt_ring(ring)
         current = self.ring

@@ -38,7 +38,7 @@ class AwsChunkedDecoder:
         self._trailers: dict[str, str] = {}
 
     def decode(self, data: Buffer) -> bytes:
-        """Decode the next part of the body, and return the payload that it contains.
+        """Decode the next part of the body, and return the payload bytes.
 
         Raises `UsageError` or `IntegrityError` if the data is invalid.
         """

@@ -223,7 +223,7 @@ class PolicyService:
     async def ensure_policy(self, number: int) -> None:
         """Fetch version `number` of the policy if this node does not have it yet.
 
-        Raises `NotReady` if none of the members that we ask has it.
+        Raises `NotReady` if no queried member has that version.
         """
         if number <= self.trust.policy_number:
             return

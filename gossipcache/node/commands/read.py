@@ -120,7 +120,7 @@ class TaskReader:
         return await self._services.env.workers.run(partial(_list_files, self._archive))
 
     async def sources(self) -> tuple[DownloadSource, ...]:
-        """Return the nodes that served the content. Call this after reading all of it.
+        """Return the nodes that served the content. Call this after the read completes.
 
         The result is empty for cached content, and for a single file read from a directory.
         """

@@ -52,7 +52,7 @@ class EnrollmentRequest(Message, frozen=True, kw_only=True, tag="ask-admission")
 
 
 class EnrollmentResponse(Message, frozen=True, kw_only=True, tag="admission-given"):
-    """The node's credentials, and the cluster state that it needs to start."""
+    """The credentials and cluster state that a joining node needs to start."""
 
     chain: Pem
     admission: EncodedAdmission

@@ -191,7 +191,7 @@ class RingExchangeRequest(Message, frozen=True, kw_only=True, tag="greet"):
 
 
 class RingExchangeResponse(Message, frozen=True, kw_only=True, tag="greeted"):
-    """The responder's ring. `is_ready` means that it has finished its state transfer."""
+    """The responder's ring. `is_ready` means that the responder has finished state transfer."""
 
     ring: VersionedRing
     is_ready: bool

@@ -54,7 +54,7 @@ class RecordRevision(CompactRecord, frozen=True):
 
 
 class RecordValue(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A task's record: either a manifest, or a tombstone and the manifest that it deletes.
+    """A task's record: either a manifest, or a tombstone and the deleted manifest.
 
     Unknown fields are ignored for forward compatibility.
     """

@@ -31,9 +31,9 @@ class DeleteCopyResponse(Message, frozen=True, kw_only=True, tag="task_dropped")
 class ReplicateRequest(Message, frozen=True, kw_only=True, tag="keep_copy"):
     """A request that the receiver download and keep a copy of a task.
 
-    The receiver verifies the manifest and checks with the replicas that it is current. If `wait` is
-    true, it responds when the copy is complete or after one second, and the sender polls by
-    repeating the request.
+    The receiver verifies the manifest and asks the replicas whether the manifest is current. If
+    `wait` is true, the receiver responds when the copy is complete or after one second, and the
+    sender polls by repeating the request.
     """
 
     manifest: Signed
@@ -43,7 +43,7 @@ class ReplicateRequest(Message, frozen=True, kw_only=True, tag="keep_copy"):
 
 
 class ReplicateResponse(Message, frozen=True, kw_only=True, tag="copy_state"):
-    """The progress of the copy. `is_complete` means that all of it is durably stored."""
+    """The progress of the copy. `is_complete` means that the whole task is durably stored."""
 
     done_bytes: Count
     is_complete: bool

@@ -42,7 +42,7 @@ class Hello(Message, frozen=True, kw_only=True, tag="hello"):
 
 
 class HandshakeRefusal(Message, frozen=True, kw_only=True, tag="refusal"):
-    """The server's reason for refusing a connection, sent just before it closes it."""
+    """The server's reason for refusing a connection, sent just before disconnecting."""
 
     code: RefusalCode
     message: Annotated[str, Meta(max_length=256)]

@@ -83,9 +83,9 @@ class Have(Message, frozen=True, kw_only=True, tag="have"):
     """A slice of the sender's piece bitmap, which adds to all earlier slices.
 
     The bit order follows BEP 3: the most significant bit of the first byte is piece `first`. A
-    parent that is downloading or super-seeding sends it after `OpenTaskResponse` and whenever new
-    pieces become available. A child sends it to a super-seeding parent, on the `follow` channel,
-    for pieces that it has or is fetching elsewhere and so need not be offered.
+    parent that is downloading or super-seeding sends this message after `OpenTaskResponse` and
+    whenever new pieces become available. A child sends this message to a super-seeding parent, on
+    the `follow` channel, to decline pieces that the child already has or is fetching elsewhere.
     """
 
     first: Annotated[int, Meta(ge=0, le=MAX_PIECES - 8, multiple_of=8)]
@@ -132,7 +132,7 @@ class PieceQueued(Message, frozen=True, kw_only=True, tag="piece_queued"):
 
 
 class PieceRefused(Message, frozen=True, kw_only=True, tag="piece_refused"):
-    """The parent's response to a request for a piece that it does not have."""
+    """The response sent when the parent does not have the requested piece."""
 
     request_id: RequestId
 

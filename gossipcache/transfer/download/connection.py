@@ -199,7 +199,7 @@ class ParentConnection:
         buffered.post(PieceCancel(request_id=request_id))
 
     def send_have(self, pieces: int) -> None:
-        """Notify the parent that it need not offer the bitmap `pieces`."""
+        """Tell the parent not to offer the pieces in the bitmap `pieces`."""
         self._slots[0].send_have(pieces)
 
     async def _run_slots(self, connections: int, parent_index: int) -> None:

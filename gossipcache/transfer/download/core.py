@@ -547,7 +547,7 @@ class DownloadCore:
     def _get_silence_deadline(self, parent: ParentState) -> float:
         """Return the time at which a silent parent will be marked as stalled.
 
-        If it is already stalled, return the time at which it will be dropped.
+        For a parent that is already stalled, return the time at which the parent will be dropped.
         """
         silence_s = PIECE_TIMEOUT_S if parent.is_stalled else PARENT_STALL_TIMEOUT_S
         return parent.last_progress_at + silence_s

@@ -33,7 +33,7 @@ MAX_COMPARED_VERSIONS = 8
 class _Extent:
     """A byte range of the download that is also stored in another task.
 
-    `start` and `size` locate it in the download, and `offset` locates it in `source`.
+    `start` and `size` locate the range in the download; `offset` is its position in `source`.
     """
 
     start: int

@@ -53,7 +53,7 @@ class SuperSeedingAnnounced(Struct, frozen=True):
 
 
 class ParentProgressed(Struct, frozen=True):
-    """Bytes arrived from a parent, which shows that it has not stalled."""
+    """Bytes arrived from a parent, so the parent has not stalled."""
 
     parent: NodeId
     size_bytes: int = 0
@@ -196,7 +196,7 @@ class DropParent(Struct, frozen=True):
 
 
 class SendHave(Struct, frozen=True):
-    """Notify a parent that it need not offer `pieces`."""
+    """Tell a parent not to offer `pieces`."""
 
     parent: NodeId
     pieces: int

@@ -190,8 +190,8 @@ class _SharedDownload:
 class DownloadManager:
     """Starts, shares and cancels the downloads of a node.
 
-    A download runs for as long as it has callers. Once all pieces are written, it continues until
-    they are durable.
+    A download runs for as long as it has callers. Once all pieces are written, the download
+    continues until the data is durable.
     """
 
     def __init__(

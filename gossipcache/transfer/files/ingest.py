@@ -278,7 +278,7 @@ def resolve_and_stat(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | N
 
 
 def open_source(disk: Disk, path: PurePath, stamp: FileStat | None = None) -> DiskFile:
-    """Open a file for reading, and check that it is the one that `stamp` describes.
+    """Open a file for reading, and check that the file matches `stamp`.
 
     The check matters because anyone with write access to a parent directory could swap in a
     symlink. Raises `NotPermitted` or `SourceChanged`.

@@ -39,7 +39,7 @@ class FaultCount:
 
 @dataclass(slots=True, eq=False)
 class _RequestedFault:
-    """A requested fault. `fault` is None while it is waiting, or if the plan omits it."""
+    """A requested fault. `fault` is None if the request is pending or not in the plan."""
 
     injection: Injection
     fault: AnyFault | None = None

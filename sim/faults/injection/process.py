@@ -50,7 +50,7 @@ async def kill_node(cluster: SimCluster, name: str, *, power_loss: str = "") -> 
 
 
 async def start_node(cluster: SimCluster, name: str) -> None:
-    """Start a node, unless another fault is keeping it down and will start it later."""
+    """Start a node, unless another fault is keeping the node down and will restart it later."""
     if not cluster.machines[name].outages:
         await cluster.start(name)
 

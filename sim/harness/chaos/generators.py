@@ -29,7 +29,7 @@ def generate_fault(
 
 
 def _resolve_fields(fields: dict[str, Any], pick: FaultPicker) -> dict[str, Any]:
-    """Replace each callable in `fields` with the value that it draws from `pick`."""
+    """Replace each callable in `fields` with a value drawn using `pick`."""
     return {name: value(pick) if callable(value) else value for name, value in fields.items()}
 
 

@@ -1,4 +1,4 @@
-"""The nemesis: inject random faults under load, heal the cluster and check that it recovers."""
+"""The nemesis: inject random faults under load, heal the cluster and verify recovery."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ class Workload:
             await self._cluster.export(second, cid)
 
     async def run_burst(self) -> None:
-        """Have every node stat all tasks and import a new one that all other nodes export."""
+        """Have every node stat all tasks and import a new task, which the other nodes export."""
         known = [cid for cid, _ in self._cluster.oracle.model.acknowledged]
         async with trio.open_nursery() as nursery:
             residents = [

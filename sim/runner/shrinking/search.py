@@ -1,4 +1,4 @@
-"""Drive the shrinker by running the cases that it proposes."""
+"""Run the candidate cases proposed by the shrinker."""
 
 from __future__ import annotations
 
