@@ -132,15 +132,18 @@ pass_options = click.make_pass_decorator(GlobalOptions, ensure=True)
 def global_options(command: F) -> F:
     """Add the global options to a command, so that they are also accepted after its name."""
     for decorate in reversed((
-        click.option("--home", type=click.Path(), metavar="DIR", **_build_option_kwargs("home_path"),
+        click.option("--home", type=click.Path(), metavar="DIR",
+                     **_build_option_kwargs("home_path"),
                      help="Directory for the node's configuration and cache."),
-        click.option("--format", type=click.Choice(OUTPUT_FORMATS), **_build_option_kwargs("format"),
+        click.option("--format", type=click.Choice(OUTPUT_FORMATS),
+                     **_build_option_kwargs("format"),
                      hidden=True, help="Output format (default: human)."),
         click.option("--json", "as_json", flag_value="json", **_build_option_kwargs("format"),
                      help="Print the result as JSON."),
         click.option("-q", "--quiet", is_flag=True, default=None, **_build_option_kwargs("quiet"),
                      help="Print only results and errors."),
-        click.option("--no-progress", is_flag=True, default=None, **_build_option_kwargs("no_progress"),
+        click.option("--no-progress", is_flag=True, default=None,
+                     **_build_option_kwargs("no_progress"),
                      hidden=True, help="Hide progress bars."),
     )):  # fmt: skip
         command = decorate(command)
