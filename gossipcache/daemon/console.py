@@ -60,7 +60,7 @@ class Console(Frontend):
         }
 
     async def authenticate(self, exchange: Exchange) -> Permission:
-        """Authenticate API requests. Static files are public, and `_download` checks its own token.
+        """Authenticate API requests. Static files are public; downloads check their own token.
 
         Raises `NotPermitted` on a multi-user node without tokens, which cannot identify the caller.
         """
