@@ -26,7 +26,7 @@ WATCH_TIMEOUT_S = 60.0
 def measure_watchers(job: Job) -> Report:
     """Measure the notification latency of 50 `gossipcache watch` processes on five nodes.
 
-    Latency counts from the signing of the new version, which precedes the write of its record.
+    Latency is measured from when the new version is signed, so it includes writing the record.
     """
     delays_ms: list[float] = []
     with cluster(NODES) as nodes:

@@ -54,7 +54,7 @@ M = TypeVar("M", bound=Message)
 
 @dataclass
 class EvictionBackoff:
-    """A backoff that prevents repeated scans of the store when nothing can be evicted.
+    """A retry delay that avoids rescanning the store when nothing can be evicted.
 
     It applies to the evictions that commands attempt in order to maintain `min_free`.
     """
