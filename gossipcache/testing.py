@@ -20,7 +20,7 @@ from gossipcache.client.autostart import freeze_gc_after_imports
 from gossipcache.client.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
-from gossipcache.system.fork_safety import close_in_children, fork_lock
+from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 START_TIMEOUT_S = 60.0
 """Generous, because test machines are often overloaded."""
@@ -71,8 +71,8 @@ class LocalNode(Cache):
         command = [sys.executable, "-P", "-m", "gossipcache.testing", str(self.home)]
         with fork_lock:
             self._parent_socket, child_socket = socket.socketpair()
-            close_in_children(self._parent_socket)
-            close_in_children(child_socket)
+            close_in_forked_children(self._parent_socket)
+            close_in_forked_children(child_socket)
         with child_socket, open(self.home / "node.log", "ab") as log:
             self._process = subprocess.Popen(
                 command, stdin=child_socket.fileno(), stdout=log, stderr=log, env=environment

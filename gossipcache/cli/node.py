@@ -359,10 +359,10 @@ def drain_command(options: GlobalOptions) -> None:
     with options.create_progress_bar("draining") as bar:
         result = ControlClient(home).run("/v1/drain", body={}, on_progress=bar)
     _wait_for_exit(home)
-    options.print_result(result, lambda: _format_drain(result))
+    options.print_result(result, lambda: _format_drain_result(result))
 
 
-def _format_drain(result: dict[str, Any]) -> list[str]:
+def _format_drain_result(result: dict[str, Any]) -> list[str]:
     size, tasks = format_size(result["copied_bytes"]), format_count(result["tasks"], "file")
     return [f"drained and stopped: copied {result['copied']} of {tasks} ({size})"]
 

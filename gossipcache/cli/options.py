@@ -93,9 +93,9 @@ class GlobalOptions:
         client = ControlClient(home)
         if client.is_listening() and not home.has_lower_process_limits():
             return client
-        from gossipcache.client.autostart import find_node
+        from gossipcache.client.autostart import ensure_node_listening
 
-        return find_node(client, start=autostart, announce=self.notify)
+        return ensure_node_listening(client, start=autostart, announce=self.notify)
 
     def create_progress_bar(self, title: str) -> ProgressBar:
         """Return a progress bar that is drawn only if stderr is a terminal."""

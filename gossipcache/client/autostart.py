@@ -28,7 +28,7 @@ from gossipcache.errors import (
 from gossipcache.home.config_file import read_config_text
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, RunMode, open_private
 from gossipcache.requests import LimitsChange
-from gossipcache.system.fork_safety import close_in_children, fork_lock
+from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 if TYPE_CHECKING:
     from gossipcache.home.settings import Settings
@@ -120,8 +120,8 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
     home.warn_if_store_is_remote()
     with fork_lock:  # A forked child holding `theirs` would hide the node's exit from us.
         ours, theirs = socket.socketpair()
-        close_in_children(ours)
-        close_in_children(theirs)
+        close_in_forked_children(ours)
+        close_in_forked_children(theirs)
     with ours:
         with theirs, _open_log(home) as log:
             log_size = os.fstat(log).st_size
@@ -174,7 +174,7 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
     return running.ready
 
 
-def find_node(
+def ensure_node_listening(
     client: ControlClient, *, start: bool, announce: Callable[[str], None]
 ) -> ControlClient:
     """Make sure that a node is listening, starting one if allowed, and return `client`.

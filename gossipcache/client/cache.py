@@ -32,7 +32,7 @@ from gossipcache.client.arguments import (
     to_export_requests,
     to_import_requests,
 )
-from gossipcache.client.autostart import find_node
+from gossipcache.client.autostart import ensure_node_listening
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exports import export
@@ -711,7 +711,7 @@ class Cache:
         if not self._client.is_connected():
             self._check_not_on_node_thread()
             announce = partial(print, file=sys.stderr)
-            find_node(self._client, start=self._start, announce=announce)
+            ensure_node_listening(self._client, start=self._start, announce=announce)
         return self._client
 
     def _check_not_on_node_thread(self) -> None:

@@ -22,7 +22,7 @@ from weakref import finalize
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
 from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, get_peer_uid, pack_fd, unpack_fds
-from gossipcache.system.fork_safety import close_in_children, fork_lock
+from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 if TYPE_CHECKING:
     from io import BufferedReader
@@ -102,7 +102,7 @@ class HttpConnection:
     def _connect(self, path: Path, timeout_s: float | None) -> None:
         with fork_lock:
             sock = self._socket = socket.socket(socket.AF_UNIX)
-            close_in_children(sock)
+            close_in_forked_children(sock)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         sock.settimeout(timeout_s)
         deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)

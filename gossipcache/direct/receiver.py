@@ -44,7 +44,11 @@ from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.atomic_write import OutputOptions, staging_dir_name
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.files.listing import Listing, decode_listing
-from gossipcache.transfer.files.materialize import ContentFile, materialize_content, reserve_tree
+from gossipcache.transfer.files.materialize import (
+    ContentFile,
+    materialize_content,
+    reserve_output_paths,
+)
 from gossipcache.transfer.merkle import piece_digest
 
 _CONTENT_FILE = "staged-content"
@@ -241,7 +245,7 @@ async def run_receiver(
             download.remove()  # Do not leave the disk full for other programs.
             raise
         await run_in_thread(download.remove)
-    await peer.send_last(TransferAck())  # The output is complete even if this fails.
+    await peer.send_final_message(TransferAck())  # The output is complete even if this fails.
     return {
         "path": str(target),
         "size": offer.size,
@@ -328,7 +332,7 @@ async def run_stream_receiver(
         peer.transferred_bytes += message.size
         progress(progress_event("get", position, offer.size))
     _check_complete(message, position, offer)
-    await peer.send_last(TransferAck())
+    await peer.send_final_message(TransferAck())
     return {
         "path": output.name,
         "size": offer.size,
@@ -353,7 +357,9 @@ def _check_complete(message: EndOfTransfer, position: int, offer: TransferOffer)
 def _check_tree_conflicts(listing: Listing, target: PurePath, options: OutputOptions) -> None:
     """Raise `Conflict` if existing files at `target` conflict with the entries in `listing`."""
     if os.path.isdir(target):
-        reserve_tree(OsDisk(), listing, target, options, token=os.urandom(8).hex())[0].close()
+        reserve_output_paths(OsDisk(), listing, target, options, token=os.urandom(8).hex())[
+            0
+        ].close()
 
 
 async def _receive_parts(

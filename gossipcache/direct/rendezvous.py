@@ -163,7 +163,7 @@ class PeerConnection:
             return await run_with_background(watch_heartbeats, write)
         raise failure
 
-    async def send_last(self, message: Message) -> None:
+    async def send_final_message(self, message: Message) -> None:
         """Send the final message if the peer is still connected, and wait for it to close."""
         # Closing a socket with unread heartbeats resets it, which could discard the message.
         with suppress(ConnectionLost), trio.move_on_after(IDLE_TIMEOUT_S):

@@ -239,7 +239,7 @@ async def run_sender(
         except (SourceChanged, NotPermitted) as error:
             # The message may contain a file name that is not valid Unicode.
             problem = error.message.encode(errors="replace").decode()
-            await peer.send_last(EndOfTransfer(problem=problem))
+            await peer.send_final_message(EndOfTransfer(problem=problem))
             raise
         finally:
             parts.close()

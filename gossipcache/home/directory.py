@@ -42,7 +42,7 @@ from gossipcache.home.host import (
     identify_process,
     is_on_network_file_system,
 )
-from gossipcache.system.fork_safety import close_in_children, fork_lock
+from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 HOME_VERSION = 1
 SEED_BYTES = 32
@@ -274,7 +274,7 @@ class Home:
         """Return the node's cluster credentials, or None if it has not joined a cluster."""
         if not self.cluster_path.exists():
             return None
-        return decode_credentials(read_private(self.cluster_path), str(self.cluster_path))
+        return decode_credentials(read_secret_file(self.cluster_path), str(self.cluster_path))
 
     def write_credentials(self, credentials: Credentials) -> None:
         """Save `credentials` for the next start.
@@ -295,7 +295,7 @@ class Home:
         """Return the bearer token for the control API over TCP, generating it on first use."""
         if not self.token_path.exists():
             write_private(self.token_path, os.urandom(32).hex().encode())
-        return read_private(self.token_path).decode().strip()
+        return read_secret_file(self.token_path).decode().strip()
 
     def read_port(self) -> int:
         """Return the port that the OS last assigned to the node, or 0 if there is none."""
@@ -661,7 +661,7 @@ def write_private(path: Path, data: bytes) -> None:
             os.close(directory)
 
 
-def read_private(path: Path) -> bytes:
+def read_secret_file(path: Path) -> bytes:
     """Read a secret file, and restrict its mode to 0600.
 
     Raises `NotPermitted` if it is unreadable, or world-readable with a mode that we cannot change.
@@ -723,7 +723,7 @@ def read_seed(path: Path, hint: str) -> bytes:
 
     Raises `IntegrityError` with `hint` if it is corrupt.
     """
-    seed = _try_decode_hex(read_private(path).decode("ascii", "replace").strip())
+    seed = _try_decode_hex(read_secret_file(path).decode("ascii", "replace").strip())
     if seed is None or len(seed) != SEED_BYTES:
         raise IntegrityError(f"invalid key file: {path}", hint)
     return seed
@@ -760,7 +760,7 @@ class FileLock:
                 # A lock file cannot be created on a read-only disk, so lock the directory instead.
                 target = path if path.exists() else path.parent
                 self._descriptor = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
-            close_in_children(self)
+            close_in_forked_children(self)
 
     @property
     def is_open(self) -> bool:

@@ -31,7 +31,7 @@ from gossipcache.httpd.exchange import Exchange, parse_request
 from gossipcache.httpd.ndjson import encode_error_line
 from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.system.fd_passing import get_peer_uid
-from gossipcache.system.fork_safety import close_in_children
+from gossipcache.system.fork_safety import close_in_forked_children
 
 MAX_CONNECTIONS = 256
 UNIX_SEND_BUFFER_BYTES = 2**20
@@ -81,7 +81,7 @@ class HttpServer:
         """Accept connections on `listener` until cancelled."""
 
         async def handle_stream(stream: trio.SocketStream) -> None:
-            close_in_children(stream.socket)
+            close_in_forked_children(stream.socket)
             user = None
             if is_unix_socket:
                 stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER_BYTES)
@@ -98,7 +98,7 @@ class HttpServer:
                 await trio.aclose_forcefully(stream)
                 await close_fds(connection.fds)
 
-        close_in_children(listener.socket)  # An embedding application may fork workers.
+        close_in_forked_children(listener.socket)  # An embedding application may fork workers.
         async with trio.open_nursery() as nursery:
             await nursery.start(trio.serve_listeners, handle_stream, [listener])
             task_status.started()

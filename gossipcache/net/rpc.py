@@ -30,7 +30,7 @@ from gossipcache.protocol.codec import (
     Message,
     convert,
     decode_unsigned,
-    encode_unsigned,
+    encode_unsorted,
     to_checked_builtins,
 )
 from gossipcache.protocol.messages.rpc import (
@@ -169,7 +169,7 @@ class RpcProtocol:
         """Cancel an outbound request, unless it has already completed."""
         if self._outbound_calls.pop(call_id, None) is None:
             return []
-        return [SendData(encode_unsigned(RpcCancel(id=call_id)))]
+        return [SendData(encode_unsorted(RpcCancel(id=call_id)))]
 
     def send_response(self, call_id: int, message: Message | None) -> list[RpcEvent]:
         """Respond to an inbound request. The call keeps its slot until `finish_call`."""
@@ -256,14 +256,14 @@ class RpcProtocol:
 
 
 def _encode_envelope(envelope: Message) -> bytes:
-    data = encode_unsigned(envelope)
+    data = encode_unsorted(envelope)
     if len(data) > MAX_MESSAGE_BYTES:
         raise ProtocolError(f"message too large: {len(data)} bytes (limit {MAX_MESSAGE_BYTES})")
     return data
 
 
 def _encode_error(call_id: int, error: GossipcacheError) -> bytes:
-    return encode_unsigned(
+    return encode_unsorted(
         RpcFailure(
             id=call_id,
             code=error.code,

@@ -203,13 +203,13 @@ class ProgressTracker:
         self.start_phase(phase, total_bytes)
         self.sources: dict[str, int] = {}
         self.waits_for = ""
-        """See `Progress.waits_for`. Use `set_waits_for` to change it."""
+        """See `Progress.waits_for`. Use `set_waiting_for` to change it."""
         self._stalled_since = 0.0
 
     def start_phase(self, phase: str, total_bytes: int) -> None:
         self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
 
-    def set_waits_for(self, waits_for: str) -> None:
+    def set_waiting_for(self, waits_for: str) -> None:
         """Record which nodes the command is waiting for. Pass "" when it is no longer stalled."""
         if not self.waits_for:
             self._stalled_since = trio.current_time()

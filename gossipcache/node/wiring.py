@@ -29,11 +29,15 @@ from gossipcache.node.cluster.health_checks import (
     handle_dial_back_request,
 )
 from gossipcache.node.cluster.policy_sync import PolicyService, restore_trust
-from gossipcache.node.commands.delete import accept_tombstone, handle_drop, tombstone_repair_loop
+from gossipcache.node.commands.delete import (
+    accept_tombstone,
+    handle_delete_copy,
+    tombstone_repair_loop,
+)
 from gossipcache.node.commands.drain import handle_successor_request
 from gossipcache.node.commands.follow import TaskFollower
 from gossipcache.node.content.availability import handle_ask_cause, judge
-from gossipcache.node.content.eviction import drop_if_over, handle_show_copy
+from gossipcache.node.content.eviction import drop_if_over, handle_storage_proof
 from gossipcache.node.content.fetch import announce
 from gossipcache.node.content.import_recovery import (
     note_unpublished,
@@ -247,8 +251,10 @@ class NodeServices:
             ),
             limits=limits,
         )
-        transport.register_handler(DeleteCopyRequest, partial(handle_drop, self.services))
-        transport.register_handler(StorageProofRequest, partial(handle_show_copy, self.services))
+        transport.register_handler(DeleteCopyRequest, partial(handle_delete_copy, self.services))
+        transport.register_handler(
+            StorageProofRequest, partial(handle_storage_proof, self.services)
+        )
         transport.register_handler(
             SuccessorRequest, partial(handle_successor_request, self.services)
         )

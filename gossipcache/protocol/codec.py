@@ -119,7 +119,7 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
     return message
 
 
-def encode_unsigned(message: msgspec.Struct) -> bytes:
+def encode_unsorted(message: msgspec.Struct) -> bytes:
     """Encode a message without sorting map keys, which is three times as fast as `encode`.
 
     The result is not canonical, so it must not be signed or stored. Bounds are not checked.

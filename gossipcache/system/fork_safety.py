@@ -15,7 +15,7 @@ from weakref import WeakSet
 fork_lock = RLock()
 """Blocks fork() in other threads.
 
-Hold it from opening a descriptor until `close_in_children` if the descriptor must never leak.
+Hold it from opening a descriptor until `close_in_forked_children` if the descriptor must never leak.
 """
 
 
@@ -29,7 +29,7 @@ class Detachable(Protocol):
 _close_after_fork: WeakSet[Detachable] = WeakSet()
 
 
-def close_in_children(owner: Detachable) -> None:
+def close_in_forked_children(owner: Detachable) -> None:
     """Close `owner` in every child forked from now on, leaving it open in this process."""
     _close_after_fork.add(owner)
 

@@ -22,7 +22,7 @@ from gossipcache.model.ids import Address, is_ip_address
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.env import EMPTY_BUFFER, ByteStream, DatagramRefused, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.fork_safety import close_in_children
+from gossipcache.system.fork_safety import close_in_forked_children
 
 R = TypeVar("R")
 _TCP_NOTSENT_LOWAT = 25
@@ -95,7 +95,7 @@ class TcpStream(ByteStream):
 
     def __init__(self, connected: trio.socket.SocketType) -> None:
         self._socket = connected
-        close_in_children(connected)
+        close_in_forked_children(connected)
         # Sets TCP_NODELAY, and keeps the kernel's unsent backlog small.
         self._stream = trio.SocketStream(connected)
         self.local = sockaddr_to_address(connected.getsockname())
@@ -269,7 +269,7 @@ class TrioPort:
 
     def __init__(self, listener: trio.socket.SocketType, datagrams: UdpSocket) -> None:
         self._listener = listener
-        close_in_children(listener)
+        close_in_forked_children(listener)
         self._datagrams = datagrams
         self.datagrams: DatagramSocket = datagrams
         self._bound, self._family = (
@@ -365,7 +365,7 @@ def _wrap_connected_socket(established: trio.socket.SocketType) -> TcpStream:
 def _bind_tcp_and_udp(family: int, host: str, port: int) -> TrioPort:
     stream = socket.socket(family, socket.SOCK_STREAM)
     datagram = socket.socket(family, socket.SOCK_DGRAM)
-    close_in_children(datagram)
+    close_in_forked_children(datagram)
     try:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         for sock in (stream, datagram):

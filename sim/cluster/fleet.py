@@ -169,7 +169,7 @@ class Fleet:
             if power_loss:
                 self.lose_power(name, lose_all=lose_all)
             else:
-                self._end_process(name, silent=False)
+                self._terminate_process(name, silent=False)
             killed.set()
 
         self.clock.call_at(self.clock.now, kill_now)
@@ -178,10 +178,10 @@ class Fleet:
     def lose_power(self, name: str, *, lose_all: bool = False) -> None:
         """Cut the machine's power immediately, even in the middle of a task step."""
         rng = None if lose_all else self.streams.get(f"disk/{name}")
-        if self._end_process(name, silent=True):
+        if self._terminate_process(name, silent=True):
             self.machines[name].disk.lose_unsynced(rng)
 
-    def _end_process(self, name: str, *, silent: bool) -> bool:
+    def _terminate_process(self, name: str, *, silent: bool) -> bool:
         machine = self.machines[name]
         instance = machine.instance
         if instance is None or instance.is_stopping:

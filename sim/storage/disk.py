@@ -431,7 +431,7 @@ class SimDisk(DiskFaultState):
             self._dead = True
             self.check_alive()
         self._charge(kind, len(data))
-        if self._hit_defects(lambda defect: defect.read_only):
+        if self._record_defect_hits(lambda defect: defect.read_only):
             self.record_hit("read_only")
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
         if self.medium.observer is not None:
@@ -448,7 +448,7 @@ class SimDisk(DiskFaultState):
                     raise NoSpace("no space left on simulated disk")
                 raise OSError(defect.code, os.strerror(defect.code))
 
-    def _hit_defects(self, predicate: Callable[[Defect], bool]) -> bool:
+    def _record_defect_hits(self, predicate: Callable[[Defect], bool]) -> bool:
         """Record a hit on each defect that matches `predicate`, and return whether any did."""
         matching = [defect for defect in self.medium.defects if predicate(defect)]
         for defect in matching:
@@ -458,7 +458,7 @@ class SimDisk(DiskFaultState):
     def _reserve(self, path: PurePath, growth: int, inode: FileInode) -> None:
         needed, own = self.used_bytes + growth, self.medium.capacity_bytes
         if growth > 0 and (
-            self._hit_defects(lambda defect: needed > defect.capacity_bytes) or needed > own
+            self._record_defect_hits(lambda defect: needed > defect.capacity_bytes) or needed > own
         ):
             self.record_hit("no_space")
             raise NoSpace(f"cannot write {path}: the simulated disk is full")

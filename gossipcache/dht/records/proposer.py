@@ -112,7 +112,7 @@ class Proposer:
         for attempt in range(MAX_WRITE_ATTEMPTS):
             if not pending:
                 return found
-            done = await self.write_once(pending)
+            done = await self.run_write_round(pending)
             found |= done
             for key in done:
                 del pending[key]
@@ -127,7 +127,7 @@ class Proposer:
 
         Returns the records that every replica accepted.
         """
-        return await self.write_once(dict.fromkeys(keys), require_all=True)
+        return await self.run_write_round(dict.fromkeys(keys), require_all=True)
 
     async def purge(self, keys: Iterable[TaskId], should_purge: Callable[[Register], bool]) -> None:
         """Remove the records for which `should_purge` returns true.
@@ -136,7 +136,7 @@ class Proposer:
         round also samples the other clocks, which is why `should_purge` is called after it.
         """
         stored = await self.repair(keys)
-        await self.write_once(
+        await self.run_write_round(
             {
                 key: PurgeRecord(register.version)
                 for key, register in stored.items()
@@ -144,7 +144,7 @@ class Proposer:
             }
         )
 
-    async def write_once(
+    async def run_write_round(
         self, changes: ChangeBatch, *, require_all: bool = False
     ) -> RegisterResults:
         """Run one prepare and accept round, omitting records that did not reach a quorum.

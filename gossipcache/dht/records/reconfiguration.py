@@ -174,7 +174,7 @@ class Reconfigurer:
             return  # Let the pending handoffs finish first.
         number = max([ring.number, *(other.number for other in foreign)]) + 1
         proposed = VersionedRing(number, ring.lineage, members, tuple(dict.fromkeys(earlier)))
-        results = await self._proposer.write_once({NEXT_RING_KEY: ProposeRing(proposed)})
+        results = await self._proposer.run_write_round({NEXT_RING_KEY: ProposeRing(proposed)})
         decided = results.get(NEXT_RING_KEY)
         if isinstance(decided, Register):
             acceptor.adopt_ring(decode(decided.value, VersionedRing))

@@ -103,12 +103,12 @@ class Repository:
 
 def compute_git_blob_id(data: bytes) -> str:
     """Return the Git blob id of `data`."""
-    blob_hash = start_git_hash(len(data))
+    blob_hash = create_git_blob_hasher(len(data))
     blob_hash.update(data)
     return blob_hash.hexdigest()
 
 
-def start_git_hash(size: int) -> hashlib._Hash:
+def create_git_blob_hasher(size: int) -> hashlib._Hash:
     """Return a hash object that computes the Git blob ID of `size` bytes of content."""
     return hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
 

@@ -33,7 +33,7 @@ from gossipcache.gateway.huggingface.commits import (
     MAIN_BRANCH,
     RepoFile,
     Repository,
-    start_git_hash,
+    create_git_blob_hasher,
 )
 from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE, SingleFlight
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
@@ -391,7 +391,7 @@ async def _verify_file(reader: TaskReader, file: RepoFile) -> None:
         raise IntegrityError(f"size mismatch for {file.etag}: expected {file.size} bytes")
     await reader.wait_complete()
     if file.blob:
-        blob_hash = start_git_hash(file.size)
+        blob_hash = create_git_blob_hasher(file.size)
         async for chunk in reader.iter_chunks():
             blob_hash.update(chunk)
         if (found := blob_hash.hexdigest()) != file.blob:

@@ -30,7 +30,7 @@ from gossipcache.gateway.huggingface.commits import (
     RepoFile,
     Repository,
     check_path,
-    start_git_hash,
+    create_git_blob_hasher,
 )
 from gossipcache.httpd.exchange import decode_json
 
@@ -173,7 +173,7 @@ class UpstreamHub:
 
         connect_errors = httpx2.ConnectError | httpx2.ConnectTimeout
         url = f"/{repository.path}/resolve/{quote(file.source, safe='')}/{quote(path)}"
-        blob = start_git_hash(file.size)
+        blob = create_git_blob_hasher(file.size)
         received, attempts = 0, 0
         while received < file.size:
             headers, before = {"accept-encoding": "identity"}, received

@@ -44,7 +44,7 @@ from gossipcache.gateway.s3.sigv4 import (
     ChunkSignatureVerifier,
     SigV2Signature,
     SigV4Signature,
-    move_query_headers,
+    move_query_params_to_headers,
     parse_sigv2,
     parse_sigv4,
 )
@@ -94,7 +94,7 @@ class S3Frontend(Frontend):
     """The front end for `/s3/`."""
 
     async def result(self, exchange: Exchange) -> None:
-        request = move_query_headers(exchange.request)
+        request = move_query_params_to_headers(exchange.request)
         path = unquote(request.target.partition("?")[0]).lstrip("/")
         bucket, _, key = path.partition("/")[2].partition("/")
         if not bucket:
@@ -603,7 +603,7 @@ def _describe_error(error: GossipcacheError) -> tuple[int, str]:
 
 def _get_headers(exchange: Exchange) -> dict[str, str]:
     """Return the request's headers, including those in the query of a presigned URL."""
-    return move_query_headers(exchange.request).headers
+    return move_query_params_to_headers(exchange.request).headers
 
 
 def _evaluate_read_conditions(headers: Mapping[str, str], value: Value, prefix: str = "") -> bool:

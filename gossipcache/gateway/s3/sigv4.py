@@ -76,7 +76,7 @@ class SigV2Signature:
         return _is_equal_constant_time(b64encode(digest).decode(), self.signature)
 
 
-def move_query_headers(request: HttpRequest) -> HttpRequest:
+def move_query_params_to_headers(request: HttpRequest) -> HttpRequest:
     """Return a copy of `request` with header-like query parameters moved into its headers.
 
     A presigned URL passes `x-amz-*`, Content-MD5 and Content-Type in the query string. If a name
@@ -99,7 +99,7 @@ def parse_sigv2(request: HttpRequest) -> SigV2Signature | None:
     query = request.query
     if not {"AWSAccessKeyId", "Signature", "Expires"} <= query.keys():
         return None
-    headers = move_query_headers(request).headers
+    headers = move_query_params_to_headers(request).headers
     amz_names = sorted(name for name in headers if name.startswith("x-amz-"))
     parts = sorted(
         name for name in query if name in _V2_SIGNED_PARAMS or name.startswith("response-")

@@ -166,7 +166,7 @@ def _describe_failure(error: GossipcacheError) -> str:
     return "is unreachable" if isinstance(error, NodeUnreachable) else error.message
 
 
-async def handle_drop(
+async def handle_delete_copy(
     services: NodeContext, _peer: Peer, message: DeleteCopyRequest
 ) -> DeleteCopyResponse:
     """Apply a deletion that another node sent.

@@ -149,9 +149,9 @@ async def _provide(
             return signed, *await _keep_small(services, small)
         return signed, *await _fetch(services, request, signed, room, meter)
     except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
-        meter.set_waits_for("a local program that is reading the previous version")
+        meter.set_waiting_for("a local program that is reading the previous version")
         waited = await services.downloads.wait_for_conflicting(signed)
-        meter.set_waits_for("")
+        meter.set_waiting_for("")
         if not (waited or await is_replaced(services, signed)):
             raise
     return await _provide(services, request, room, meter)

@@ -38,7 +38,7 @@ from gossipcache.requests import TaskQuery
 from gossipcache.system.filesystem import DiskFile, decode_path
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
 from gossipcache.transfer.files.listing import FileEntry, verify_listing
-from gossipcache.transfer.files.tar import ContentRange, VirtualTar
+from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.scrub import read_piece
 
@@ -78,7 +78,7 @@ class TaskReader:
         self._manifest = signed.manifest
         self._download = download
         self._archive: VirtualTar | None = None
-        self._archive_member: ContentRange | None = None
+        self._archive_member: TaskByteRange | None = None
         """The selected file, when reading a single file from a directory."""
         self._file: DiskFile | None = None
         self._tree: DigestTree | None = None
@@ -166,7 +166,7 @@ class TaskReader:
             waited_s = trio.current_time() - self._started_at
             self._services.metrics.observe("first_byte_seconds", waited_s)
 
-    async def _iter_verified(self, part: ContentRange) -> AsyncGenerator[bytes, None]:
+    async def _iter_verified(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
         """Yield `part`, withholding the last chunk of a listed file until its digest matches."""
         if part.file is not None:
             async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
@@ -186,7 +186,7 @@ class TaskReader:
             raise IntegrityError("digest mismatch: a file does not match the directory listing")
         yield last
 
-    async def _verify_file(self, part: ContentRange, file: ContentRange) -> None:
+    async def _verify_file(self, part: TaskByteRange, file: TaskByteRange) -> None:
         """Verify `file` if sending `part` could give the client a complete, unverified copy.
 
         The end of a file is sent without verification only while other pieces of the file are still
@@ -211,12 +211,12 @@ class TaskReader:
         stored = self._services.store.named(self._signed.task_id, self._signed.hash)
         return stored is not None and stored.complete and stored.digest_checked
 
-    def _parts(self, start: int, end: int) -> Iterable[bytes | ContentRange]:
+    def _parts(self, start: int, end: int) -> Iterable[bytes | TaskByteRange]:
         if self._archive_member is not None:
             return (self._archive_member.subrange(start, end),) if start < end else ()
         if self._archive is not None:
             return self._archive.iter_range(start, end)
-        return (ContentRange(start, end - start),) if start < end else ()
+        return (TaskByteRange(start, end - start),) if start < end else ()
 
     async def _iter_content(self, start: int, stop: int) -> AsyncGenerator[bytes, None]:
         piece_size = self._manifest.piece_size

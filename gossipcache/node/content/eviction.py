@@ -478,7 +478,7 @@ async def shown_copies(services: NodeContext, task_id: TaskId, count: int) -> li
     return shown
 
 
-async def handle_show_copy(
+async def handle_storage_proof(
     services: NodeContext, _peer: Peer, question: StorageProofRequest
 ) -> StorageProofResponse:
     """Answers `StorageProofRequest`. Raises `TaskNotFound` if this node has not all of the

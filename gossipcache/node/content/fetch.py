@@ -237,7 +237,7 @@ def note_progress(
     if meter is not None:
         meter.done_bytes = progress.done_bytes
         meter.sources = _by_name(services, progress.bytes_by_source)
-        meter.set_waits_for(progress.waits_for)
+        meter.set_waiting_for(progress.waits_for)
 
 
 def _by_name(services: NodeContext, bytes_by_source: Mapping[NodeId, int]) -> dict[str, int]:

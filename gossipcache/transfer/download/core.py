@@ -221,7 +221,7 @@ class ParentState:
             if first.setdefault(request.slot, request) != request
         ]
 
-    def estimate_drain_s(self) -> float:
+    def estimate_backlog_s(self) -> float:
         """Estimate the time to complete all requests, or return 0 if throughput is unknown."""
         return sum(self.estimate_transfer_s(request.size) for request in self.requests.values())
 
@@ -714,7 +714,7 @@ class DownloadCore:
         if parent.requested_pieces & self._picker.priority and not self._has_short_pipeline(parent):
             return False
         initial_window = max(1, self._budget // len(self._parents))
-        if self._picker.is_partial(parent.node):
+        if self._picker.is_partial_parent(parent.node):
             initial_window = min(initial_window, _INITIAL_PARTIAL_WINDOW)
         return parent.has_window_space(initial_window)
 
@@ -765,7 +765,7 @@ class DownloadCore:
 
     def _rank_by_latency(self, parent: ParentState) -> tuple[bool, float, tuple[float, float]]:
         """Return a sort key that orders parents by the expected latency of one more request."""
-        latency_s = parent.estimate_drain_s() + parent.estimate_transfer_s(
+        latency_s = parent.estimate_backlog_s() + parent.estimate_transfer_s(
             self._manifest.piece_size
         )
         return parent.is_queued or parent.is_late, latency_s, parent.load
@@ -775,7 +775,7 @@ class DownloadCore:
 
         If the parent's throughput is unknown, assume that the delay is significant.
         """
-        return not parent.requests or 0 < parent.estimate_drain_s() <= _MAX_PRIORITY_DELAY_S
+        return not parent.requests or 0 < parent.estimate_backlog_s() <= _MAX_PRIORITY_DELAY_S
 
     def _preempt_requests(self, parent: ParentState) -> list[Effect]:
         """Cancel the pipelined requests that would delay a priority piece."""
@@ -870,7 +870,7 @@ class DownloadCore:
         for request in reversed(self._in_flight.values()):
             is_single = request_counts[request.index] == 1 and request.parent is not idle
             if is_single and self._picker.can_serve(idle.node, request.index):
-                busy_parent_s = request.parent.estimate_drain_s()
+                busy_parent_s = request.parent.estimate_backlog_s()
                 idle_parent_s = idle.estimate_transfer_s(
                     request.size
                 ) or request.parent.estimate_transfer_s(request.size)

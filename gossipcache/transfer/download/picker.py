@@ -101,7 +101,7 @@ class PiecePicker:
         """The bitmap of the missing pieces that have no request in flight."""
         return self.unrequested & ~self._hedgeable
 
-    def is_partial(self, parent: NodeId) -> bool:
+    def is_partial_parent(self, parent: NodeId) -> bool:
         """Return whether `parent` has advertised only some of the pieces."""
         return self._parent_pieces.get(parent, 0) != self.all_pieces
 
@@ -111,7 +111,7 @@ class PiecePicker:
         In that case we do not pipeline, because a piece queued at one parent might have come
         immediately from an idle one.
         """
-        if parent in self._super_seeds or not self.is_partial(parent):
+        if parent in self._super_seeds or not self.is_partial_parent(parent):
             return False
         levels = self._get_rarity_levels()
         known = levels[0] & self.unrequested if levels else 0

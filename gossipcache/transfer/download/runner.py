@@ -64,7 +64,7 @@ BUFFER_POOL_BYTES = 40 * 2**20
 MAX_BUFFERS_PER_DOWNLOAD = 32
 
 
-async def diagnose_by_timeout(
+async def fail_on_stall_timeout(
     signed: SignedManifest, _faults: Sequence[ParentFault], _waited_s: float, timed_out: bool
 ) -> StallVerdict:
     """Fail a stalled download when it times out. This is the default `StallDiagnoser`."""
@@ -271,7 +271,7 @@ class Downloader:
         store: Store,
         metrics: Metrics,
         limits: TransferLimits,
-        diagnose_stall: StallDiagnoser = diagnose_by_timeout,
+        diagnose_stall: StallDiagnoser = fail_on_stall_timeout,
     ) -> None:
         self.env = env
         self.config = config

@@ -193,7 +193,7 @@ def _materialize_tree(
     listing = decode_listing(content.file.read_at(0, content.listing_size))
     entries = listing.entries
     mtimes_ns = content.mtimes_ns(options, sum(1 for _ in listing.files()))
-    output, root = reserve_tree(disk, listing, target, options, token=token)
+    output, root = reserve_output_paths(disk, listing, target, options, token=token)
 
     def split_output_path(path: bytes) -> PathParts:
         return (*root, *decode_path(path).split("/"))
@@ -222,7 +222,7 @@ def _materialize_tree(
         output.commit()
 
 
-def reserve_tree(
+def reserve_output_paths(
     disk: Disk, listing: Listing, target: PurePath, options: OutputOptions, *, token: str
 ) -> tuple[StagedOutput, PathParts]:
     """Open an output and reserve every path in `listing` under `target`.

@@ -25,14 +25,14 @@ MAX_SYMLINK_HOPS = 40
 
 
 @dataclass(frozen=True, slots=True)
-class ContentRange:
+class TaskByteRange:
     """A byte range within the content of a task."""
 
     offset: int
     size: int
     digest: bytes | None = None
     """The BLAKE3-256 digest, if the range is exactly one file of a directory."""
-    file: ContentRange | None = None
+    file: TaskByteRange | None = None
     """The enclosing file, if the range is only part of one."""
 
     @property
@@ -40,11 +40,11 @@ class ContentRange:
         """The exclusive end offset."""
         return self.offset + self.size
 
-    def subrange(self, start: int, stop: int) -> ContentRange:
+    def subrange(self, start: int, stop: int) -> TaskByteRange:
         """Return the slice `[start:stop]` of this range."""
         if stop - start == self.size:
             return self
-        return ContentRange(self.offset + start, stop - start, file=self)
+        return TaskByteRange(self.offset + start, stop - start, file=self)
 
 
 class VirtualTar:
@@ -75,7 +75,7 @@ class VirtualTar:
         self.size = at + 2 * tarfile.BLOCKSIZE
         self.size += -self.size % tarfile.RECORDSIZE
 
-    def find_file(self, path: str) -> ContentRange | None:
+    def find_file(self, path: str) -> TaskByteRange | None:
         """Return the range of the file at `path`, following symlinks, or None if not found."""
         parts = normpath(encode_path(path)).split(b"/")
         for _ in range(MAX_SYMLINK_HOPS):
@@ -92,17 +92,17 @@ class VirtualTar:
             if isinstance(entry, SymlinkEntry):
                 parts = normpath(b"/".join([*entry_parts[:-1], entry.target, *rest])).split(b"/")
             elif isinstance(entry, FileEntry) and not rest:
-                return ContentRange(self._content_offsets[index], entry.size, entry.digest)
+                return TaskByteRange(self._content_offsets[index], entry.size, entry.digest)
             else:
                 return None
         return None
 
-    def iter_range(self, start: int, stop: int) -> Iterator[bytes | ContentRange]:
+    def iter_range(self, start: int, stop: int) -> Iterator[bytes | TaskByteRange]:
         """Yield the slice `[start:stop]` of the archive as literal bytes and content ranges."""
         for at, part in self._iter_segments(start):
             if at >= stop:
                 return
-            size = part.size if isinstance(part, ContentRange) else len(part)
+            size = part.size if isinstance(part, TaskByteRange) else len(part)
             low, high = max(start - at, 0), min(stop - at, size)
             if low >= high:
                 continue
@@ -111,7 +111,7 @@ class VirtualTar:
             else:
                 yield part.subrange(low, high)
 
-    def _iter_segments(self, start: int) -> Iterator[tuple[int, bytes | ContentRange]]:
+    def _iter_segments(self, start: int) -> Iterator[tuple[int, bytes | TaskByteRange]]:
         """Yield (archive offset, segment) pairs, starting at the entry that contains `start`."""
         for index in range(
             max(0, bisect_right(self._header_offsets, start) - 1), len(self.entries)
@@ -121,7 +121,7 @@ class VirtualTar:
             yield at, header
             if isinstance(entry, FileEntry):
                 at += len(header)
-                yield at, ContentRange(self._content_offsets[index], entry.size, entry.digest)
+                yield at, TaskByteRange(self._content_offsets[index], entry.size, entry.digest)
                 yield at + entry.size, bytes(-entry.size % tarfile.BLOCKSIZE)
         yield self._end, bytes(self.size - self._end)
 

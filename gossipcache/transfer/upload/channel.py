@@ -239,7 +239,7 @@ class UploadSession:
             self._idle.set()
 
     async def _serve_next_request(self) -> None:
-        async with self._limits.upload_slot(self._child, self._notify_queued):
+        async with self._limits.upload_slot(self._child, self._send_queue_status):
             stored = self._task.current_entry()  # Check again, since the wait can take minutes.
             if stored is None or not self._requests:
                 return
@@ -257,7 +257,7 @@ class UploadSession:
             finally:
                 self._finish_request(lost)
 
-    async def _notify_queued(self, is_dequeued: bool) -> None:
+    async def _send_queue_status(self, is_dequeued: bool) -> None:
         request_id = next(iter(self._requests), None)
         if request_id is not None:
             await self._send_message(PieceQueued(request_id=request_id, is_over=is_dequeued))

@@ -110,7 +110,7 @@ async def _inject_lying_have(injection: Injection, fault: LyingHave) -> HitCount
 
 @fault_handler(MutePeer)
 async def _inject_mute_peer(injection: Injection, fault: MutePeer) -> HitCounter:
-    return _wrap_piece_channels(injection, fault.node, fault.for_s, _MuteChannel)
+    return _wrap_piece_channels(injection, fault.node, fault.for_s, _StalledChannel)
 
 
 @fault_handler(EndlessPromise)
@@ -383,7 +383,7 @@ class _FalseHaveChannel(_ByzantineChannel):
             await self.inner.send_piece(request_id, file, offset, count, *pay)
 
 
-class _MuteChannel(_ByzantineChannel):
+class _StalledChannel(_ByzantineChannel):
     """A channel that never responds."""
 
     async def send(self, message: Message) -> None:

@@ -27,7 +27,7 @@ from gossipcache.transfer.files.listing import (
     read_listing,
 )
 from gossipcache.transfer.files.materialize import ContentFile, materialize_content
-from gossipcache.transfer.files.tar import ContentRange, VirtualTar
+from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.store.scrub import check_whole
 from tests.fakes.manifests import (
     PIECE,
@@ -331,7 +331,7 @@ def test_tar_is_reproducible_and_extracts_to_same_tree(
 
         def read(start: int, stop: int) -> bytes:
             return b"".join(
-                file.read_at(part.offset, part.size) if isinstance(part, ContentRange) else part
+                file.read_at(part.offset, part.size) if isinstance(part, TaskByteRange) else part
                 for part in tar_of.iter_range(start, stop)
             )
 
@@ -364,6 +364,6 @@ def test_find_file_resolves_paths_and_symlinks() -> None:
     entries += [SymlinkEntry(*link) for link in links.items()]
     archive = VirtualTar(build_listing(entries), listing_size=100)
     for path in ("data/v1/part", "./data//v1/part", "latest/part", "one"):
-        assert archive.find_file(path) == ContentRange(100, 7, bytes(32))
+        assert archive.find_file(path) == TaskByteRange(100, 7, bytes(32))
     for path in ("", ".", "/data/v1/part", "../data", "data", "data/v1/part/x", "empty", "loop"):
         assert archive.find_file(path) is None
