@@ -54,7 +54,7 @@ class TaskFile(io.RawIOBase):
     See that method for the meaning of `path` and `whole`.
 
     A large read is a single request. Small reads are served from a readahead window that grows
-    while access is sequential. No connection is held between reads, and `ensure_node_listening` is called for
+    while access is sequential. No connection is held between reads, and `find_node` is called for
     each request because an idle node may have exited.
     """
 

@@ -15,7 +15,7 @@ from weakref import WeakSet
 fork_lock = RLock()
 """Blocks fork() in other threads.
 
-Hold it from opening a descriptor until `close_in_forked_children` if the descriptor must never leak.
+Hold it from opening a descriptor until `close_in_forked_children` if it must never leak.
 """
 
 
