@@ -2,8 +2,12 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+# Many tests wait on real processes, so one extra worker keeps the CPUs busy.
+JOBS ?= $(shell expr $$(nproc) + 1)
+# Without cached bytecode, every worker and subprocess would compile the tests again.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: clients console demo deploy docs test test-lowest lint types determinism check soak soak-faults soak-cluster clean
+.PHONY: collect clients console demo deploy docs test test-lowest lint types determinism check soak soak-faults soak-cluster clean
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
 demo: $(VENV)/.installed
@@ -11,12 +15,12 @@ demo: $(VENV)/.installed
 
 # Run the test suite in parallel.
 test: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -n auto --dist worksteal
+	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal
 
 # Run the tests against the lowest allowed dependency versions, in a separate environment.
 # To run a subset: make test-lowest PYTEST_ARGS=tests/net
 LOWEST := $(VENV)-lowest
-PYTEST_ARGS ?= -n auto --dist worksteal
+PYTEST_ARGS ?= -n $(JOBS) --dist worksteal
 test-lowest: $(LOWEST)/.installed
 	$(LOWEST)/bin/python -m pytest $(PYTEST_ARGS)
 
@@ -79,7 +83,7 @@ SEEDS ?= 1..10
 SOAK_DETERMINISM := owner-death delete-storm partition-heal mass-restart weather \
 	two-replicas-killed fault-crash-loop cortex-2130-same-name-new-address minutes-of-use
 soak: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -m soak -n auto --dist worksteal
+	$(BIN)/python -m pytest -m soak -n $(JOBS) --dist worksteal
 	$(MAKE) determinism DETERMINISM="$(SOAK_DETERMINISM)"
 	$(BIN)/python -m sim swarm --seeds $(SEEDS)
 	$(MAKE) soak-faults
@@ -95,11 +99,15 @@ HOURS ?= 2
 soak-cluster: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.faults --faults $(FAULTS) --duration $(HOURS)h --nodes 30 --rate 5 --check-leaks
 
+# Compile the test modules once, while mypy occupies only one CPU.
+collect: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest --collect-only > /dev/null
+
 # Run everything that CI runs. The tests come last, so that their summary ends the output.
 check: $(VENV)/.installed-dev
-	@$(MAKE) --jobs=2 --output-sync=target --keep-going lint types determinism; status=$$?; \
+	@$(MAKE) --jobs=2 --output-sync=target --keep-going types lint determinism collect; status=$$?; \
 	$(MAKE) test || exit 1; \
-	[ $$status = 0 ] || { echo "FAILED: lint, types or determinism; see above the tests"; exit 1; }
+	[ $$status = 0 ] || { echo "FAILED: lint, types, determinism or collection; see above the tests"; exit 1; }
 
 clean:
 	rm -rf $(VENV) $(LOWEST) build

@@ -89,7 +89,7 @@ class OciManifest(msgspec.Struct, rename="camel"):
 
 
 class RegistryFrontend(Frontend):
-    """The front end for `/v2/`."""
+    """Serves the OCI registry API at `/v2/`."""
 
     async def result(self, exchange: Exchange) -> None:
         request = exchange.request

@@ -24,7 +24,7 @@ _HEX_DIGITS = frozenset("0123456789abcdef")
 
 
 class WebDavFrontend(Frontend):
-    """The front end for `/cache/`."""
+    """Serves files over HTTP and WebDAV at `/cache/`."""
 
     allows_links = True
 

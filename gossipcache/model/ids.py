@@ -87,7 +87,7 @@ def _encode_name_part(text: str, label: str, limit_bytes: int) -> bytes:
     except UnicodeEncodeError as error:
         raise UsageError(f"invalid {label}: not valid Unicode") from error
     if len(encoded) > limit_bytes:
-        raise UsageError(f"invalid {label}: {len(encoded)} bytes long, the limit is {limit_bytes}")
+        raise UsageError(f"invalid {label}: longer than {limit_bytes} bytes")
     return encoded
 
 

@@ -151,7 +151,7 @@ def test_forked_worker_does_not_keep_socket_of_killed_node_open(tmp_path: Path) 
 
 async def test_sync_client_raises_instead_of_deadlocking_on_node_thread(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home"):
-        with pytest.raises(UsageError, match="this thread runs the node"):
+        with pytest.raises(UsageError, match="thread that runs the node"):
             Cache(tmp_path / "home").tasks()
 
 

@@ -83,8 +83,8 @@ def test_histogram_buckets_are_cumulative() -> None:
     lines = [line for line in page.decode().splitlines() if "command_duration_seconds" in line]
     labels = 'command="stat",result="ok"'
     for bound, count in (("0.001", 1), ("0.003", 2), ("1000", 2), ("+Inf", 3)):
-        labels = f'command="stat",le="{bound}",result="ok"'
-        assert f"gossipcache_command_duration_seconds_bucket{{{labels}}} {count}.0" in lines
+        bucket = f'command="stat",le="{bound}",result="ok"'
+        assert f"gossipcache_command_duration_seconds_bucket{{{bucket}}} {count}.0" in lines
     assert f"gossipcache_command_duration_seconds_count{{{labels}}} 3.0" in lines
 
 

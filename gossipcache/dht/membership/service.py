@@ -475,7 +475,7 @@ class MembershipService:
             self._roles = member.roles
             if missing := sorted(member.claimed_roles - member.roles):
                 _log.warning(
-                    "ignoring configured role %s: this node was not admitted with it",
+                    "ignoring configured roles not granted to this node: %s",
                     " and ".join(missing),
                 )
         _log.info("member %s (%s) marked %s", member.name, member.node_id.hex(), member.state)

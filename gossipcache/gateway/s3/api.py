@@ -91,7 +91,7 @@ class UploadHeaders(msgspec.Struct):
 
 
 class S3Frontend(Frontend):
-    """The front end for `/s3/`."""
+    """Serves the S3 API at `/s3/`."""
 
     async def result(self, exchange: Exchange) -> None:
         request = move_query_params_to_headers(exchange.request)
