@@ -70,7 +70,7 @@ def leech(directory, address):
     handle = None
     for line in sys.stdin:
         if line == "clear\n":
-            clear(ses, handle, directory)
+            remove_torrent_and_data(ses, handle, directory)
             print("cleared", flush=True)
             continue
         peers, encoded = line.split()
@@ -88,7 +88,7 @@ def leech(directory, address):
         print("done", flush=True)
 
 
-def clear(ses, handle, directory):
+def remove_torrent_and_data(ses, handle, directory):
     ses.remove_torrent(handle)
     wait_for(ses, lt.torrent_removed_alert)
     for child in directory.iterdir():

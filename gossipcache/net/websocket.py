@@ -148,7 +148,7 @@ class WebSocketStream(trio.abc.Stream):
         async with self._send_lock:
             # trio-websocket writes one frame per call, so the first byte holds the opcode.
             self._close_sent = data[:1] == bytes((_FIN | CLOSE,))
-            await self._stream.send_all(self._prepend_buffered(data))
+            await self._stream.send_all(self._take_send_buffer(data))
 
     async def receive_message(self) -> bytes:
         """Return the next message, or raise `trio.EndOfChannel` if the connection is closed."""
@@ -160,7 +160,7 @@ class WebSocketStream(trio.abc.Stream):
         A client passes a four-byte masking key for each message. A server passes no `masks`.
         """
         async with self._send_lock:
-            data = self._prepend_buffered(*_encode_frames(messages, masks))
+            data = self._take_send_buffer(*_encode_frames(messages, masks))
             if unsent := data[self._stream.send_nowait(data) :]:
                 await self._stream.send_all(unsent)
 
@@ -174,7 +174,7 @@ class WebSocketStream(trio.abc.Stream):
                 return False
         return not self._send_buffer
 
-    def _prepend_buffered(self, *data: bytes | bytearray | memoryview) -> bytes:
+    def _take_send_buffer(self, *data: bytes | bytearray | memoryview) -> bytes:
         """Drain the send buffer and return it followed by `data`.
 
         The buffer must go first because it may hold the rest of a partially sent frame.
@@ -277,7 +277,7 @@ class WebSocketStream(trio.abc.Stream):
             await throttle(first)
         async with self._send_lock:
             await self._stream.send_file(
-                file, offset, first, self._prepend_buffered(header, prefix)
+                file, offset, first, self._take_send_buffer(header, prefix)
             )
             if throttle is not None:
                 await self._send_slices(file, offset + first, offset + count, throttle)
@@ -295,7 +295,7 @@ class WebSocketStream(trio.abc.Stream):
                 self._close_sent = True
                 mask = bytes(MASK_BYTES) if self._is_client else b""
                 head = bytes((_FIN | CLOSE, (0x80 if self._is_client else 0) | 2))
-                frame = self._prepend_buffered(head, mask, code.to_bytes(2, "big"))
+                frame = self._take_send_buffer(head, mask, code.to_bytes(2, "big"))
                 await self._stream.send_all(frame)
 
     # Receive path

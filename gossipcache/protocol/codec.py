@@ -58,10 +58,10 @@ def _reject_tag(*_args: object) -> NoReturn:
 
 
 # cbor2 decodes these tags without calling `tag_hook`, and some (regexes, bignums) are expensive.
-_BUILT_IN_TAGS = (
+_CBOR2_BUILTIN_TAGS = (
     *range(6), 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799,
 )  # fmt: skip
-_TAG_DECODERS: Any = dict.fromkeys(_BUILT_IN_TAGS, _reject_tag)
+_TAG_DECODERS: Any = dict.fromkeys(_CBOR2_BUILTIN_TAGS, _reject_tag)
 
 
 def encode_plain(value: object) -> bytes:

@@ -332,7 +332,7 @@ class Acceptor:
         )
         self.wiped_members.clear()
         if len(ring.earlier) < 2:
-            self._delete_unowned()
+            self._delete_foreign_records()
         return True
 
     def observe_ring(self, other: NodeId, ring: VersionedRing) -> None:
@@ -351,7 +351,7 @@ class Acceptor:
         """Create the first ring of a cluster, with this scheduler as its only member."""
         self._update_state(ring=VersionedRing(1, lineage, (self.me,)), first_ring_number=1)
 
-    def _delete_unowned(self) -> None:
+    def _delete_foreign_records(self) -> None:
         """Delete the records that we neither replicate nor have to hand off."""
         groups = [self.ring.members, *(ring.members for ring in self.ring.earlier)]
         for key in list(self.registers):

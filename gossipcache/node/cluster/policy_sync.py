@@ -121,7 +121,7 @@ class PolicyService:
         async with trio.open_nursery() as nursery:
             for name, loop in (
                 ("policy broadcast loop", self._broadcast_loop),
-                ("key refresh loop", self._key_refresh_loop),
+                ("key refresh loop", self._credential_renewal_loop),
                 ("credentials save loop", self._save_retry_loop),
             ):
                 nursery.start_soon(supervise, self._metrics, name, loop)
@@ -275,7 +275,7 @@ class PolicyService:
 
     # Distributing the signing key
 
-    async def _key_refresh_loop(self) -> None:
+    async def _credential_renewal_loop(self) -> None:
         """Renew this node's certificate whenever necessary.
 
         A scheduler also fetches the current signing key.
