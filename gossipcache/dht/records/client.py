@@ -467,7 +467,7 @@ class RecordClient:
     async def publish_many(
         self, manifests: Sequence[SignedManifest]
     ) -> dict[TaskId, PublishResult]:
-        """Publish new tasks in batches. Retry any that the result omits with `publish`."""
+        """Publish new tasks in batches; the caller must `publish` any that the result omits."""
         changes = [
             self._build_change(manifest.task_id, manifest=manifest.signed) for manifest in manifests
         ]

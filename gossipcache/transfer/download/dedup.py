@@ -102,7 +102,7 @@ class LocalDedup:
                         self._piece_extents[index] = _Extent(start, length, task.signed, offset)
 
     def find_files(self, file: DiskFile) -> None:
-        """Match the files of a directory. `file` must already contain its listing."""
+        """Find local copies of a directory's files; `file` must already contain the listing."""
         manifest = self._signed.manifest
         files = read_listing(file, manifest).files()
         self._add_file_extents(
