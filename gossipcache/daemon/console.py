@@ -77,7 +77,7 @@ class Console(Frontend):
         """Return the permission that `request` needs. A download is a POST, but only reads."""
         return "read" if request.path[1:] == ("save",) else super().get_required_permission(request)
 
-    async def result(self, exchange: Exchange) -> None:
+    async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
             case ("api", "right"):

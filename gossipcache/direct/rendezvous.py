@@ -153,7 +153,7 @@ class PeerConnection:
         async def watch_heartbeats() -> None:
             nonlocal failure
             try:
-                await self._skip_heartbeats()
+                await self._receive_next_header()
                 await trio.sleep(IDLE_TIMEOUT_S)  # A response can overtake the end of the write.
             except ConnectionLost as error:
                 failure = error
@@ -168,7 +168,7 @@ class PeerConnection:
         # Closing a socket with unread heartbeats resets it, which could discard the message.
         with suppress(ConnectionLost), trio.move_on_after(IDLE_TIMEOUT_S):
             await self.send(message)
-            await self._skip_heartbeats()
+            await self._receive_next_header()
 
     async def send_bytes(self, data: bytes) -> None:
         """Send bytes without a length prefix."""
@@ -177,13 +177,13 @@ class PeerConnection:
 
     async def receive(self, kind: type[M]) -> M:
         """Receive the next message, which must be of type `kind`."""
-        await self._skip_heartbeats()
+        await self._receive_next_header()
         size, self._header = int.from_bytes(self._header), b""
         if size > MAX_MESSAGE_BYTES:
             raise ProtocolError(f"message is too long: {size} bytes")
         return decode(await self.receive_bytes(size), kind)
 
-    async def _skip_heartbeats(self) -> None:
+    async def _receive_next_header(self) -> None:
         """Skip heartbeats until `_header` holds the length prefix of a real message.
 
         This method is safe to cancel.

@@ -92,7 +92,7 @@ class Frontend:
             has_credentials=has_credentials(request),
         )
 
-    async def result(self, exchange: Exchange) -> None:
+    async def handle_request(self, exchange: Exchange) -> None:
         """Handle an authorized request; the default responds with 404."""
         raise NotFound(f"no such path: /{exchange.request.path[0]}", PATHS_HINT)
 

@@ -91,7 +91,7 @@ class OciManifest(msgspec.Struct, rename="camel"):
 class RegistryFrontend(Frontend):
     """Serves the OCI registry API at `/v2/`."""
 
-    async def result(self, exchange: Exchange) -> None:
+    async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
             case ():

@@ -75,7 +75,7 @@ class Gateway:
         check_permission(
             await frontend.authenticate(exchange), frontend.get_required_permission(request)
         )
-        await frontend.result(exchange)
+        await frontend.handle_request(exchange)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response, or abort the connection if a response has already started."""

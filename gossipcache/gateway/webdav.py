@@ -28,7 +28,7 @@ class WebDavFrontend(Frontend):
 
     allows_links = True
 
-    async def result(self, exchange: Exchange) -> None:
+    async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         cid = "/".join(request.path)
         digest = _parse_cas_digest(request.path)

@@ -191,7 +191,7 @@ class WebSocketStream(trio.abc.Stream):
         try:
             return await self._receive_passthrough()
         except FrameError as error:
-            await self._fail_connection(error)
+            await self._close_with_error(error)
             raise trio.BrokenResourceError(str(error)) from error
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self.ended.set()
@@ -401,7 +401,7 @@ class WebSocketStream(trio.abc.Stream):
         self._scanner.advance_body(count)
         self._received_bytes += count
 
-    async def _fail_connection(self, error: FrameError) -> None:
+    async def _close_with_error(self, error: FrameError) -> None:
         self._metrics.count("connections_rejected", reason=error.reason)
         self.failure = ProtocolError(str(error))
         await self.aclose()

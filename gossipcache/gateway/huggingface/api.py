@@ -159,7 +159,7 @@ class HubFrontend(Frontend):
         ]
         return rights[0] if rights else None
 
-    async def result(self, exchange: Exchange) -> None:
+    async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.method, *request.path:
             case "GET", "api", "whoami-v2":
@@ -448,7 +448,7 @@ class HubFrontend(Frontend):
 
     async def _handle_lfs_batch(self, exchange: Exchange) -> None:
         """Return upload URLs for the missing objects (Git LFS batch API)."""
-        batch = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatch)
+        batch = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatchRequest)
         found = await self.blobs.find_all(f"sha256:{item.oid}" for item in batch.objects)
         results: list[dict[str, Any]] = []
         for item in batch.objects:
@@ -642,7 +642,7 @@ class _LfsObject(msgspec.Struct):
     size: int
 
 
-class _LfsBatch(msgspec.Struct):
+class _LfsBatchRequest(msgspec.Struct):
     objects: list[_LfsObject]
 
 

@@ -93,7 +93,7 @@ class UploadHeaders(msgspec.Struct):
 class S3Frontend(Frontend):
     """Serves the S3 API at `/s3/`."""
 
-    async def result(self, exchange: Exchange) -> None:
+    async def handle_request(self, exchange: Exchange) -> None:
         request = move_query_params_to_headers(exchange.request)
         path = unquote(request.target.partition("?")[0]).lstrip("/")
         bucket, _, key = path.partition("/")[2].partition("/")

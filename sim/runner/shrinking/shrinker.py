@@ -40,7 +40,7 @@ class ShrinkCase:
         last = max((index + 1 for index in self.fault_indexes if index < count), default=0)
         return replace(self, faults=self.faults[:last])
 
-    def with_fault(self, index: int, fault: AnyFault) -> ShrinkCase:
+    def with_fault_replaced(self, index: int, fault: AnyFault) -> ShrinkCase:
         """Return a copy with the fault at `index` replaced."""
         return replace(self, faults=(*self.faults[:index], fault, *self.faults[index + 1 :]))
 
@@ -135,7 +135,7 @@ class Shrinker:
                 fault = self.best.faults[index]
                 variants = [] if fault is None else list(simplify_fault(fault))
                 found = yield from self._try_cases(
-                    self.best.with_fault(index, variant) for variant in variants
+                    self.best.with_fault_replaced(index, variant) for variant in variants
                 )
 
     def _remove_nodes(self) -> _Search:
