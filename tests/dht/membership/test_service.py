@@ -436,7 +436,7 @@ async def test_node_warns_when_configured_role_is_not_granted(
         node = Node(network, 1, join=(0,))
         node.service.update_admission(CLUSTER.issue_credentials(node.identity, PEER).admission)
         await nursery.start(node.run)
-        assert "ignoring configured role scheduler" in caplog.text
+        assert "not granted to this node: scheduler" in caplog.text
 
 
 async def test_keepalive_pings_lease_schedulers(
