@@ -20,7 +20,7 @@ _MADV_POPULATE_WRITE = 23
 
 
 class Process:
-    """A child process with line-based pipes and resource accounting."""
+    """A child process that we talk to line by line, and whose CPU and memory use we measure."""
 
     def __init__(self, command: Sequence[str], log: Path | None = None) -> None:
         """Start `command`, redirecting its stderr to `log` if given."""
@@ -44,7 +44,6 @@ class Process:
         return line.rstrip("\n")
 
     def write_line(self, line: str) -> None:
-        """Write one line to stdin."""
         assert self._popen.stdin is not None
         self._popen.stdin.write(line + "\n")
         self._popen.stdin.flush()
@@ -66,7 +65,6 @@ class Process:
         Path(f"/proc/{self.pid}/clear_refs").write_text("5")
 
     def kill(self) -> None:
-        """Send SIGKILL."""
         os.kill(self.pid, signal.SIGKILL)
 
     def terminate(self) -> None:

@@ -45,9 +45,9 @@ CRASH_CLUSTER_SIZE = 100
 HOST_PROCESSES = 4
 """Number of processes that host the surviving nodes."""
 KILL_DELAY_S = 5.0
-"""Delay before each kill, to let record reconciliation after the previous one finish."""
+"""Delay before each kill, so that the cluster has recovered from the previous one."""
 RECONCILE_DELAY_S = 20.0
-"""Delay after convergence, to let the schedulers of the new ring reconcile their records."""
+"""Delay after convergence, so that the schedulers have finished reconciling their records."""
 JOIN_STORM_SIZE = 30
 PARTITION_CLUSTER_SIZE = 6
 PARTITION_S = 600.0

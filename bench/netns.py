@@ -1,7 +1,7 @@
 """Emulate a multi-machine network with Linux namespaces, for benchmarks and end-to-end tests.
 
 Each machine has its own network, UTS and mount namespaces and its own home directory. A router in a
-further namespace connects the machines and acts as their firewall. Nothing changes outside these
+separate namespace connects the machines and acts as their firewall. Nothing changes outside these
 namespaces, so several networks can exist in parallel.
 
     with create_network(tmp_path, 2) as network:
@@ -244,7 +244,10 @@ def create_network(directory: Path, count: int) -> Iterator[Network]:
 
 @contextmanager
 def _hold_namespaces(name: str) -> Iterator[subprocess.Popen[str]]:
-    """Start a process that holds new namespaces, in its own session so that Ctrl-C spares it."""
+    """Start a process that keeps a new set of namespaces alive.
+
+    It runs in its own session, so that Ctrl-C does not kill it before it has cleaned up.
+    """
     command = ["unshare", "--net", "--uts", "--mount", sys.executable, "-ISc", _HOLDER_SCRIPT, name]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True

@@ -19,7 +19,7 @@ class Job:
     """Size of the file to transfer."""
     runs: int
     log: Callable[[str], None]
-    """Prints a progress message."""
+    """Called with each progress message."""
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ def measure_seek(job: Job) -> Report:
 
 
 def _time_tail_read_ms(reader: Cache, rate: int | None) -> float:
-    """Time a read at the end of the file; on a shaped link, let the download get going first."""
+    """Time a read at the end of the file. On a rate-limited link, start the download first."""
     with reader.open("bench") as file:
         if rate is not None:
             file.read(1)

@@ -32,9 +32,8 @@ def measure_watchers(job: Job) -> Report:
     with cluster(NODES) as nodes:
         nodes[0].import_bytes(b"first", "policy")
         with _start_watchers(nodes) as outputs:
-            _collect_latencies_ms(
-                outputs
-            )  # Every watcher is running once it has printed the first version.
+            # Wait for every watcher to print the first version, so we know that all are running.
+            _collect_latencies_ms(outputs)
             for number in range(VERSIONS_PER_RUN * job.runs):
                 time.sleep(PUBLISH_INTERVAL_S)
                 publish = partial(nodes[number % NODES].import_bytes, b"%d" % number, "policy")

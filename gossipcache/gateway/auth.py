@@ -24,10 +24,10 @@ MIN_TOKEN_LENGTH = 16
 
 
 def check_token_length(token: str, source: str) -> None:
-    """Raise `UsageError` if `token`, which was read from `source`, is short enough to guess."""
+    """Raise `UsageError` if `token` is too short to be secure. `source` names its origin."""
     if len(token) < MIN_TOKEN_LENGTH:
         raise UsageError(
-            f"invalid token in {source}: it has fewer than {MIN_TOKEN_LENGTH} characters",
+            f"the token in {source} is too short (minimum {MIN_TOKEN_LENGTH} characters)",
             "replace it with the output of `openssl rand -hex 24`",
         )
 
@@ -53,7 +53,7 @@ def parse_token_file(text: str, name: str) -> tuple[tuple[Permission, str], ...]
         check_token_length(words[1], f"line {number} of {name}")
         tokens.append((permission, words[1]))
     if not tokens:
-        raise UsageError(f"invalid token file {name}: no tokens", "add a line `write TOKEN`")
+        raise UsageError(f"no tokens found in {name}", "add a line of the form `write TOKEN`")
     return tuple(tokens)
 
 
@@ -70,16 +70,13 @@ class AccessPolicy:
 
     def check_site(self, request: HttpRequest, *, allow_links: bool = False) -> None:
         """Raise `NotPermitted` if the request may be a cross-site request from a browser."""
-        # A rebound host name gets no credentials, so with tokens we accept any, such as a proxy's.
+        # DNS rebinding cannot obtain a token, so with tokens we accept any Host, such as a proxy's.
         if self.tokens is None:
             check_host(request, self._address)
         check_same_origin(request, allow_links=allow_links)
 
     def get_request_permission(self, request: HttpRequest) -> Permission | None:
-        """Return the permission granted by the request's token, or None if it is invalid.
-
-        A missing token counts as invalid.
-        """
+        """Return the permission granted by the request's token, or None without a valid token."""
         if self.tokens is None:
             return "write"
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
@@ -122,7 +119,7 @@ def check_permission(granted: Permission, needed: Permission) -> None:
     if PERMISSIONS.index(granted) < PERMISSIONS.index(needed):
         raise NotPermitted(
             f"permission denied: the token grants {granted} access, but {needed} is required",
-            "use another token",
+            f"use a token with {needed} access",
         )
 
 

@@ -44,7 +44,7 @@ from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
 from gossipcache.node.node import Node
 
 READ_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
-PATHS_HINT = "use /cache/PATH for files; docs/how-to/gateways.md has the address for each tool"
+PATHS_HINT = "files are served under /cache/; see docs/how-to/gateways.md for the other endpoints"
 AUTH_CHALLENGE_HEADER = ("www-authenticate", 'Basic realm="gossipcache"')
 
 
@@ -60,7 +60,7 @@ class FrontendContext:
 
 
 class Frontend:
-    """A handler for one protocol."""
+    """Base class for the handlers of the gateway's protocols."""
 
     allows_links = False
     """Whether other sites may link here; see `check_same_origin`."""
@@ -126,9 +126,10 @@ class Frontend:
         return value
 
     async def check_preconditions(self, headers: Mapping[str, str], cid: str) -> str | None:
-        """Evaluate the conditional `headers`, and return the version to pass to `Names.put`.
+        """Evaluate the conditional request headers against the ref named `cid`.
 
-        Returns None if there are none. Raises `PreconditionFailed` if one does not hold.
+        Returns the version to pass to `Names.put`, or None if the request is unconditional. Raises
+        `PreconditionFailed` if a condition is not met.
         """
         if_match, if_none_match = (headers.get(name) for name in ("if-match", "if-none-match"))
         since = headers.get("if-unmodified-since") if if_match is None else None
@@ -159,9 +160,10 @@ def matches_etag(header: str | None, etag: str | None) -> bool:
 
 
 def is_modified_since(header: str | None, value: Value) -> bool | None:
-    """Return whether `value` was modified after the date in `header` (None if no such header).
+    """Return whether `value` was modified after the date in `header`, or None without a header.
 
-    Raises `UsageError` if the date is invalid, since ignoring it would drop a condition.
+    Raises `UsageError` if the date is invalid, because ignoring it would make the request
+    unconditional.
     """
     if header is None:
         return None

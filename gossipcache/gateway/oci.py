@@ -89,7 +89,7 @@ class OciManifest(msgspec.Struct, rename="camel"):
 
 
 class RegistryFrontend(Frontend):
-    """Serves the OCI registry API at `/v2/`."""
+    """The front end for the OCI registry API at `/v2/`."""
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -154,7 +154,9 @@ class RegistryFrontend(Frontend):
             content = None if tag is None else Content(tag.value.digest, tag.value.size)
         if content is None or content.size > MAX_MANIFEST_BYTES:
             name = repository.partition("/")[2]
-            raise RegistryError(404, "MANIFEST_UNKNOWN", f"{name} has no {reference}", "push it")
+            raise RegistryError(
+                404, "MANIFEST_UNKNOWN", f"no such manifest in {name}: {reference}", "push it first"
+            )
         data = await self.blobs.read(content)
         headers = [
             ("content-type", _parse_manifest(data).type),
@@ -233,14 +235,15 @@ class RegistryFrontend(Frontend):
     ) -> None:
         """Delete a blob unless other images use it.
 
-        With `had_tags`, the request has already deleted tags and succeeds either way.
+        If `had_tags` is true, the request has already deleted some tags, so it succeeds even if the
+        blob has to be kept.
         """
         try:
             is_deleted = await self.collector.release(_parse_digest(text)) or had_tags
         except NotFound as error:
             raise RegistryError(404, unknown, error.message) from error
         if not is_deleted:
-            message = "cannot delete the blob: other images use it"
+            message = "the blob is still in use by other images"
             raise RegistryError(405, "UNSUPPORTED", message, "delete those images first")
         await exchange.respond(202, b"", [])
 
@@ -284,7 +287,7 @@ class RegistryFrontend(Frontend):
         name, last = repository.partition("/")[2], query.get("last", "")
         tags = [tag async for tag, _ in self._iter_tags(repository)]
         if not tags:
-            raise RegistryError(404, "NAME_UNKNOWN", f"no such repository: {name}", "push it")
+            raise RegistryError(404, "NAME_UNKNOWN", f"no such repository: {name}", "push it first")
         later = [tag for tag in tags if tag > last]
         headers = [JSON_HEADER]
         if 0 < count < len(later):
@@ -313,7 +316,7 @@ class RegistryFrontend(Frontend):
         digest = _parse_digest(text)
         content = await self.blobs.find(digest)
         if content is None:
-            raise RegistryError(404, "BLOB_UNKNOWN", f"no such blob: {digest}", "push it")
+            raise RegistryError(404, "BLOB_UNKNOWN", f"no such blob: {digest}", "push it first")
         if exchange.request.method == "HEAD":
             # The client will skip this layer, so protect it until the manifest arrives.
             await self.collector.expect_name(digest)
@@ -392,7 +395,7 @@ async def _respond_upload_status(
 
 
 def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
-    """Return the cid of a repository.
+    """Validate the repository name in a request, and return its cid.
 
     containerd names the mirrored registry in the query (`?ns=docker.io`). We include it so that
     equal names in different registries do not collide.

@@ -24,7 +24,7 @@ _HEX_DIGITS = frozenset("0123456789abcdef")
 
 
 class WebDavFrontend(Frontend):
-    """Serves files over HTTP and WebDAV at `/cache/`."""
+    """The front end for plain HTTP and WebDAV at `/cache/`."""
 
     allows_links = True
 
@@ -84,9 +84,9 @@ class WebDavFrontend(Frontend):
 
     async def _put(self, exchange: Exchange, cid: str) -> None:
         if "content-range" in exchange.request.headers:
-            # We would replace the file with this fragment (RFC 9110, 14.5).
+            # Ignoring it would replace the entire file with this fragment (RFC 9110, 14.5).
             raise UsageError(
-                "cannot write part of a file", "send the entire file without Content-Range"
+                "partial uploads are not supported", "send the entire file without Content-Range"
             )
         instead_of = await self.check_preconditions(exchange.request.headers, cid)
         content = await self.blobs.receive(exchange, needed_by=(derive_task_id(cid, ""),))

@@ -21,6 +21,6 @@ def log_event(services: NodeContext, event: str, **fields: object) -> None:
 
 
 def log_task_event(services: NodeContext, event: str, task: Manifest, **fields: object) -> None:
-    """Write an audit event that identifies `task`."""
+    """Write an audit event that includes the name, size and digest of `task`."""
     task_fields = {"cid": task.cid, "tag": task.tag, "size": task.size, "digest": task.digest}
     log_event(services, event, **task_fields, **fields)

@@ -65,7 +65,7 @@ class EvictionBackoff:
 
 @dataclass(frozen=True)
 class NodeContext:
-    """The services and shared state that commands use. Built and run by `NodeServices`."""
+    """The services and state shared by all commands. `NodeServices` creates and runs them."""
 
     env: Env
     config: NodeConfig
@@ -142,7 +142,7 @@ class NodeContext:
         return member.name if member is not None else node.hex()
 
     def sources_of(self, bytes_by_source: Mapping[NodeId, int]) -> tuple[DownloadSource, ...]:
-        """Convert per-node byte counts to `Source` results, which include the node names."""
+        """Convert per-node byte counts to `DownloadSource` objects, adding the node names."""
         return tuple(
             DownloadSource(node.hex(), self.name_of(node), count)
             for node, count in bytes_by_source.items()
@@ -283,7 +283,7 @@ def check_write_permission(
     name = services.name_of(publisher)
     task = format_task_name(current.manifest.cid, current.manifest.tag)
     raise NotPermitted(
-        f"cannot {action} {task}: only its publisher, {name}, is allowed to",
+        f"cannot {action} {task}: only its publisher ({name}) may do so",
         f"run the command on {name}, or allow all nodes with"
         " 'gossipcache cluster settings set write=anyone'",
     )

@@ -142,7 +142,7 @@ class Node:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Open the store, listen, join the cluster, and serve until cancelled.
 
-        Reports `task_status.started()` once commands may be called.
+        Calls `task_status.started()` when the node is ready to accept commands.
 
         Raises:
             OSError: The listen address cannot be bound.
@@ -209,7 +209,7 @@ class Node:
 
     @property
     def follower(self) -> TaskFollower:
-        """The service behind `follow`. Available only while the node is running."""
+        """The service that implements `follow`. Available only while the node is running."""
         if self._follower is None:
             raise RuntimeError("node is not running")
         return self._follower
@@ -243,7 +243,7 @@ class Node:
         on_outcome: Callable[[int, BatchItemResult], None],
         contents: Sequence[bytes],
     ) -> None:
-        """Import a batch of small files, passing each index and outcome to `on_outcome`."""
+        """Import a batch of small files, calling `on_outcome(index, result)` for each one."""
         started_at = trio.current_time()
 
         def record_outcome(number: int, outcome: BatchItemResult) -> None:
@@ -260,7 +260,7 @@ class Node:
             return await inspecting.stat(self.services, task, local=local, timeout_s=timeout_s)
 
     async def history(self, task: TaskQuery, *, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
-        """Return the recent versions of a task. Raises `TaskNotFound`."""
+        """Return the recent versions of a task, or raise `TaskNotFound` if there are none."""
         with time_command(self.metrics, "history"):
             return await inspecting.history(self.services, task, timeout_s)
 
@@ -291,7 +291,7 @@ class Node:
     async def export_inline(
         self, requests: Sequence[tuple[int, FetchRequest]]
     ) -> dict[int, export.ProvidedSmall]:
-        """Return the content of the requested tasks that fit inline, keyed by request index."""
+        """Return the content of those tasks that are small enough to send inline, by index."""
         started_at = trio.current_time()
         found = await export.provide_small(self.services, requests)
         for _ in found:
@@ -330,7 +330,7 @@ class Node:
                 return await pushing.push(self.services, request, tracker)
 
     async def follow(self, task: TaskQuery) -> FollowedTask:
-        """Keep the latest version of a task on this node from now on."""
+        """Subscribe to a task, so that this node downloads each new version automatically."""
         return await self.follower.follow(task)
 
     async def unfollow(self, task: TaskQuery) -> None:
@@ -354,7 +354,7 @@ class Node:
         return maintenance.list_tasks(self.services)
 
     async def look_up(self, task_ids: Sequence[str]) -> StoreLookup:
-        """Report what content the store holds for the given hexadecimal task ids."""
+        """Look up tasks in the local store by their hexadecimal IDs."""
         ids = [TaskId(bytes.fromhex(task_id)) for task_id in task_ids]
         return await maintenance.look_up(self.services, ids)
 
@@ -493,7 +493,7 @@ class Node:
             if len(names) > MAX_NAMES_IN_MESSAGE
             else ""
         )
-        message = f"local files were renamed because their names were taken: {listed}"
+        message = f"local files were renamed because their names were already in use: {listed}"
         hint = "run 'gossipcache ls' to list the files on this node"
         return (*problems, JoinFailure("renamed", message, hint))
 

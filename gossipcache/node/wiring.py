@@ -89,11 +89,11 @@ STARTUP_MIGRATION_WAIT_S = 5.0
 ADDRESS_POLL_INTERVAL_S = 2.0
 """How often to check whether this machine's address has changed."""
 DUPLICATE_KEY_POLL_INTERVAL_S = 1.0
-"""How often a node that shares its key with a running member checks whether it may join."""
+"""How often to retry joining while another running member is using this node's key."""
 
 
 class NodeServices:
-    """The services of one node, with their startup order and background loops."""
+    """The container that creates a node's services, starts them in order and supervises them."""
 
     def __init__(
         self,
@@ -284,7 +284,10 @@ class NodeServices:
         address: Address | None,
         task_status: trio.TaskStatus[None],
     ) -> None:
-        """Run until cancelled. Reports `task_status.started()` once commands may be called."""
+        """Start all services and background loops, and run them until cancelled.
+
+        Calls `task_status.started()` when the node is ready to accept commands.
+        """
         services = self.services
         await services.env.workers.run(
             partial(services.store.forget_tombstones_outside, services.cluster.cluster_id)
@@ -444,7 +447,7 @@ class NodeServices:
         await attempted.wait()
 
     async def _on_deleted(self, tombstone: Signed, manifest: Signed) -> None:
-        """Apply a deletion that a record replica reports.
+        """Apply a deletion reported by a record replica.
 
         If this node holds a later generation, the replica has lost that record, so restore it.
         """

@@ -88,7 +88,7 @@ def test_unlisted_node_can_be_revoked_by_id() -> None:
         await cluster.start(3)
         # Never started, like a machine that has been off for days.
         stolen = cluster.add_member(("peer",))
-        with pytest.raises(NotFound, match="no such member"):
+        with pytest.raises(NotFound, match="no member or invite"):
             await cluster.world.run_on("n0", lambda node: node.revoke(stolen.name))
         await cluster.world.run_on("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
         await cluster.world.start(stolen.name)

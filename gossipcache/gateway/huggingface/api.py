@@ -86,7 +86,7 @@ MAX_FILES = 100_000
 """Applies separately to the files and to the directories of a commit."""
 MAX_COMMIT_BYTES = 32 * 2**20
 OFFLOAD_THRESHOLD_FILES = 500
-"""Commits with more files are processed in a worker thread."""
+"""Commits with more files than this are processed in a worker thread."""
 TREE_PAGE_SIZE = 5000
 MAX_HISTORY_COMMITS = 100
 MAX_CACHED_COMMITS = 16
@@ -129,7 +129,7 @@ class HubFrontend(Frontend):
         self._commit_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the mirror's upstream requests."""
+        """Run the mirror's background tasks."""
         await self._mirror.run(task_status=task_status)
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
@@ -271,9 +271,9 @@ class HubFrontend(Frontend):
         return commit
 
     async def _run_in_thread_if_slow(self, work: Callable[[], T], *, is_long: bool) -> T:
-        """Run `work`, in a worker thread if it is long, so that the event loop stays responsive.
+        """Call `work`, in a worker thread if `is_long` is set, to keep the event loop responsive.
 
-        Long jobs run one at a time, because they compete with the event loop for the GIL.
+        Only one such thread runs at a time, because each competes with the event loop for the GIL.
         """
         if not is_long:
             return work()
@@ -437,7 +437,7 @@ class HubFrontend(Frontend):
         commit = await self._resolve_commit(repository, revision)
         results = []
         for file in plan.files:
-            # `push_to_hub` of datasets deletes its Parquet files before the commit.
+            # `datasets.push_to_hub` deletes its Parquet files before committing, so they need LFS.
             is_small = file.size <= MAX_BATCHED_FILE_BYTES and not file.path.endswith(".parquet")
             mode = "regular" if is_small else "lfs"
             result = {"path": file.path, "uploadMode": mode, "shouldIgnore": False}
@@ -471,9 +471,7 @@ class HubFrontend(Frontend):
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         if "create_pr" in exchange.request.query or _COMMIT_ID_PATTERN.fullmatch(revision):
-            raise UsageError(
-                "cannot commit: the target must be a branch", "use a branch name such as 'main'"
-            )
+            raise UsageError("commits must target a branch", "use a branch name such as 'main'")
         await self._mirror.check_upload(repository)
         changes = _CommitChanges()
         async with aclosing(exchange.iter_body()) as body, aclosing(_iter_lines(body)) as lines:
@@ -491,7 +489,7 @@ class HubFrontend(Frontend):
         for path, digest in changes.lfs_digests.items():
             if digest not in found:
                 raise UsageError(
-                    f"cannot commit {path!r}: its content is missing", "upload it again"
+                    f"the content of {path!r} has not been uploaded", "retry the upload"
                 )
             changes.files[path] = RepoFile(found[digest].size, digest)
         # Serialize commits, because all but one of several concurrent ones would have to retry.
@@ -519,12 +517,15 @@ class HubFrontend(Frontend):
             head = await self._resolve_revision(repository, branch)
             if head.version is None:
                 raise NotPermitted(
-                    f"cannot commit to {repository.path}: another node has published {branch!r}",
+                    f"branch {branch!r} of {repository.path} is owned by another node",
                     "use another name, or upload through the gateway of that node",
                 )
             parent = await self._read_commit(head.value)
             if changes.parent not in ("", parent.id):
-                raise PreconditionFailed(f"{branch} has a newer commit", "download it first")
+                raise PreconditionFailed(
+                    f"the parent commit is no longer the head of {branch}",
+                    "download the latest revision and try again",
+                )
             is_long = len(parent.files) + len(changes.files) > OFFLOAD_THRESHOLD_FILES
             files = await self._run_in_thread_if_slow(
                 partial(changes.apply, parent.files), is_long=is_long
@@ -554,7 +555,9 @@ class HubFrontend(Frontend):
     ) -> None:
         """Create a branch or tag at the revision `start`."""
         if _COMMIT_ID_PATTERN.fullmatch(name):
-            raise UsageError("invalid revision name: it looks like a commit id", "use another name")
+            raise UsageError(
+                "a branch or tag name must not look like a commit ID", "use another name"
+            )
         await self._mirror.check_upload(repository)
         value = (await self._resolve_revision(repository, start)).value
         saved = _StoredCommit(value.metadata["commit"], value.contents[0])
@@ -655,7 +658,7 @@ class _CreateTagRequest(msgspec.Struct):
 
 
 class _CommitLineFields(msgspec.Struct, rename="camel"):
-    """All of the fields that can appear in any line of a commit request."""
+    """The union of the fields of all line types in a commit request."""
 
     path: str = ""
     content: bytes = b""
@@ -670,7 +673,7 @@ class _CommitLine(msgspec.Struct):
 
 
 class _CommitChanges:
-    """The changes that a commit request describes."""
+    """The changes accumulated from the lines of a commit request."""
 
     def __init__(self) -> None:
         self.title = ""
@@ -685,7 +688,7 @@ class _CommitChanges:
         self._deleted: set[str] = set()
         self._deleted_directories: set[str] = set()
         self.count = 0
-        """Number of files and directories that the request has named."""
+        """Number of paths added or deleted so far."""
 
     def add_line(self, line: _CommitLine) -> None:
         """Record one line of the request; raise `UsageError` if it is invalid."""
@@ -725,8 +728,8 @@ class _CommitChanges:
                 raise _make_commit_too_large_error()
         if both := directories & after.keys():
             raise UsageError(
-                f"cannot commit {min(both)!r}: it would be both a file and a directory",
-                "delete it first",
+                f"{min(both)!r} would be both a file and a directory",
+                "delete the existing entry first",
             )
         return after
 
@@ -735,7 +738,6 @@ class _CommitChanges:
 
 
 def _build_repo_info(repository: Repository, commit: Commit, *, with_sizes: bool) -> dict[str, Any]:
-    """Build the repository info for a commit."""
     files: list[dict[str, Any]] = []
     for path, file in commit.files.items():
         files.append({"rfilename": path})
@@ -792,9 +794,9 @@ def _iter_parents(path: str) -> Iterator[str]:
 
 def _verify_and_decode_commit(data: bytes, digest: str) -> Commit:
     """Decode a commit, raising `IntegrityError` if `data` does not match the digest."""
-    # Under a peer's false manifest, `data` may be only a range, and ranges are not verified.
+    # If a peer forged the manifest, we may have read only a range, and ranges are not verified.
     if (found := f"sha256:{hashlib.sha256(data).hexdigest()}") != digest:
-        raise IntegrityError(f"digest mismatch for a commit: expected {digest}, found {found}")
+        raise IntegrityError(f"commit digest mismatch: expected {digest}, found {found}")
     return decode_commit(data)
 
 
@@ -837,7 +839,7 @@ async def _iter_lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None
             del rest[: end + 1]
             searched = 0
         if len(rest) > MAX_LINE_BYTES:
-            raise UsageError("invalid commit: a line is too long", "send large files with Git LFS")
+            raise UsageError("line too long in commit request", "upload large files with Git LFS")
     if rest:
         yield bytes(rest)
 
@@ -866,7 +868,8 @@ def _is_true(text: str | None) -> bool:
 
 def _make_commit_too_large_error() -> GossipcacheError:
     return UsageError(
-        f"invalid commit: more than {MAX_FILES} files or directories", "use several repositories"
+        f"too many files or directories in the commit (maximum {MAX_FILES})",
+        "split them across several repositories",
     )
 
 
@@ -875,4 +878,6 @@ def _make_revision_not_found_error(repository: Repository, revision: str) -> Gos
 
 
 def _make_entry_not_found_error(repository: Repository, path: str) -> GossipcacheError:
-    return HubNotFound("EntryNotFound", f"no such file in {repository.path}: {path!r}", "upload it")
+    return HubNotFound(
+        "EntryNotFound", f"no such file in {repository.path}: {path!r}", "check the path"
+    )

@@ -102,7 +102,6 @@ class Repository:
 
 
 def compute_git_blob_id(data: bytes) -> str:
-    """Return the Git blob id of `data`."""
     blob_hash = create_git_blob_hasher(len(data))
     blob_hash.update(data)
     return blob_hash.hexdigest()

@@ -52,7 +52,7 @@ UPSTREAM_KEY = "origin"
 """The metadata key that marks a cached upstream response, which can become stale."""
 UPSTREAM_TTL_S = 60.0
 RESPONSE_TIMEOUT_S = 4.0
-"""Maximum time between responses to a client, which times out after 10 s."""
+"""Maximum time that we leave a client without a response. Clients time out after 10 s."""
 PEER_DOWNLOAD_GRACE_S = 60.0
 MIN_PEER_RATE_BYTES_S = 2**20
 """We stop waiting for a peer that downloads a file from the origin more slowly than this."""
@@ -135,7 +135,7 @@ class HubMirror:
         return _to_revision(await self._refs.find(repository.cid, revision))
 
     async def check_upload(self, repository: Repository) -> None:
-        """Raise `NotPermitted` if other gateways would not trust an upload to this node."""
+        """Raise `NotPermitted` if other gateways would ignore an upload made through this node."""
         if self._origin is None or self._is_scheduler:
             return
         known = await self._find_trusted_revision(repository, MAIN_BRANCH)
@@ -307,7 +307,7 @@ class HubMirror:
         file: RepoFile,
         headers: Headers,
     ) -> None:
-        """Verify a whole file, and then send it or the requested range.
+        """Verify the entire file, then send it or the requested range.
 
         It is not enough to abort a corrupt response before its last byte, because clients keep what
         they have received and request the rest. Raises `IntegrityError` if verification fails.
@@ -336,7 +336,7 @@ class HubMirror:
 
     async def _fetch_file(self, repository: Repository, path: str, file: RepoFile) -> str:
         """Download a file from other nodes or from the upstream, and return its SHA-256 digest."""
-        # The name maps a git blob id to a digest. It is no reference, so the file can be evicted.
+        # This ref only maps a Git blob ID to a digest, so it does not prevent eviction of the file.
         name = f"hub/files/{file.etag}"
 
         def get_digest(value: Value) -> str:
@@ -352,14 +352,17 @@ class HubMirror:
                 async with self._node.open_reader(query) as reader:
                     await unless_gone(self._node, query, partial(_verify_file, reader, file))
             except NoSpace:
-                raise  # A download from the origin is an import, and would delete build results.
+                raise  # An upstream download counts as an import and would evict build results.
             except GossipcacheError:
                 return False
             return True
 
         async def download() -> Value:
             if self._origin is None:
-                raise NodeUnreachable(f"no node has {path!r} yet", "set gateway.hub_origin")
+                raise NodeUnreachable(
+                    f"{path!r} is not cached and no upstream Hub is configured",
+                    "set gateway.hub_origin",
+                )
             digest, referrers = file.digest or None, (derive_task_id(name, ""),)
             async with aclosing(
                 self._origin.iter_file(repository.to_upstream(), path, file)

@@ -31,7 +31,6 @@ from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import log_errors
 
 CLAIM_MEDIA_TYPE = "application/vnd.gossipcache.claim"
-"""The media type of a claim."""
 LIVENESS_CHECK_INTERVAL_S = 1.5
 """How often a waiting node checks that the claimant is alive."""
 MAX_FAILED_CHECKS = 3
@@ -40,7 +39,7 @@ NODE_KEY = "node"
 START_TIME_KEY = "start"
 """Identifies the claimant's process, so that a restart invalidates its claims."""
 CLAIM_DELAY_PER_JOB_S = 0.1
-"""Delay before claiming, per job already running here, which spreads jobs across nodes."""
+"""Delay before claiming a job, for each job already running here. This balances the load."""
 WRITE_RETRY_DELAY_S = 1.0
 MAX_CONCURRENT_JOBS = 8
 
@@ -49,7 +48,7 @@ Validator = Callable[[Value], Awaitable[bool]]
 
 
 class SingleFlight:
-    """Deduplicates jobs across the cluster."""
+    """A coordinator that runs each job on only one node of the cluster."""
 
     def __init__(self, node: Node, refs: Names) -> None:
         self._node = node
@@ -158,8 +157,8 @@ class SingleFlight:
     def _is_claimant_alive(self, claim: Value) -> bool:
         """Return whether the claim belongs to another node that is reachable.
 
-        A claim of our own must predate our last restart, since running jobs are deduplicated
-        locally.
+        A claim that names this node must be left over from before a restart, because running jobs
+        are deduplicated locally.
         """
         me = self._node.services.node_id.hex()
         others = (member for member in self._node.members() if member.id != me)

@@ -75,14 +75,17 @@ async def check_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
     )
     if not is_allowed:
         raise NotPermitted(
-            f"cannot follow the redirect from {origin} to {target.scheme}://{target.host}: "
-            "it is not a public server with TLS",
+            f"refusing to follow a redirect from {origin} to {target.scheme}://{target.host}: "
+            "only public HTTPS servers are allowed",
             "check gateway.hub_origin",
         )
 
 
 async def _is_public_host(host: str) -> bool:
-    """Return whether all addresses of `host` are public, or only a proxy can resolve it."""
+    """Return whether all addresses of `host` are public.
+
+    A host that we cannot resolve counts as public, because it is reachable only through a proxy.
+    """
     try:
         found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
@@ -106,7 +109,7 @@ class UpstreamHub:
             import httpx2  # Optional, and slow to import.
         except ImportError as error:
             raise UsageError(
-                "cannot use gateway.hub_origin: httpx2 is not installed", "run `pip install httpx2`"
+                "gateway.hub_origin requires the httpx2 package", "run `pip install httpx2`"
             ) from error
         limits = httpx2.Timeout(UPSTREAM_READ_TIMEOUT_S, connect=UPSTREAM_CONNECT_TIMEOUT_S)
         async with httpx2.AsyncClient(
@@ -182,7 +185,9 @@ class UpstreamHub:
             try:
                 async with self._request(url, headers) as response:
                     if received and response.status_code != 206:
-                        raise NodeUnreachable(f"cannot resume {path!r} from {self.address}")
+                        raise NodeUnreachable(
+                            f"{self.address} does not support resuming the download of {path!r}"
+                        )
                     async for part in response.aiter_raw(CHUNK_BYTES):
                         received += len(part)
                         if file.blob:
@@ -203,7 +208,7 @@ class UpstreamHub:
                     INITIAL_BACKOFF_S * 2 ** (attempts - 1) if received else INITIAL_BACKOFF_S
                 )
         if received != file.size or (file.blob and blob.hexdigest() != file.blob):
-            raise IntegrityError(f"content mismatch for {path!r} from {self.address}")
+            raise IntegrityError(f"{path!r} from {self.address} failed checksum verification")
 
     @asynccontextmanager
     async def _request(
@@ -221,7 +226,7 @@ class UpstreamHub:
             raise self._translate_connection_error(error) from error
 
     def _translate_connection_error(self, error: Exception) -> NodeUnreachable:
-        """Translate a connection failure, looking for its cause along the exception chain."""
+        """Convert an httpx2 exception to `NodeUnreachable`, reporting the underlying cause."""
         import httpx2
 
         cause: BaseException = error
@@ -249,7 +254,7 @@ class UpstreamHub:
             async for part in response.aiter_bytes():
                 data += part
                 if len(data) > MAX_JSON_RESPONSE_BYTES:
-                    raise UsageError(f"cannot read {url}: the response is too large")
+                    raise UsageError(f"the response from {url} is too large")
             following = response.links.get("next", {}).get("url", "")
         try:
             return decode_json(data, kind), following

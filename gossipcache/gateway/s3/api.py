@@ -67,11 +67,11 @@ MAX_XML_BYTES = 4 * 2**20
 MAX_XML_ELEMENTS = 100_000
 """Enough for 10,000 parts, each with all its checksums."""
 MAX_XML_TEXT_CHARS = 4096
-"""The longest key has 1,024 bytes."""
+"""Enough for the longest allowed key, which is 1,024 bytes."""
 XML_CHUNK_BYTES = 64 * 1024
 """A new element must start in every chunk of this size, which bounds the parser's work."""
 MAX_KEYS = 1000
-"""Per listing and per DeleteObjects request."""
+"""The limit for one page of a listing, and for one DeleteObjects request."""
 MAX_PARTS = 10_000
 MAX_CONCURRENT_DELETES = 32
 EMPTY_TAGGING_XML = b"<Tagging><TagSet></TagSet></Tagging>"
@@ -91,7 +91,7 @@ class UploadHeaders(msgspec.Struct):
 
 
 class S3Frontend(Frontend):
-    """Serves the S3 API at `/s3/`."""
+    """The front end for the S3 API at `/s3/`."""
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = move_query_params_to_headers(exchange.request)
@@ -138,7 +138,7 @@ class S3Frontend(Frontend):
             raise S3Error(400, "AuthorizationHeaderMalformed", str(error)) from error
         if signature is None:
             return None
-        # Not `now`: a client on this machine signs by the local clock, even if that is wrong.
+        # Use the system clock rather than cluster time, because local clients sign with it.
         if not signature.not_before <= self.node.services.env.wall_time() <= signature.not_after:
             hint = "check the client's clock"
             raise S3Error(403, "RequestTimeTooSkewed", "the signature has expired", hint)
@@ -149,7 +149,7 @@ class S3Frontend(Frontend):
         ]
         if not found:
             hint = "the secret key must be a token of this gateway"
-            raise S3Error(403, "SignatureDoesNotMatch", "the signature matches no token", hint)
+            raise S3Error(403, "SignatureDoesNotMatch", "the signature does not match", hint)
         return found[0]
 
     # Buckets
@@ -184,7 +184,7 @@ class S3Frontend(Frontend):
                 await exchange.respond(200, b"", [("location", f"/{bucket}")])
             case "DeleteBucket":
                 async for _ in self.refs.entries(_build_cid(bucket, "")):
-                    raise S3Error(409, "BucketNotEmpty", f"cannot delete {bucket}: it is not empty")
+                    raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
                 # An implicit bucket has no ref, and disappeared with its last object.
                 await self.refs.delete(_build_cid(bucket))
                 await exchange.respond(204, b"", [])
@@ -301,7 +301,9 @@ class S3Frontend(Frontend):
         )
         keys = [item.get("Key", "") for item in objects]
         if not 0 < len(keys) <= MAX_KEYS or "" in keys:
-            raise S3Error(400, "MalformedXML", f"invalid request: expected 1 to {MAX_KEYS} keys")
+            raise S3Error(
+                400, "MalformedXML", f"the request must list between 1 and {MAX_KEYS} keys"
+            )
         is_quiet = any(item.get("Quiet") == "true" for item in options)
         rows: list[str] = []
 
@@ -481,7 +483,9 @@ class S3Frontend(Frontend):
             parts=parts if len(parts) > 1 else (),
         )
         if headers.get("x-amz-mp-object-size", str(value.size)) != str(value.size):
-            raise UsageError(f"invalid x-amz-mp-object-size: the parts have {value.size} bytes")
+            raise UsageError(
+                f"x-amz-mp-object-size does not match the size of the parts ({value.size} bytes)"
+            )
         await self._verify_stored_checksums(parts, checksums)
         await self.refs.put(cid, value, instead_of=await self.check_preconditions(headers, cid))
         fields = (
@@ -553,8 +557,8 @@ class S3Frontend(Frontend):
                 yield data  # noqa: ASYNC119 (no cancel scope)
         checksums.check({} if chunks is None else chunks.finish())
         if int(headers.get("x-amz-decoded-content-length", size)) != size:
-            message = f"invalid x-amz-decoded-content-length: the body has {size} bytes"
-            raise S3Error(400, "IncompleteBody", message, "send it again")
+            message = f"x-amz-decoded-content-length does not match the body size ({size} bytes)"
+            raise S3Error(400, "IncompleteBody", message, "retry the upload")
 
     async def _read_document(self, exchange: Exchange, headers: Mapping[str, str]) -> bytes:
         data = bytearray()
@@ -562,14 +566,16 @@ class S3Frontend(Frontend):
             async for part in parts:
                 data += part
                 if len(data) > MAX_XML_BYTES:
-                    message = f"cannot read the document: it exceeds {MAX_XML_BYTES} bytes"
+                    message = f"the XML body exceeds the limit of {MAX_XML_BYTES} bytes"
                     raise S3Error(400, "MaxMessageLengthExceeded", message)
         payload_hash = headers.get("x-amz-content-sha256", "")
         if (
             _SHA256_PATTERN.fullmatch(payload_hash)
             and hashlib.sha256(data).hexdigest() != payload_hash
         ):
-            raise IntegrityError("the body does not match x-amz-content-sha256", "send it again")
+            raise IntegrityError(
+                "the body does not match x-amz-content-sha256", "retry the request"
+            )
         return bytes(data)
 
     async def _read_xml(
@@ -706,7 +712,7 @@ def _format_timestamp(at: float) -> str:
 
 
 def _parse_xml_records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
-    """Parse an XML document, and collect the child texts of the elements with the given names.
+    """Parse XML, returning each element with one of `names` as a dict of its children's text.
 
     DTDs are rejected to prevent entity expansion attacks, and all sizes are bounded.
     """

@@ -70,7 +70,7 @@ class AwsChunkedDecoder:
         Raises `IntegrityError` if the body is truncated.
         """
         if not self._is_last:
-            raise IntegrityError("the body is truncated", "send it again")
+            raise IntegrityError("the request body is truncated", "retry the upload")
         signature = self._trailers.pop("x-amz-trailer-signature", "")
         if self._signatures is not None and self._trailers:
             _require_valid_signature(self._signatures.check_trailers(self._trailers, signature))
@@ -100,7 +100,7 @@ class AwsChunkedDecoder:
 
 def _require_valid_signature(is_valid: bool) -> None:
     if not is_valid:
-        raise IntegrityError("invalid chunk signature", "send it again")
+        raise IntegrityError("invalid chunk signature", "retry the upload")
 
 
 class _Hash(Protocol):
@@ -109,7 +109,7 @@ class _Hash(Protocol):
 
 
 class _Crc:
-    """A CRC with the interface of `hashlib`."""
+    """A CRC calculator with a `hashlib`-style interface."""
 
     def __init__(self, model: str, size_bytes: int) -> None:
         import anycrc  # Only S3 uploads need this extension module.
@@ -164,8 +164,9 @@ class Checksums:
         """
         if trailers.keys() != self._trailers:
             raise UsageError(
-                "invalid trailers: they differ from x-amz-trailer", "list it in x-amz-trailer"
+                "the request's trailers do not match its x-amz-trailer header",
+                "declare exactly the trailers that you send",
             )
         for name, expected in (*self._expected, *trailers.items()):
             if b64encode(self._hashes[name].digest()).decode() != expected:
-                raise IntegrityError(f"checksum mismatch: {name}", "send it again")
+                raise IntegrityError(f"checksum mismatch: {name}", "retry the upload")

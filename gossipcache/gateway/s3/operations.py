@@ -26,7 +26,7 @@ STORED_HEADERS = (
 """Headers that are stored with an object, besides Content-Type and `x-amz-meta-*`."""
 
 _CHECKED_HEADERS = ("x-amz-", "if-", "content-range", "trailer")
-"""Prefixes of the headers that need an entry. Proxies and SDKs add others freely."""
+"""Only headers with these prefixes must be allowlisted, because proxies and SDKs add others."""
 _METADATA_HEADER_PATTERN = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _ANY_VALUE = ".*"
 
@@ -48,7 +48,7 @@ class Operation:
     method: str
     resource: Resource
     selectors: tuple[str, ...] = ()
-    """The query parameters and headers that distinguish it from the operations after it."""
+    """Query parameters and headers that select this operation. The first match wins."""
     query: Allowlist = field(default_factory=dict)
     headers: Allowlist = field(default_factory=dict)
 
@@ -213,7 +213,7 @@ def identify_operation(request: HttpRequest, resource: Resource) -> str:
             _check_allowed(headers.items(), {**_COMMON_HEADERS, **operation.headers})
             return operation.name
     _check_allowed(request.query_items, _COMMON_QUERY)
-    raise S3Error(405, "MethodNotAllowed", f"invalid method for this resource: {request.method}")
+    raise S3Error(405, "MethodNotAllowed", f"{request.method} is not allowed on this resource")
 
 
 def check_delete_entry(entry: Mapping[str, str]) -> None:
@@ -231,5 +231,5 @@ def _check_allowed(parameters: Iterable[tuple[str, str]], allowed: Allowlist) ->
 
 def unsupported_error(feature: str) -> S3Error:
     """Build the S3 error for a feature that is not implemented."""
-    message = f"cannot serve the request: {feature} is not supported"
-    return S3Error(501, "NotImplemented", message, "send the request without it")
+    message = f"{feature} is not supported"
+    return S3Error(501, "NotImplemented", message, "retry the request without it")

@@ -209,7 +209,7 @@ def _parse_amz_date(time: str) -> int:
     """Convert `20130524T000000Z` to Unix time, or raise `ValueError`."""
     found = _AMZ_DATE_PATTERN.fullmatch(time)
     if found is None:
-        raise ValueError("the signature has no valid date")
+        raise ValueError("missing or invalid request date")
     return timegm(tuple(map(int, found.groups())))
 
 

@@ -123,9 +123,9 @@ def _resolve_node(services: NodeContext, name: str) -> NodeId:
         return node_id
     nodes = [member.node_id for member in services.membership.members() if member.name == name]
     if len(nodes) != 1:
-        reason = "several members have this name" if nodes else "no such member or invite"
+        reason = "more than one member is named" if nodes else "no member or invite matches"
         raise NotFound(
-            f"cannot resolve {name!r}: {reason}",
+            f"{reason} {name!r}",
             "pass a node ID instead; 'gossipcache members' lists nodes seen in the last day",
         )
     return nodes[0]

@@ -42,7 +42,7 @@ _MAX_REQUESTS_PER_CONNECTION = 4
 JOINS_PER_S, JOINS_BURST = 20.0, 200.0
 """The rate limit per invite, so that a leaked token cannot quickly fill the member table."""
 PENDING_SCHEDULER_TTL_S = 300.0
-"""How long a newly enrolled scheduler is counted before it has to appear as a member."""
+"""How long a newly enrolled scheduler counts toward the limit without having joined."""
 
 
 class EnrollmentServer:

@@ -93,7 +93,7 @@ async def handle_dial_back_request(
     limiter.consume(1, now)
     address = services.membership.resolve(peer.node_id)
     if address is None:
-        return DialBackResponse(failure="address is not known yet")
+        return DialBackResponse(failure="the node's address is not known yet")
     services.membership.send_datagram(peer.node_id, DialBackDatagram(nonce=message.nonce))
     try:
         remote, _ = await services.transport.request_address(
@@ -159,10 +159,7 @@ async def check_reachability(
 
 
 async def get_reachability_warning(services: NodeContext, timeout_s: float) -> str:
-    """Return a warning if no member can download from this node.
-
-    The result is an empty string if there is nothing to warn about.
-    """
+    """Return a warning if other members cannot download from this node, or else an empty string."""
     views = await check_reachability(services, timeout_s, stop_on_success=True)
     if not views or any(view.on_request or not view.failure for view in views):
         return ""

@@ -235,7 +235,7 @@ class PolicyService:
                     await self._fetch_policy(node)
         if number > self.trust.policy_number:
             self._metrics.count("policy_fetch_failures")
-            raise NotReady(f"cannot fetch policy {number} from other members")
+            raise NotReady(f"cannot fetch version {number} of the cluster policy from any member")
 
     async def _fetch_policy(self, node: NodeId) -> None:
         if self.trust.cluster.requires_admission:
@@ -276,10 +276,7 @@ class PolicyService:
     # Distributing the signing key
 
     async def _credential_renewal_loop(self) -> None:
-        """Renew this node's certificate whenever necessary.
-
-        A scheduler also fetches the current signing key.
-        """
+        """Renew this node's certificate, and a scheduler's signing key, whenever they go stale."""
         while (credentials := self.credentials) is not None:
             policy_changed = self._policy_changed
             if not self._is_admission_current(credentials.admission):
@@ -364,7 +361,8 @@ class PolicyService:
         and only to members that it already knew, because whoever holds the old key can create more.
 
         Returns:
-            The number of members that renewed and the number expected to, both including us.
+            The number of members that renewed their certificates and the number that were expected
+            to. Both counts include this node.
 
         Raises:
             NotPermitted: This node is not a scheduler or is in `revoked_nodes`, or the recovery
@@ -375,7 +373,7 @@ class PolicyService:
         self._require_scheduler()
         if self._node_id in revoked_nodes:
             raise NotPermitted(
-                "cannot revoke this node: it has to issue the new certificates",
+                "this node cannot revoke itself, because it must issue the new certificates",
                 "run the command on another scheduler",
             )
         if self._is_rotating:
@@ -446,7 +444,7 @@ class PolicyService:
     ) -> EnrollmentResponse:
         roles = self._pending_renewals.get(peer.node_id)
         if roles is None:
-            raise NotPermitted("this scheduler has no pending certificate renewal for the node")
+            raise NotPermitted("no certificate renewal is pending for this node")
         return await self._issue_certificate(self.authority, peer.public_key, roles)
 
     async def _issue_certificate(

@@ -48,7 +48,7 @@ MAX_TOMBSTONES_CHECKED = 10_000
 async def delete(
     services: NodeContext, request: DeleteRequest, version: int | None = None
 ) -> DeleteResult:
-    """Delete a task, and wait for its holders to drop their copies or for the timeout.
+    """Delete a task, and wait until its holders have dropped their copies or the timeout expires.
 
     Raises:
         TaskNotFound: The task does not exist.
@@ -137,7 +137,7 @@ async def _drop_remote_copies(
 ) -> dict[NodeId, str]:
     """Ask each holder to delete its copy.
 
-    Returns the reason for the failure of each holder that did not confirm the deletion.
+    Returns a mapping from each holder that did not confirm the deletion to the reason why.
     """
     message = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
     failures = dict.fromkeys(holders, "is not responding")
@@ -206,7 +206,7 @@ async def _read_recorded_tombstone(
     """
     record = await services.records.read(verified.task_id, timeout_s=RECORD_TIMEOUT_S)
     if record is None or record.tombstone is None:
-        raise NotPermitted("invalid tombstone: the task's record shows no deletion")
+        raise NotPermitted("tombstone rejected: the schedulers have no record of this deletion")
     return record.tombstone
 
 
@@ -232,7 +232,7 @@ async def tombstone_repair_loop(services: NodeContext) -> None:
 
 
 def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId, int]]:
-    """Return the live schedulers and their start times, which reveal any restarts."""
+    """Return the live schedulers with their start times, so that restarts can be detected."""
     members = services.membership.members()
     return frozenset(
         (member.node_id, member.incarnation >> INCARNATION_COUNTER_BITS)

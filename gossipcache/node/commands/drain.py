@@ -38,7 +38,9 @@ MAX_CONCURRENT_CHECKS = 32
 
 
 async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
-    """Replicate each task to as many other nodes as it needs, or as are alive.
+    """Replicate this node's tasks to other nodes, so that it can leave without losing data.
+
+    Each task gets its configured number of copies, or one per node if there are fewer nodes.
 
     On success, the cluster no longer counts this node's copies and the node accepts no new ones;
     the caller should then stop it. On failure or cancellation, the node carries on as before.
@@ -51,7 +53,7 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
     try:
         services.drain_lock.acquire_nowait()
     except trio.WouldBlock:
-        raise Busy("cannot drain the node: a drain is already in progress") from None
+        raise Busy("a drain is already in progress") from None
     work = _DrainOperation(services, tracker)
     try:
         await _require_successor(services)
@@ -68,7 +70,7 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
 async def _require_successor(services: NodeContext) -> None:
     """Raise `NotPermitted` if other members would be left without a scheduler.
 
-    The caller must already hold `services.draining`. This ensures that if two schedulers drain
+    The caller must already hold `services.drain_lock`. This ensures that if two schedulers drain
     concurrently, at least one of them learns that the other is leaving.
     """
     membership = services.membership
@@ -90,10 +92,9 @@ async def _require_successor(services: NodeContext) -> None:
                 return
             await trio.sleep(RPC_RETRY_INTERVAL_S)
     raise NotPermitted(
-        "cannot drain this node: no other scheduler would remain for the other members",
-        "run 'gossipcache cluster invite --role scheduler' here and the command that it prints on"
-        " a machine that stays, then drain again; to shut the cluster down, run"
-        " 'gossipcache node stop'",
+        "cannot drain the last scheduler while other members depend on it",
+        "add another scheduler first with 'gossipcache cluster invite --role scheduler', or run"
+        " 'gossipcache node stop' to shut the cluster down",
     )
 
 
@@ -176,7 +177,7 @@ class _DrainOperation:
                 services, task_id, _count_achievable_copies(services, stored.copies)
             ):
                 return ""
-        return "other holders are dropping their copies too"
+        return "the other nodes that have it are also removing their copies"
 
     def _record_progress(self, stored: StoredTask, done_bytes: int) -> None:
         before = self._done_bytes.get(stored.task_id, 0)
@@ -199,14 +200,14 @@ def _make_no_destination_error(stuck: dict[str, str]) -> NoSpace:
         names += f" and {len(stuck) - MAX_NAMES_IN_MESSAGE} more"
     causes = "; ".join(dict.fromkeys(stuck.values()))
     return NoSpace(
-        f"cannot drain the node: no other node can accept {names} ({causes})",
-        "start another node or free up space on one, then drain again; to stop anyway, run"
+        f"no other node can store {names} ({causes})",
+        "add a node or free up space on one, then try again; to stop without draining, run"
         " 'gossipcache node stop'",
     )
 
 
 async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
-    """Find the tasks of which no other live node has a complete copy.
+    """Find the tasks that have no complete copy on any other live node.
 
     If this node is the only member, no tasks are reported.
     """

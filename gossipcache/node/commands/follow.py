@@ -1,4 +1,4 @@
-"""The `follow` command: keep the latest version of some tasks on this node.
+"""The `follow` command: automatically download each new version of selected tasks.
 
 For each task, a loop waits for the next version, as `watch` does, and downloads it. All followers
 therefore start together and exchange pieces with each other. A node that was offline catches up
@@ -18,13 +18,13 @@ from functools import partial
 
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, NotPermitted, normalize_error
+from gossipcache.errors import Busy, GossipcacheError, NotPermitted, TaskNotFound, normalize_error
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import wait_for_version
 from gossipcache.node.content.eviction import drop_earlier
 from gossipcache.node.content.fetch import fetch
-from gossipcache.node.context import NodeContext, not_found_error
+from gossipcache.node.context import NodeContext, format_task_name
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import supervise
 from gossipcache.system.filesystem import write_file_atomically
@@ -75,7 +75,7 @@ class TaskFollower:
         try:
             self._add_subscriptions(await self._services.env.workers.run(self._read_state))
         except (OSError, ValueError, KeyError, TypeError) as error:
-            _log.warning("cannot read the followed files from %s: %s", self._path, error)
+            _log.warning("cannot load the list of followed files from %s: %s", self._path, error)
 
     async def run(self) -> None:
         """Run an update loop for each followed task until cancelled."""
@@ -92,17 +92,15 @@ class TaskFollower:
     async def follow(self, task: TaskQuery) -> FollowedTask:
         """Start following a task, which need not exist yet.
 
-        Raises `NotPermitted` beyond `MAX_FOLLOWED_TASKS` tasks, and `NoSpace` if the list cannot be
-        saved.
+        Raises `NotPermitted` if `MAX_FOLLOWED_TASKS` tasks are already being followed, and `NoSpace` if the list cannot be saved.
         """
         entry = _Subscription(task.cid, task.tag)
         async with self._lock:
             if entry.task_id not in self._subscriptions:
                 if len(self._subscriptions) >= MAX_FOLLOWED_TASKS:
                     raise NotPermitted(
-                        f"cannot follow {task.cid!r}: "
-                        f"the limit of {MAX_FOLLOWED_TASKS} files is reached",
-                        "run 'gossipcache follow --list', and unfollow one of them",
+                        f"too many followed files (maximum {MAX_FOLLOWED_TASKS})",
+                        "unfollow one first; 'gossipcache follow --list' shows them all",
                     )
                 await self._write_state((*self._subscriptions.values(), entry))
                 self._add_subscriptions([entry])
@@ -116,8 +114,10 @@ class TaskFollower:
         task_id = derive_task_id(task.cid, task.tag)
         async with self._lock:
             if task_id not in self._subscriptions:
-                hint = "run 'gossipcache follow --list' to list the followed files"
-                raise not_found_error(task, "this node is not following it", hint)
+                raise TaskNotFound(
+                    f"this node is not following {format_task_name(task.cid, task.tag)}",
+                    "run 'gossipcache follow --list' to see what it follows",
+                )
             await self._write_state(
                 entry for key, entry in self._subscriptions.items() if key != task_id
             )

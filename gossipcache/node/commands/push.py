@@ -79,7 +79,7 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
 
 
 def resolve_targets(members: Iterable[Member], names: Iterable[str]) -> list[NodeId]:
-    """Resolve the targets in `PushRequest.to` to distinct node ids. Raises `UsageError`."""
+    """Resolve `--to` targets to distinct node IDs, raising `UsageError` if one is invalid."""
     known = list(members)
     found: dict[NodeId, None] = {}
     for name in names:

@@ -45,7 +45,7 @@ from gossipcache.transfer.store.scrub import read_piece
 CHUNK_BYTES = 256 * 1024
 MAX_CACHED_ARCHIVE_ENTRIES = 100_000
 READAHEAD_BYTES = 16 * 2**20
-"""When a reader blocks on a piece, this much of the data ahead of it is prioritized too."""
+"""How far ahead of a blocked reader the download is prioritized."""
 
 
 class TaskReader:
@@ -167,7 +167,7 @@ class TaskReader:
             self._services.metrics.observe("first_byte_seconds", waited_s)
 
     async def _iter_verified(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
-        """Yield `part`, withholding the last chunk of a listed file until its digest matches."""
+        """Yield the bytes of `part`, withholding a file's last chunk until it has been verified."""
         if part.file is not None:
             async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
                 async for chunk in chunks:
@@ -183,7 +183,7 @@ class TaskReader:
                 if part.digest is not None:
                     hasher.update(chunk)
         if part.digest is not None and hasher.digest() != part.digest:
-            raise IntegrityError("digest mismatch: a file does not match the directory listing")
+            raise IntegrityError("a file does not match its digest in the directory listing")
         yield last
 
     async def _verify_file(self, part: TaskByteRange, file: TaskByteRange) -> None:
@@ -283,7 +283,7 @@ class TaskReader:
             self._archive_member = self._archive.find_file(path)
             if self._archive_member is None:
                 raise NotFound(
-                    f"cannot find {path!r} in the directory {self._manifest.cid!r}",
+                    f"no such file in {self._manifest.cid!r}: {path!r}",
                     "use a path relative to the directory, such as 'data/part-1.parquet'",
                 )
 
@@ -352,7 +352,7 @@ async def open_reader(
                     if reader is not None:
                         raise Conflict(
                             f"cannot read {query.cid!r}: it was replaced during the read",
-                            "read it again",
+                            "try again",
                         ) from error
         if scope.cancelled_caught:
             raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")

@@ -345,7 +345,7 @@ def _describe_version(services: NodeContext, revision: RecordRevision) -> TaskVe
 async def list_cluster(
     services: NodeContext, prefix: str, after: tuple[str, str] | None
 ) -> ClusterTasks:
-    """Return one page of tasks, sorted by cid and tag. Raises `TimedOut`."""
+    """Return one page of the cluster's tasks, sorted by cid and tag."""
     page = await services.records.list_tasks(prefix, None if after is None else TaskName(*after))
     return ClusterTasks(
         tasks=tuple(_describe_task(services, task) for task in page.tasks),
@@ -400,7 +400,7 @@ async def list_transfers(services: NodeContext) -> ClusterTransfers:
 
 
 async def list_changes(services: NodeContext) -> ClusterChanges:
-    """List recent imports, replacements and deletions, newest first. Raises `TimedOut`."""
+    """List recent imports, replacements and deletions, newest first."""
     responses, silent = await _query_schedulers(services, ListChangesRequest(), ListChangesResponse)
     latest: dict[object, ChangedTask] = {}
     for task in (task for response in responses for task in response.tasks if task.history):
@@ -440,7 +440,7 @@ async def _query_schedulers(
     responses = await services.request_all(schedulers, request, response_type, RPC_TIMEOUT_S)
     if not responses:
         raise TimedOut(
-            "cannot list cluster activity: no scheduler responded",
+            "no scheduler responded",
             "run 'gossipcache members' to check the schedulers, then try again",
         )
     silent = tuple(_describe_node(services, node) for node in schedulers if node not in responses)

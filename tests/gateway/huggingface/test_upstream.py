@@ -400,5 +400,5 @@ async def test_public_origin_cannot_redirect_to_private_address(
     if is_allowed:
         await check_redirect(httpx2.URL(origin), request)
     else:
-        with pytest.raises(NotPermitted, match="not a public server"):
+        with pytest.raises(NotPermitted, match="only public HTTPS"):
             await check_redirect(httpx2.URL(origin), request)

@@ -181,7 +181,7 @@ async def test_rejected_key_rotation_changes_nothing(
 ) -> None:
     async with open_schedulers(FakeRpcNetwork(), running=(0, 1)) as (one, two, _three):
         known = one.trust.version
-        with pytest.raises(NotPermitted, match="cannot revoke this node"):
+        with pytest.raises(NotPermitted, match="cannot revoke itself"):
             await one.rotate_signing_key(make_rotation(one), revoked_nodes=[node_id(0)])
         with pytest.raises(UsageError, match="revocation list is full"):
             await one.rotate_signing_key(

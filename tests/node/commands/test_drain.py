@@ -102,7 +102,7 @@ def test_drain_fails_when_other_nodes_are_full() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "three"):
             await world.import_content("n0", cid, SIZE)
-        with pytest.raises(NoSpace, match="no other node can accept") as caught:
+        with pytest.raises(NoSpace, match="no other node can store") as caught:
             await world.run_on("n0", drain)
         stuck = [cid for cid in ("one", "two", "three") if f"'{cid}'" in caught.value.message]
         assert len(stuck) == 1, "each of the others has room for one"
