@@ -16,24 +16,24 @@ import click
 import gossipcache
 from bench.gateway import measure_s3
 from bench.large_store import measure_large_store
-from bench.local import measure_local
+from bench.local import measure_local_import_export
 from bench.measure import MIB
 from bench.membership import measure_crash_detection, measure_join_storm, measure_long_partition
-from bench.netns import diagnose_namespaces
+from bench.netns import get_namespaces_unavailable_reason
 from bench.profile import profile_export
-from bench.report import Job, Report
+from bench.report import BenchmarkParams, Report
 from bench.seek import measure_seek
 from bench.small_files import measure_small_files
 from bench.stat import measure_latency
 from bench.transfers import measure_one_to_four, measure_one_to_twenty, measure_two_hosts
 from bench.watchers import measure_watchers
 
-BENCHMARKS: dict[str, Callable[[Job], Report]] = {
+BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "two-hosts": measure_two_hosts,
     "one-to-four": measure_one_to_four,
     "one-to-twenty": measure_one_to_twenty,
     "profile": profile_export,
-    "local": measure_local,
+    "local": measure_local_import_export,
     "small-files": measure_small_files,
     "stat": measure_latency,
     "seek": measure_seek,
@@ -71,7 +71,7 @@ def main(name: str, runs: int, size_mib: int | None, directory: Path | None, as_
         for benchmark_name, benchmark in BENCHMARKS.items():
             click.echo(f"{benchmark_name:<16} {(benchmark.__doc__ or '').splitlines()[0]}")
         return
-    if name in NEEDS_NAMESPACES and (reason := diagnose_namespaces()):
+    if name in NEEDS_NAMESPACES and (reason := get_namespaces_unavailable_reason()):
         raise click.ClickException(f"cannot run {name}: {reason}")
 
     def log(line: str) -> None:
@@ -83,9 +83,11 @@ def main(name: str, runs: int, size_mib: int | None, directory: Path | None, as_
     compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
     with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work_dir:
         size_bytes = (size_mib or DEFAULT_SIZES_MIB.get(name, 1024)) * MIB
-        report = BENCHMARKS[name](Job(Path(work_dir).resolve(), size_bytes, runs, log))
+        report = BENCHMARKS[name](BenchmarkParams(Path(work_dir).resolve(), size_bytes, runs, log))
     click.echo(
-        json.dumps(report.as_json()) if as_json else f"{_describe_commit()}\n\n{report.as_tables()}"
+        json.dumps(report.as_json())
+        if as_json
+        else f"{_describe_commit()}\n\n{report.to_markdown()}"
     )
 
 

@@ -17,7 +17,14 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from bench.measure import MIB, Contender, Process, Sample, run_concurrently, write_random_file
+from bench.measure import (
+    MIB,
+    Contender,
+    Process,
+    Sample,
+    time_concurrent_commands,
+    write_random_file,
+)
 from bench.netns import Machine
 from bench.nodes import run_cluster, time_commands
 
@@ -62,20 +69,22 @@ def start_gossipcache(
     port = NODE_PORT + (not encrypted)
     with run_cluster(machines, directory, port, encrypted=encrypted) as nodes:
         sender, *receivers = nodes
-        sender.call("import", "-i", "bench", str(file))
+        sender.run_command("import", "-i", "bench", str(file))
         outputs = [directory / f"{receiver.home.name}-output" for receiver in receivers]
 
         def run(*options: str, include_import: bool = False) -> Sample:
             name = "bench-import" if include_import else "bench"
             exports = [
-                receiver.command("export", "-i", name, "-O", str(output), "--quiet", *options)
+                receiver.build_command("export", "-i", name, "-O", str(output), "--quiet", *options)
                 for receiver, output in zip(receivers, outputs, strict=True)
             ]
             if include_import:
                 # Unique content, because the cache would deduplicate a second import of `file`.
                 source = directory / "source"
                 write_random_file(source, file.stat().st_size)
-                imported = time_commands(nodes, [sender.command("import", "-i", name, str(source))])
+                imported = time_commands(
+                    nodes, [sender.build_command("import", "-i", name, str(source))]
+                )
             else:
                 source, imported = file, Sample(0.0, 0.0)
                 _warm_page_cache(sender.home)
@@ -83,9 +92,9 @@ def start_gossipcache(
             for receiver, output in zip(receivers, outputs, strict=True):
                 subprocess.run(["cmp", str(source), str(output)], check=True)
                 output.unlink()
-                receiver.call("delete", "-i", name, "--local")
+                receiver.run_command("delete", "-i", name, "--local")
             if include_import:
-                sender.call("delete", "-i", name)
+                sender.run_command("delete", "-i", name)
                 source.unlink()
             return replace(
                 sample,
@@ -205,17 +214,20 @@ def start_libtorrent(
         def run() -> Sample:
             processes = [seeder, *leechers]
             for process in processes:
-                process.reset_peak()
-            cpu_before_s, started = sum(peer.cpu_s() for peer in processes), time.perf_counter()
+                process.reset_peak_memory()
+            cpu_before_s, started = (
+                sum(peer.cpu_time_s() for peer in processes),
+                time.perf_counter(),
+            )
             for number, leecher in enumerate(leechers, start=1):
                 leecher.write_line(f"{','.join(addresses[:number])} {torrent}")
             for leecher in leechers:
                 leecher.read_line()
             sample = Sample(
                 time.perf_counter() - started,
-                sum(peer.cpu_s() for peer in processes) - cpu_before_s,
-                seeder.peak_mib(),
-                max(peer.peak_mib() for peer in leechers),
+                sum(peer.cpu_time_s() for peer in processes) - cpu_before_s,
+                seeder.peak_memory_mib(),
+                max(peer.peak_memory_mib() for peer in leechers),
             )
             for leecher in leechers:
                 leecher.write_line("clear")
@@ -240,16 +252,16 @@ def time_disk_write(path: Path, size_bytes: int) -> Sample:
 
 def _time_download(server: Process, output: Path, command: list[str]) -> Sample:
     """Time one download command and remove its output."""
-    server.reset_peak()
-    cpu_before_s = server.cpu_s()
-    result = run_concurrently([command])
+    server.reset_peak_memory()
+    cpu_before_s = server.cpu_time_s()
+    result = time_concurrent_commands([command])
     output.unlink()
-    _wait_for_children(server)
-    cpu_s = result.cpu_s + server.cpu_s() - cpu_before_s
-    return replace(result, cpu_s=cpu_s, sender_peak_mib=server.peak_mib())
+    _wait_until_children_reaped(server)
+    cpu_s = result.cpu_s + server.cpu_time_s() - cpu_before_s
+    return replace(result, cpu_s=cpu_s, sender_peak_mib=server.peak_memory_mib())
 
 
-def _wait_for_children(server: Process) -> None:
+def _wait_until_children_reaped(server: Process) -> None:
     """Wait until the server has reaped its children, so that their CPU time is counted."""
     children = Path(f"/proc/{server.pid}/task/{server.pid}/children")
     deadline = time.monotonic() + 2.0

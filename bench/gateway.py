@@ -13,8 +13,8 @@ from pathlib import Path
 from statistics import median
 from threading import local
 
-from bench.measure import run_concurrently, write_random_file
-from bench.report import Figure, Job, Report
+from bench.measure import time_concurrent_commands, write_random_file
+from bench.report import BenchmarkParams, Figure, Report
 from gossipcache.home.directory import Home, parse_ready_line
 from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
@@ -22,13 +22,13 @@ from gossipcache.testing import LocalNode, cluster
 FILE_BYTES = 100 * 10**6
 OBJECTS_PER_RUN = 1000
 OBJECT_BYTES = 4096
-CLIENTS = 64
+CONCURRENT_CLIENTS = 64
 HTTP_TIMEOUT_S = 60.0
-MAX_FILE_RATIO, MAX_OBJECTS_RATIO = 1.3, 3.0
+MAX_LARGE_FILE_SLOWDOWN, MAX_SMALL_OBJECT_SLOWDOWN = 1.3, 3.0
 """Goals for the duration of an S3 operation relative to its native equivalent."""
 
 
-def measure_s3(job: Job) -> Report:
+def measure_s3(job: BenchmarkParams) -> Report:
     """Put and get a 100 MB file and many small objects, through S3 and natively.
 
     Objects are written on one node with two copies, then read for the first time on the other.
@@ -36,7 +36,7 @@ def measure_s3(job: Job) -> Report:
     durations_s: dict[str, list[float]] = {}
     with cluster(2, {"gateway.listen": "127.0.0.1:0"}) as (writer, reader):
         for run in range(job.runs):
-            for name, work in _iter_steps(job.directory, writer, reader, run):
+            for name, work in _iter_timed_steps(job.directory, writer, reader, run):
                 started = time.monotonic()
                 work()
                 durations_s.setdefault(name, []).append(time.monotonic() - started)
@@ -46,7 +46,7 @@ def measure_s3(job: Job) -> Report:
     def ratio(name: str) -> float:
         return medians[f"{name} via S3"] / medians[f"{name} natively"]
 
-    goals = {"a file": MAX_FILE_RATIO, "objects": MAX_OBJECTS_RATIO}
+    goals = {"a file": MAX_LARGE_FILE_SLOWDOWN, "objects": MAX_SMALL_OBJECT_SLOWDOWN}
     return Report([
         *(Figure(name, seconds, "s") for name, seconds in medians.items()),
         *(
@@ -57,7 +57,7 @@ def measure_s3(job: Job) -> Report:
     ])  # fmt: skip
 
 
-def _iter_steps(
+def _iter_timed_steps(
     directory: Path, writer: LocalNode, reader: LocalNode, run: int
 ) -> Iterable[tuple[str, Callable[[], object]]]:
     """Yield the name and function of each timed step, in order."""
@@ -81,9 +81,9 @@ def _iter_steps(
         "get a file natively",
         partial(_run_cli, reader, "export", natively.name, directory / f"out-{run}"),
     )
-    yield "put objects via S3", partial(_send_requests, writer, "PUT", contents)
+    yield "put objects via S3", partial(_send_s3_requests, writer, "PUT", contents)
     yield "put objects natively", lambda: [result.get() for result in writer.import_files(requests)]
-    yield "get objects via S3", partial(_send_requests, reader, "GET", dict.fromkeys(names, b""))
+    yield "get objects via S3", partial(_send_s3_requests, reader, "GET", dict.fromkeys(names, b""))
     outputs = [(name, directory / f"{name}.out") for name in names]
     yield "get objects natively", lambda: [result.get() for result in reader.export_files(outputs)]
 
@@ -100,18 +100,18 @@ def _get_gateway_address(node: LocalNode) -> str:
 
 
 def _run_curl(node: LocalNode, path: str, *options: str | Path) -> None:
-    run_concurrently(
+    time_concurrent_commands(
         [["curl", "-sSf", *map(str, options), f"http://{_get_gateway_address(node)}/{path}"]]
     )
 
 
 def _run_cli(node: LocalNode, *args: str | Path) -> None:
     command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(node.home)]
-    run_concurrently([[*command, *map(str, args)]])
+    time_concurrent_commands([[*command, *map(str, args)]])
 
 
-def _send_requests(node: LocalNode, method: str, bodies: dict[str, bytes]) -> None:
-    """Send one request per object from `CLIENTS` concurrent connections."""
+def _send_s3_requests(node: LocalNode, method: str, bodies: dict[str, bytes]) -> None:
+    """Send one request per object from `CONCURRENT_CLIENTS` concurrent connections."""
     address, thread_state = _get_gateway_address(node), local()
 
     def send(name: str) -> None:
@@ -123,5 +123,5 @@ def _send_requests(node: LocalNode, method: str, bodies: dict[str, bytes]) -> No
         if response.status != 200:
             raise RuntimeError(f"{method} {name}: {response.status} {response.reason}")
 
-    with ThreadPoolExecutor(CLIENTS) as pool:
+    with ThreadPoolExecutor(CONCURRENT_CLIENTS) as pool:
         list(pool.map(send, bodies))

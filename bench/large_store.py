@@ -11,7 +11,7 @@ import time
 from pathlib import Path, PurePath
 from statistics import median
 
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
@@ -26,12 +26,12 @@ LARGE_STORE_TASKS = 100_000
 SMALL_STORE_TASKS = 1_000
 BATCH_SIZE = 1_000
 PIECE_BYTES = 4 * 2**20
-LOOKUPS = 200_000
-OPEN_GOAL_S = 2.0
+LOOKUP_COUNT = 200_000
+OPEN_TIME_GOAL_S = 2.0
 MEMORY_GOAL_MIB = 200.0
 
 
-def measure_large_store(job: Job) -> Report:
+def measure_large_store(job: BenchmarkParams) -> Report:
     """Measure open time, memory and lookup cost of a store with 100,000 tasks.
 
     Each run opens the store in a fresh process, without a node. A small store serves as the
@@ -50,8 +50,8 @@ def measure_large_store(job: Job) -> Report:
                 samples.setdefault(f"{count} tasks: {name}", []).append(value)
             job.log(f"{count} tasks: {result.stdout.strip()}")
     goals = {
-        f"{LARGE_STORE_TASKS} tasks: open (CPU)": OPEN_GOAL_S,
-        f"{LARGE_STORE_TASKS} tasks: open": OPEN_GOAL_S,
+        f"{LARGE_STORE_TASKS} tasks: open (CPU)": OPEN_TIME_GOAL_S,
+        f"{LARGE_STORE_TASKS} tasks: open": OPEN_TIME_GOAL_S,
         f"{LARGE_STORE_TASKS} tasks: peak memory": MEMORY_GOAL_MIB,
     }
     units = {"open": "s", "open (CPU)": "s", "peak memory": "MiB", "lookup": "µs"}
@@ -62,12 +62,12 @@ def measure_large_store(job: Job) -> Report:
     return Report(figures)
 
 
-def _open(root: Path) -> Store:
+def _open_bench_store(root: Path) -> Store:
     return open_store(OsDisk(), PurePath(root), time.time, StoreConfig(quota_bytes=2**50))
 
 
 def _fill_store(root: Path, count: int) -> None:
-    store, identity = _open(root), Identity(bytes(32))
+    store, identity = _open_bench_store(root), Identity(bytes(32))
     for at in range(0, count, BATCH_SIZE):
         packing = store.pack()
         for number in range(at, min(count, at + BATCH_SIZE)):
@@ -95,15 +95,15 @@ def _fill_store(root: Path, count: int) -> None:
     store.close()
 
 
-def _measure_store(root: Path) -> dict[str, float]:
+def _measure_open_and_lookup(root: Path) -> dict[str, float]:
     started, cpu_started_s = time.perf_counter(), time.process_time()
-    store = _open(root)
+    store = _open_bench_store(root)
     opened_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu_started_s
     ids = [task.task_id for task in store.tasks()][:SMALL_STORE_TASKS]
     started = time.process_time()
-    for number in range(LOOKUPS):
+    for number in range(LOOKUP_COUNT):
         store.require(ids[number % len(ids)])
-    lookup_s = (time.process_time() - started) / LOOKUPS
+    lookup_s = (time.process_time() - started) / LOOKUP_COUNT
     peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     store.close()
     return {
@@ -115,4 +115,4 @@ def _measure_store(root: Path) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(_measure_store(Path(sys.argv[1]))))
+    print(json.dumps(_measure_open_and_lookup(Path(sys.argv[1]))))

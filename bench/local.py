@@ -13,23 +13,23 @@ from bench.measure import (
     Contender,
     Sample,
     compute_speedup,
-    run_concurrently,
     run_interleaved,
     summarize_samples,
+    time_concurrent_commands,
     write_random_file,
 )
 from bench.nodes import NodeProcess, run_standalone_node, time_commands
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 
-IMPORT = "gossipcache import FILE"
-PIPE = "cat FILE | gossipcache import -"
-EXPORT = "gossipcache export --local"
-SYNCED = "gossipcache export --local --sync"
-COPY = "cp"
-SYNCED_COPY = "cp and sync"
+IMPORT_LABEL = "gossipcache import FILE"
+PIPED_IMPORT_LABEL = "cat FILE | gossipcache import -"
+EXPORT_LABEL = "gossipcache export --local"
+SYNCED_EXPORT_LABEL = "gossipcache export --local --sync"
+COPY_LABEL = "cp"
+SYNCED_COPY_LABEL = "cp and sync"
 
 
-def measure_local(job: Job) -> Report:
+def measure_local_import_export(job: BenchmarkParams) -> Report:
     """Compare import and export on one machine with `cp`.
 
     An import includes an fsync, so its baseline is a synced copy.
@@ -37,47 +37,51 @@ def measure_local(job: Job) -> Report:
     file, output = job.directory / "file", job.directory / "output"
     write_random_file(file, job.size_bytes)
     with run_standalone_node(job.directory / "node") as node:
-        node.call("import", "-i", "bench", str(file))
+        node.run_command("import", "-i", "bench", str(file))
         contenders: Mapping[str, Contender] = {
-            IMPORT: partial(_time_import, node, node.command("import", "-i", "again", str(file))),
-            f"{IMPORT} (sha256 name)": partial(
-                _time_import, node, node.command("import", str(file))
+            IMPORT_LABEL: partial(
+                _time_import, node, node.build_command("import", "-i", "again", str(file))
             ),
-            PIPE: partial(
-                _time_import, node, _pipe_from(file, node.command("import", "-i", "again", "-"))
+            f"{IMPORT_LABEL} (sha256 name)": partial(
+                _time_import, node, node.build_command("import", str(file))
             ),
-            EXPORT: partial(_time_export, node, file, output),
-            SYNCED: partial(_time_export, node, file, output, "--sync"),
-            COPY: partial(_time_copy, file, output),
-            SYNCED_COPY: partial(_time_copy, file, output, "conv=fsync"),
+            PIPED_IMPORT_LABEL: partial(
+                _time_import,
+                node,
+                _build_piped_command(file, node.build_command("import", "-i", "again", "-")),
+            ),
+            EXPORT_LABEL: partial(_time_export, node, file, output),
+            SYNCED_EXPORT_LABEL: partial(_time_export, node, file, output, "--sync"),
+            COPY_LABEL: partial(_time_copy, file, output),
+            SYNCED_COPY_LABEL: partial(_time_copy, file, output, "conv=fsync"),
         }
         samples = run_interleaved(contenders, job.runs, job.log)
     figures = [
-        Figure("CPU of import: pipe vs file", _compute_cpu_ratio(samples, PIPE, IMPORT),
+        Figure("CPU of import: pipe vs file", _compute_cpu_ratio(samples, PIPED_IMPORT_LABEL, IMPORT_LABEL),
                "times", at_most=1.5),
-        Figure("import vs cp and sync", compute_speedup(samples, IMPORT, SYNCED_COPY), "times"),
-        Figure("local export vs cp", compute_speedup(samples, EXPORT, COPY), "times"),
-        Figure("synced export vs cp", compute_speedup(samples, SYNCED, SYNCED_COPY), "times"),
+        Figure("import vs cp and sync", compute_speedup(samples, IMPORT_LABEL, SYNCED_COPY_LABEL), "times"),
+        Figure("local export vs cp", compute_speedup(samples, EXPORT_LABEL, COPY_LABEL), "times"),
+        Figure("synced export vs cp", compute_speedup(samples, SYNCED_EXPORT_LABEL, SYNCED_COPY_LABEL), "times"),
     ]  # fmt: skip
     return Report(figures, summarize_samples(samples, job.size_bytes))
 
 
 def _time_import(node: NodeProcess, command: list[str]) -> Sample:
     sample = time_commands([node], [command])
-    tasks = node.call("ls")["tasks"]
+    tasks = node.run_command("ls")["tasks"]
     assert isinstance(tasks, list)
     for task in tasks:
         if task["cid"] != "bench":
-            node.call("delete", "-i", task["cid"])
+            node.run_command("delete", "-i", task["cid"])
     return sample
 
 
-def _pipe_from(file: Path, command: Sequence[str]) -> list[str]:
+def _build_piped_command(file: Path, command: Sequence[str]) -> list[str]:
     return ["sh", "-c", f"cat {shlex.quote(str(file))} | {shlex.join(command)}"]
 
 
 def _time_export(node: NodeProcess, file: Path, output: Path, *options: str) -> Sample:
-    command = node.command("export", "-i", "bench", "-O", str(output), "--local", *options)
+    command = node.build_command("export", "-i", "bench", "-O", str(output), "--local", *options)
     sample = time_commands([node], [command])
     subprocess.run(["cmp", str(file), str(output)], check=True)
     output.unlink()
@@ -86,7 +90,7 @@ def _time_export(node: NodeProcess, file: Path, output: Path, *options: str) -> 
 
 def _time_copy(file: Path, output: Path, *options: str) -> Sample:
     synced = ["dd", f"if={file}", f"of={output}", "bs=4M", "status=none", *options]
-    sample = run_concurrently([synced if options else ["cp", str(file), str(output)]])
+    sample = time_concurrent_commands([synced if options else ["cp", str(file), str(output)]])
     output.unlink()
     return sample
 

@@ -48,19 +48,19 @@ class Process:
         self._popen.stdin.write(line + "\n")
         self._popen.stdin.flush()
 
-    def cpu_s(self) -> float:
+    def cpu_time_s(self) -> float:
         """Return the CPU time used by the process and its reaped children."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
-    def peak_mib(self) -> float:
-        """Return the peak resident set size since the last `reset_peak`."""
+    def peak_memory_mib(self) -> float:
+        """Return the peak resident set size since the last `reset_peak_memory`."""
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
             if line.startswith("VmHWM:"):
                 return int(line.split()[1]) / 1024
         raise RuntimeError("no VmHWM in /proc")
 
-    def reset_peak(self) -> None:
+    def reset_peak_memory(self) -> None:
         """Reset the peak resident set size to the current one; see proc(5)."""
         Path(f"/proc/{self.pid}/clear_refs").write_text("5")
 
@@ -151,7 +151,7 @@ def run_interleaved(
     for run in range(1 + runs):
         for name in order.sample(list(contenders), len(contenders)):
             os.sync()
-            _warm_memory(_get_free_memory_bytes() // 2 if warm_bytes is None else warm_bytes)
+            _prefault_memory(_get_free_memory_bytes() // 2 if warm_bytes is None else warm_bytes)
             sample = contenders[name]()
             if run:
                 samples[name].append(sample)
@@ -163,7 +163,7 @@ def _get_free_memory_bytes() -> int:
     return os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
-def _warm_memory(size_bytes: int) -> None:
+def _prefault_memory(size_bytes: int) -> None:
     """Fault in and release anonymous memory, using huge pages because they take half the time."""
     with mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:
         memory.madvise(mmap.MADV_HUGEPAGE)
@@ -187,7 +187,7 @@ def write_random_file(path: Path, size_bytes: int) -> None:
         os.fsync(file.fileno())
 
 
-def run_concurrently(commands: Sequence[list[str]]) -> Sample:
+def time_concurrent_commands(commands: Sequence[list[str]]) -> Sample:
     """Run commands concurrently, discarding stdout, and time them until the last one exits.
 
     Raises:

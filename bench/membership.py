@@ -30,7 +30,7 @@ import trio
 
 from bench.measure import Process
 from bench.netns import create_network
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
@@ -38,11 +38,11 @@ from gossipcache.protocol.signing import SEED_BYTES, Identity
 from gossipcache.system.real_env import create_real_env
 from sim.cluster.security import PlainSecurity, SimAuthority
 
-AUTHORITY = SimAuthority(random.Random(1))
+CERTIFICATE_AUTHORITY = SimAuthority(random.Random(1))
 POLL_INTERVAL_S = 0.1
 CONVERGENCE_TIMEOUT_S = 120.0
 CRASH_CLUSTER_SIZE = 100
-HOST_PROCESSES = 4
+HOST_PROCESS_COUNT = 4
 """Number of processes that host the surviving nodes."""
 KILL_DELAY_S = 5.0
 """Delay before each kill, so that the cluster has recovered from the previous one."""
@@ -50,18 +50,18 @@ RECONCILE_DELAY_S = 20.0
 """Delay after convergence, so that the schedulers have finished reconciling their records."""
 JOIN_STORM_SIZE = 30
 PARTITION_CLUSTER_SIZE = 6
-PARTITION_S = 600.0
+PARTITION_DURATION_S = 600.0
 
 
-def measure_crash_detection(job: Job) -> Report:
+def measure_crash_detection(job: BenchmarkParams) -> Report:
     """Kill one of 100 nodes and measure the time until all others have detected it."""
-    views, durations_s = ViewTracker(), []
+    views, durations_s = MembershipViewTracker(), []
     with ExitStack() as stack:
         victims = job.runs
         hosts = _start_cluster(job.directory, views, CRASH_CLUSTER_SIZE - victims, stack)
         seed = views.addresses["n0"]
         victim_hosts = [
-            _start_host(stack, views, job.directory, range(number, number + 1), [seed])
+            _start_host_process(stack, views, job.directory, range(number, number + 1), [seed])
             for number in range(CRASH_CLUSTER_SIZE - victims, CRASH_CLUSTER_SIZE)
         ]
         names = [name for host in (*hosts, *victim_hosts) for name in host.names]
@@ -73,7 +73,7 @@ def measure_crash_detection(job: Job) -> Report:
             names = [name for name in names if name not in victim.names]
             killed_s = victim.kill()
             views.wait_until_converged(names)
-            durations_s.append(views.last_change_s(names, victim.names) - killed_s)
+            durations_s.append(views.get_last_change_time(names, victim.names) - killed_s)
             job.log(f"{victim.names[0]} killed: detected by all after {durations_s[-1]:.2f} s")
     return Report(
         [
@@ -83,23 +83,23 @@ def measure_crash_detection(job: Job) -> Report:
     )
 
 
-def measure_join_storm(job: Job) -> Report:
+def measure_join_storm(job: BenchmarkParams) -> Report:
     """Start 30 nodes concurrently from one seed and measure the time to convergence."""
     durations_s, since_start = [], []
     for run in range(job.runs):
         directory = job.directory / f"run-{run}"
-        views = ViewTracker()
+        views = MembershipViewTracker()
         with ExitStack() as stack:
             directory.mkdir()
-            _start_host(stack, views, directory, range(1))
+            _start_host_process(stack, views, directory, range(1))
             views.wait_until_listening(["n0"])
             seed = views.addresses["n0"]
             for number in range(1, JOIN_STORM_SIZE):
-                _start_host(stack, views, directory, range(number, number + 1), [seed])
+                _start_host_process(stack, views, directory, range(number, number + 1), [seed])
             names = [f"n{number}" for number in range(JOIN_STORM_SIZE)]
             views.wait_until_listening(names)
             views.wait_until_converged(names)
-            last_s = views.last_change_s(names, names)
+            last_s = views.get_last_change_time(names, names)
             durations_s.append(max(0.0, last_s - max(views.started_at_s.values())))
             since_start.append(last_s - min(views.started_at_s.values()))
             job.log(f"converged {durations_s[-1]:.2f} s after the last node started")
@@ -112,9 +112,9 @@ def measure_join_storm(job: Job) -> Report:
     )
 
 
-def measure_long_partition(job: Job) -> Report:
+def measure_long_partition(job: BenchmarkParams) -> Report:
     """Partition six machines for ten minutes and measure detection and recovery."""
-    views = ViewTracker()
+    views = MembershipViewTracker()
     with ExitStack() as stack:
         network = stack.enter_context(create_network(job.directory, PARTITION_CLUSTER_SIZE))
         names = [f"n{number}" for number in range(PARTITION_CLUSTER_SIZE)]
@@ -122,21 +122,21 @@ def measure_long_partition(job: Job) -> Report:
             seed = [views.addresses["n0"]] if number else []
             numbers = range(number, number + 1)
             ip, enter = machine.address, machine.enter
-            _start_host(stack, views, job.directory, numbers, seed, ip=ip, enter=enter)
+            _start_host_process(stack, views, job.directory, numbers, seed, ip=ip, enter=enter)
             views.wait_until_listening([names[number]])
         views.wait_until_converged(names)
         half = PARTITION_CLUSTER_SIZE // 2
         cut_s = time.monotonic()
         for one, other in product(network.machines[:half], network.machines[half:]):
-            network.drop(one, other)
+            network.partition(one, other)
         views.wait_until_converged(names[:half], names[half:])
-        split_s = views.last_change_s(names, names) - cut_s
+        split_s = views.get_last_change_time(names, names) - cut_s
         job.log(f"partition detected after {split_s:.1f} s")
-        time.sleep(cut_s + PARTITION_S - time.monotonic())
+        time.sleep(cut_s + PARTITION_DURATION_S - time.monotonic())
         network.heal()
         healed_s = time.monotonic()
         views.wait_until_converged(names)
-        one_view_s = views.last_change_s(names, names) - healed_s
+        one_view_s = views.get_last_change_time(names, names) - healed_s
     return Report(
         [
             Figure("partition detected by all", split_s, "s"),
@@ -146,25 +146,25 @@ def measure_long_partition(job: Job) -> Report:
 
 
 def _start_cluster(
-    directory: Path, views: ViewTracker, count: int, stack: ExitStack
+    directory: Path, views: MembershipViewTracker, count: int, stack: ExitStack
 ) -> list[HostProcess]:
-    nodes_per_host = -(-count // HOST_PROCESSES)
+    nodes_per_host = -(-count // HOST_PROCESS_COUNT)
     hosts: list[HostProcess] = []
     for start in range(0, count, nodes_per_host):
         join = [views.addresses["n0"]] if hosts else []
         numbers = range(start, min(start + nodes_per_host, count))
         # The seed gets its own process, because its address must be known before others join.
         if not hosts:
-            hosts.append(_start_host(stack, views, directory, range(1)))
+            hosts.append(_start_host_process(stack, views, directory, range(1)))
             views.wait_until_listening(["n0"])
             join, numbers = [views.addresses["n0"]], range(1, numbers.stop)
-        hosts.append(_start_host(stack, views, directory, numbers, join))
+        hosts.append(_start_host_process(stack, views, directory, numbers, join))
     return hosts
 
 
-def _start_host(
+def _start_host_process(
     stack: ExitStack,
-    views: ViewTracker,
+    views: MembershipViewTracker,
     directory: Path,
     numbers: range,
     join: Sequence[str] = (),
@@ -177,7 +177,7 @@ def _start_host(
     return host
 
 
-class ViewTracker:
+class MembershipViewTracker:
     """The membership view of every node, updated by threads that read the hosts' output."""
 
     def __init__(self) -> None:
@@ -209,20 +209,22 @@ class ViewTracker:
     def wait_until_listening(self, names: Iterable[str]) -> None:
         """Block until all of `names` are listening; raise `RuntimeError` on timeout."""
         wanted = set(names)
-        self._wait(f"{sorted(wanted)} to listen", lambda: wanted <= set(self.addresses))
+        self._wait_until(f"{sorted(wanted)} to listen", lambda: wanted <= set(self.addresses))
 
     def wait_until_converged(self, *groups: Sequence[str]) -> None:
         """Block until each node sees exactly its group as alive, or raise on timeout."""
-        self._wait("convergence", lambda: all(self._is_converged(set(group)) for group in groups))
+        self._wait_until(
+            "convergence", lambda: all(self._is_converged(set(group)) for group in groups)
+        )
 
-    def last_change_s(self, viewers: Iterable[str], members: Sequence[str]) -> float:
+    def get_last_change_time(self, viewers: Iterable[str], members: Sequence[str]) -> float:
         """Return the last time that any of `viewers` saw any of `members` change state."""
         return max(self._changed_s[viewer, member] for viewer in viewers for member in members)
 
     def _is_converged(self, names: set[str]) -> bool:
         return all(self._alive.get(name) == names for name in names)
 
-    def _wait(self, what: str, predicate: Callable[[], bool]) -> None:
+    def _wait_until(self, what: str, predicate: Callable[[], bool]) -> None:
         until = time.monotonic() + CONVERGENCE_TIMEOUT_S
         with self._changed:
             while not predicate():
@@ -238,7 +240,7 @@ class HostProcess:
 
     def __init__(
         self,
-        views: ViewTracker,
+        views: MembershipViewTracker,
         directory: Path,
         numbers: range,
         *,
@@ -291,7 +293,7 @@ async def _run_node(directory: Path, ip: str, name: str, join: tuple[Address, ..
     # Skip encryption, because a hundred nodes share this machine's CPUs.
     config = NodeConfig(home=home, name=name, listen=Address(ip, 0), join=join)
     identity = Identity(os.urandom(SEED_BYTES))
-    credentials = AUTHORITY.issue_credentials(identity)
+    credentials = CERTIFICATE_AUTHORITY.issue_credentials(identity)
     node = Node(create_real_env(), config, identity, credentials, PlainSecurity)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)

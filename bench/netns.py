@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-GOSSIPCACHE = (sys.executable, "-P", "-m", "gossipcache")
+GOSSIPCACHE_COMMAND = (sys.executable, "-P", "-m", "gossipcache")
 COMMAND_TIMEOUT_S = 60.0
 _ROUTER_V4 = "10.77.0.254"
 _ROUTER_V6 = "fd77::fe"
@@ -88,9 +88,9 @@ class Machine:
         timeout_s: float = COMMAND_TIMEOUT_S,
     ) -> subprocess.CompletedProcess[str]:
         """Run the `gossipcache` command; see `run`."""
-        return self.run(*GOSSIPCACHE, *arguments, exit_code=exit_code, timeout_s=timeout_s)
+        return self.run(*GOSSIPCACHE_COMMAND, *arguments, exit_code=exit_code, timeout_s=timeout_s)
 
-    def start(self, *command: str | Path) -> subprocess.Popen[str]:
+    def start_process(self, *command: str | Path) -> subprocess.Popen[str]:
         """Start a command in the background; it is killed when the network is torn down."""
         process = subprocess.Popen(
             [*self.enter, *command], env=self._build_environment(),
@@ -121,12 +121,12 @@ class Network:
         self._router = router
         self._rules: list[str] = []
 
-    def drop(self, first: Machine, second: Machine) -> None:
+    def partition(self, first: Machine, second: Machine) -> None:
         """Silently drop all packets between two machines, in both directions."""
-        self.block(first, second)
-        self.block(second, first)
+        self.block_traffic(first, second)
+        self.block_traffic(second, first)
 
-    def block(
+    def block_traffic(
         self,
         source: Machine | None,
         target: Machine,
@@ -139,7 +139,9 @@ class Network:
         """
         action = "blackhole" if response == "nothing" else "prohibit"
         where = f"from {source.address if source else 'all'} to {target.address}"
-        protocols = [f"ipproto {each} dport {port}" for each in ("tcp", "udp")] if port else [""]
+        protocols = (
+            [f"ipproto {transport} dport {port}" for transport in ("tcp", "udp")] if port else [""]
+        )
         for protocol in protocols:
             rule = f"{where} {protocol} {action}"
             if rule not in self._rules:
@@ -160,7 +162,7 @@ class Network:
         self._run_on_router("ip", "link", "set", machine.name, "up")
         self._run_on_router("ip", "route", "replace", machine.address, "dev", machine.name)
 
-    def readdress(self, machine: Machine, address: str) -> None:
+    def change_address(self, machine: Machine, address: str) -> None:
         """Change a machine's IP address, removing all firewall rules."""
         self.heal()
         self._run_on_router("ip", "route", "replace", address, "dev", machine.name)
@@ -223,7 +225,7 @@ def create_network(directory: Path, count: int) -> Iterator[Network]:
     Raises:
         NamespacesUnavailable: Network namespaces cannot be created here.
     """
-    if reason := diagnose_namespaces():
+    if reason := get_namespaces_unavailable_reason():
         raise NamespacesUnavailable(reason)
     with ExitStack() as stack:
         router = _build_nsenter_prefix(stack.enter_context(_hold_namespaces("router")))
@@ -261,7 +263,7 @@ def _build_nsenter_prefix(holder: subprocess.Popen[str]) -> list[str]:
     return ["nsenter", f"--target={holder.pid}", "--net", "--uts", "--mount"]
 
 
-def diagnose_namespaces() -> str | None:
+def get_namespaces_unavailable_reason() -> str | None:
     """Return the reason why network namespaces cannot be used here, or None if they can."""
     if os.geteuid() != 0:
         return "network namespaces require root"

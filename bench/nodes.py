@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.measure import Process, Sample, run_concurrently
+from bench.measure import Process, Sample, time_concurrent_commands
 from bench.netns import Machine
 
 
@@ -25,13 +25,13 @@ class NodeProcess:
     enter: Sequence[str] = ()
     """Command prefix that enters the namespaces of the node's machine."""
 
-    def command(self, *arguments: str) -> list[str]:
+    def build_command(self, *arguments: str) -> list[str]:
         """Build a `gossipcache` command line that targets this node."""
         return [*self.enter, *_build_command(self.home, *arguments)]
 
-    def call(self, *arguments: str) -> dict[str, object]:
+    def run_command(self, *arguments: str) -> dict[str, object]:
         """Run a command and return its JSON output; raise `RuntimeError` if it fails."""
-        return _run_json_command(self.command("--format", "json", *arguments))
+        return _run_json_command(self.build_command("--format", "json", *arguments))
 
 
 @contextmanager
@@ -94,11 +94,11 @@ def time_commands(nodes: Sequence[NodeProcess], commands: Sequence[list[str]]) -
     The first node counts as the sender and the others as receivers.
     """
     for node in nodes:
-        node.process.reset_peak()
-    cpu_before_s = sum(node.process.cpu_s() for node in nodes)
-    result = run_concurrently(commands)
-    cpu_s = result.cpu_s + sum(node.process.cpu_s() for node in nodes) - cpu_before_s
-    sender_mib, *receiver_mib = (node.process.peak_mib() for node in nodes)
+        node.process.reset_peak_memory()
+    cpu_before_s = sum(node.process.cpu_time_s() for node in nodes)
+    result = time_concurrent_commands(commands)
+    cpu_s = result.cpu_s + sum(node.process.cpu_time_s() for node in nodes) - cpu_before_s
+    sender_mib, *receiver_mib = (node.process.peak_memory_mib() for node in nodes)
     return Sample(result.seconds, cpu_s, sender_mib, max(receiver_mib, default=0.0))
 
 
@@ -119,7 +119,7 @@ def _run_node(
 
 def _wait_for_members(nodes: Sequence[NodeProcess]) -> None:
     for node in nodes:
-        node.call("members", "--expect", str(len(nodes)), "--timeout", "60s")
+        node.run_command("members", "--expect", str(len(nodes)), "--timeout", "60s")
 
 
 def _build_command(home: Path, *arguments: str) -> list[str]:

@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.measure import write_random_file
 from bench.netns import create_network
 from bench.nodes import NodeProcess, run_cluster
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 
 SAMPLES_PER_S = 997
 
@@ -46,9 +46,9 @@ def classify_stack(stack: Sequence[Frame]) -> str:
     if dso == _KERNEL:
         if _KERNEL_COPY_SYMBOLS.search(symbol):
             return "kernel: copies"
-        called = [each for each, where in stack if where == _KERNEL]
+        kernel_symbols = [function for function, where in stack if where == _KERNEL]
         for name, pattern in _KERNEL_CATEGORIES.items():
-            if any(pattern.search(each) for each in called):
+            if any(pattern.search(function) for function in kernel_symbols):
                 return name
         return "kernel: other"
     found = (name for name, pattern in _LIBRARY_CATEGORIES.items() if pattern.search(dso))
@@ -72,7 +72,7 @@ def parse_stacks(lines: Iterable[str]) -> Iterator[tuple[int, list[Frame]]]:
         yield pid, frames
 
 
-def profile_export(job: Job) -> Report:
+def profile_export(job: BenchmarkParams) -> Report:
     """Break down the CPU time of an encrypted `export --link`."""
     if not shutil.which("perf"):
         raise RuntimeError("perf is not installed (Debian: linux-perf)")
@@ -81,10 +81,10 @@ def profile_export(job: Job) -> Report:
     with ExitStack() as stack:
         machines = stack.enter_context(create_network(job.directory, 2)).machines
         sender, receiver = stack.enter_context(run_cluster(machines, job.directory / "nodes", 7101))
-        sender.call("import", "-i", "bench", str(file))
+        sender.run_command("import", "-i", "bench", str(file))
         _time_export(receiver, job.directory / "output")
         sides = {"sender": sender.process, "receiver": receiver.process}
-        before_s = {side: process.cpu_s() for side, process in sides.items()}
+        before_s = {side: process.cpu_time_s() for side, process in sides.items()}
         pids = ",".join(str(process.pid) for process in sides.values())
         command = ["perf", "record", "-q", "-F", str(SAMPLES_PER_S), "-e", "cpu-clock", "-g"]
         recording = subprocess.Popen([*command, "-o", str(data), "-p", pids])
@@ -96,7 +96,8 @@ def profile_export(job: Job) -> Report:
         recording.wait()
         moved_gib = job.runs * job.size_bytes / 2**30
         used_s = {
-            side: (process.cpu_s() - before_s[side]) / moved_gib for side, process in sides.items()
+            side: (process.cpu_time_s() - before_s[side]) / moved_gib
+            for side, process in sides.items()
         }
         counted = _count_samples(data)
         figures = []
@@ -111,10 +112,10 @@ def profile_export(job: Job) -> Report:
 
 def _time_export(node: NodeProcess, output: Path) -> float:
     started = time.perf_counter()
-    node.call("export", "-i", "bench", "-O", str(output), "--link")
+    node.run_command("export", "-i", "bench", "-O", str(output), "--link")
     elapsed_s = time.perf_counter() - started
     output.unlink()
-    node.call("delete", "-i", "bench", "--local")
+    node.run_command("delete", "-i", "bench", "--local")
     return elapsed_s
 
 

@@ -10,7 +10,7 @@ from bench.measure import Summary
 
 
 @dataclass(frozen=True)
-class Job:
+class BenchmarkParams:
     """Parameters of one benchmark invocation."""
 
     directory: Path
@@ -40,7 +40,7 @@ class Figure:
         return "" if self.at_most is None else f"at most {self.at_most:g}"
 
     @property
-    def missed(self) -> bool:
+    def misses_goal(self) -> bool:
         return (self.at_least is not None and self.value < self.at_least) or (
             self.at_most is not None and self.value > self.at_most
         )
@@ -58,28 +58,28 @@ class Report:
         return {
             **{figure.name: round(figure.value, 3) for figure in self.figures},
             "contenders": [asdict(summary) for summary in self.contenders],
-            "missed": [figure.name for figure in self.figures if figure.missed],
+            "missed": [figure.name for figure in self.figures if figure.misses_goal],
         }
 
-    def as_tables(self) -> str:
+    def to_markdown(self) -> str:
         """Format the results as Markdown tables, with missed goals in bold."""
         lines = []
         if self.contenders:
             lines += ["| | MiB/s (min to max) | CPU s | peak MiB, sender / receiver |"]
             lines += ["|---|---|---|---|"]
-        for each in self.contenders:
-            rates = f"{each.mib_per_s:.0f} ({each.min_mib_per_s:.0f} to {each.max_mib_per_s:.0f})"
+        for summary in self.contenders:
+            rates = f"{summary.mib_per_s:.0f} ({summary.min_mib_per_s:.0f} to {summary.max_mib_per_s:.0f})"
             peaks = " / ".join(
                 f"{mib:.0f}" if mib else ""
-                for mib in (each.sender_peak_mib, each.receiver_peak_mib)
+                for mib in (summary.sender_peak_mib, summary.receiver_peak_mib)
             )
-            lines.append(f"| {each.name} | {rates} | {each.cpu_s:.1f} | {peaks} |")
+            lines.append(f"| {summary.name} | {rates} | {summary.cpu_s:.1f} | {peaks} |")
         if self.contenders and self.figures:
             lines.append("")
         if self.figures:
             lines += ["| | measured | goal | |", "|---|---|---|---|"]
         for figure in self.figures:
             value = f"{figure.value:.3g} {figure.unit}".rstrip()
-            verdict = ("**missed**" if figure.missed else "reached") if figure.goal else ""
+            verdict = ("**missed**" if figure.misses_goal else "reached") if figure.goal else ""
             lines.append(f"| {figure.name} | {value} | {figure.goal} | {verdict} |")
         return "\n".join(lines)

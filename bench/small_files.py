@@ -12,18 +12,18 @@ from pathlib import Path
 from statistics import median
 
 from bench.nodes import NodeProcess, run_node_pair, run_standalone_node
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 from gossipcache import Cache
 from gossipcache.client.arguments import BatchResult
 from gossipcache.model.results import ExportResult, ImportResult
 
-FILES = 10_000
+FILE_COUNT = 10_000
 FILE_BYTES = 4096
 GOAL_FILES_PER_S = 2000
 _copy_numbers = count()
 
 
-def measure_small_files(job: Job) -> Report:
+def measure_small_files(job: BenchmarkParams) -> Report:
     """Import and export 10,000 files of 4 KiB, and compare with `cp -r` and `tar`.
 
     Each file is a separate task. The benchmark runs on one node and then on two; `cp` and `tar` are
@@ -36,8 +36,10 @@ def measure_small_files(job: Job) -> Report:
     _create_source_files(source)
     rates_by_name: dict[str, list[float]] = {}
     for run in range(job.runs):
-        rates_by_name.setdefault("cp -r and sync", []).append(_time_baseline(job, "cp", "-r"))
-        rates_by_name.setdefault("tar and sync", []).append(_time_baseline(job, "tar"))
+        rates_by_name.setdefault("cp -r and sync", []).append(
+            _measure_baseline_rate(job, "cp", "-r")
+        )
+        rates_by_name.setdefault("tar and sync", []).append(_measure_baseline_rate(job, "tar"))
         with run_standalone_node(job.directory / f"lone-{run}") as node:
             _measure_round_trip(rates_by_name, "one node", node, node, source, job)
         with run_node_pair(job.directory / f"pair-{run}") as (one, other):
@@ -61,14 +63,14 @@ def _measure_round_trip(
     one: NodeProcess,
     other: NodeProcess,
     source: Path,
-    job: Job,
+    job: BenchmarkParams,
 ) -> None:
     paths = sorted(source.iterdir())
     nodes = [one] if other is one else [one, other]
     with_names = [(path, path.name) for path in paths]
     work: dict[str, Callable[[], object]] = {
-        "import": lambda: _check_results(
-            Cache(one.home, start=False).import_files(with_names), FILES
+        "import": lambda: _assert_all_succeeded(
+            Cache(one.home, start=False).import_files(with_names), FILE_COUNT
         ),
         "local export": lambda: _export_and_verify(
             one, paths, one.home.with_name(f"{one.home.name}-here")
@@ -79,24 +81,26 @@ def _measure_round_trip(
             other, paths, other.home.with_name(f"{other.home.name}-got")
         )
     for verb, operation in work.items():
-        before_s = sum(node.process.cpu_s() for node in nodes)
+        before_s = sum(node.process.cpu_time_s() for node in nodes)
         elapsed_s = _time_call(operation)
-        cpu_s = sum(node.process.cpu_s() for node in nodes) - before_s
-        rates_by_name.setdefault(f"{name}: {verb}", []).append(FILES / elapsed_s)
-        output = f"{FILES / elapsed_s:8.0f} files/s  {1e3 * cpu_s / FILES:6.2f} CPU ms/file"
+        cpu_s = sum(node.process.cpu_time_s() for node in nodes) - before_s
+        rates_by_name.setdefault(f"{name}: {verb}", []).append(FILE_COUNT / elapsed_s)
+        output = (
+            f"{FILE_COUNT / elapsed_s:8.0f} files/s  {1e3 * cpu_s / FILE_COUNT:6.2f} CPU ms/file"
+        )
         job.log(f"{name + ': ' + verb:<36} {output}")
-    job.log(f"peak {one.process.peak_mib():.0f} MiB")
+    job.log(f"peak {one.process.peak_memory_mib():.0f} MiB")
 
 
 def _export_and_verify(node: NodeProcess, paths: list[Path], target: Path) -> None:
     target.mkdir()
     tasks = [(path.name, target / path.name) for path in paths]
-    _check_results(Cache(node.home, start=False).export_files(tasks), len(tasks))
+    _assert_all_succeeded(Cache(node.home, start=False).export_files(tasks), len(tasks))
     for path in paths[:: max(1, len(paths) // 100)]:
         assert (target / path.name).read_bytes() == path.read_bytes()
 
 
-def _check_results(
+def _assert_all_succeeded(
     outcomes: Iterable[BatchResult[ImportResult]] | Iterable[BatchResult[ExportResult]],
     expected: int,
 ) -> None:
@@ -109,12 +113,12 @@ def _check_results(
 
 def _create_source_files(directory: Path) -> None:
     directory.mkdir()
-    for number in range(FILES):
+    for number in range(FILE_COUNT):
         (directory / f"file-{number:05}").write_bytes(os.urandom(FILE_BYTES))
     os.sync()
 
 
-def _time_baseline(job: Job, *command: str) -> float:
+def _measure_baseline_rate(job: BenchmarkParams, *command: str) -> float:
     target = job.directory / f"copied-{next(_copy_numbers)}"
     if command[0] == "tar":
         command = ("tar", "-cf", str(target), "-C", str(job.directory), "source")
@@ -122,8 +126,8 @@ def _time_baseline(job: Job, *command: str) -> float:
         command = (*command, str(job.directory / "source"), str(target))
     line = f"{shlex.join(command)} && sync -f {shlex.quote(str(target))}"
     elapsed_s = _time_call(lambda: subprocess.run(["sh", "-c", line], check=True))
-    job.log(f"{command[0]:<36} {FILES / elapsed_s:8.0f} files/s")
-    return FILES / elapsed_s
+    job.log(f"{command[0]:<36} {FILE_COUNT / elapsed_s:8.0f} files/s")
+    return FILE_COUNT / elapsed_s
 
 
 def _time_call(operation: Callable[[], object]) -> float:

@@ -11,26 +11,26 @@ from itertools import count
 from pathlib import Path
 
 from bench.nodes import run_node_pair
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 from gossipcache import Cache
 
-SMALL_BYTES = 4096
-LIBRARY_CALLS = 200
-COMMAND_CALLS = 20
+SMALL_FILE_BYTES = 4096
+FAST_CALLS_PER_RUN = 200
+SLOW_CALLS_PER_RUN = 20
 
 
-def measure_latency(job: Job) -> Report:
+def measure_latency(job: BenchmarkParams) -> Report:
     """Measure the median and p99 latency of small operations."""
     file, output = job.directory / "small", job.directory / "output"
-    file.write_bytes(os.urandom(SMALL_BYTES))
+    file.write_bytes(os.urandom(SMALL_FILE_BYTES))
     with run_node_pair(job.directory / "nodes") as (one, other):
-        one.call("import", "-i", "small", str(file))
+        one.run_command("import", "-i", "small", str(file))
         sender, receiver = Cache(one.home, start=False), Cache(other.home, start=False)
         numbers = count()
 
         def new_content() -> str:
             number = next(numbers)
-            file.write_bytes(number.to_bytes(4, "big") * (SMALL_BYTES // 4))
+            file.write_bytes(number.to_bytes(4, "big") * (SMALL_FILE_BYTES // 4))
             return str(number)
 
         def export(by: Callable[[], object]) -> None:
@@ -40,18 +40,18 @@ def measure_latency(job: Job) -> Report:
 
         export_command = ("export", "-i", "small", "-O", str(output))
         calls: dict[str, tuple[int, Callable[[], object]]] = {
-            "GET /health": (LIBRARY_CALLS, lambda: _get_health(other.home)),
-            "stat, library": (LIBRARY_CALLS, lambda: receiver.stat("small")),
-            "stat, command": (COMMAND_CALLS, lambda: other.call("stat", "-i", "small")),
-            "import, library": (COMMAND_CALLS, lambda: sender.import_file(file, new_content())),
+            "GET /health": (FAST_CALLS_PER_RUN, lambda: _request_health_endpoint(other.home)),
+            "stat, library": (FAST_CALLS_PER_RUN, lambda: receiver.stat("small")),
+            "stat, command": (SLOW_CALLS_PER_RUN, lambda: other.run_command("stat", "-i", "small")),
+            "import, library": (SLOW_CALLS_PER_RUN, lambda: sender.import_file(file, new_content())),
             "import, command": (
-                COMMAND_CALLS, lambda: one.call("import", "-i", new_content(), str(file)),
+                SLOW_CALLS_PER_RUN, lambda: one.run_command("import", "-i", new_content(), str(file)),
             ),
             "export and delete, library": (
-                COMMAND_CALLS, lambda: export(lambda: receiver.export("small", output)),
+                SLOW_CALLS_PER_RUN, lambda: export(lambda: receiver.export("small", output)),
             ),
             "export and delete, command": (
-                COMMAND_CALLS, lambda: export(lambda: other.call(*export_command)),
+                SLOW_CALLS_PER_RUN, lambda: export(lambda: other.run_command(*export_command)),
             ),
         }  # fmt: skip
         figures, medians_ms = [], {}
@@ -84,7 +84,7 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(str(self._path))
 
 
-def _get_health(home: Path) -> None:
+def _request_health_endpoint(home: Path) -> None:
     connection = _UnixConnection(home / "control.sock")
     connection.request("GET", "/health")
     connection.getresponse().read()

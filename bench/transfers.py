@@ -28,13 +28,13 @@ from bench.measure import (
     write_random_file,
 )
 from bench.netns import Machine, create_network
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 
-EXPORT = "export"
-IMPORT_EXPORT = "import + export"
-LINK = "export --link"
-UNENCRYPTED = "unencrypted export --link"
-DISK = "disk write and sync"
+EXPORT_LABEL = "export"
+IMPORT_EXPORT_LABEL = "import + export"
+LINKED_EXPORT_LABEL = "export --link"
+UNENCRYPTED_EXPORT_LABEL = "unencrypted export --link"
+DISK_BASELINE_LABEL = "disk write and sync"
 MEMORY_GOAL_MIB = 130.0
 """Memory goal for a node, independent of the file size."""
 PIECE_BYTES = 4 * MIB
@@ -43,7 +43,7 @@ BROADCAST_LINK_BYTES_PER_S = 5_000_000
 """40 Mbit/s each way, so that the network is the bottleneck even with 21 nodes on two CPUs."""
 
 
-def measure_two_hosts(job: Job) -> Report:
+def measure_two_hosts(job: BenchmarkParams) -> Report:
     """Transfer a file between two machines and compare with six other tools."""
     file = job.directory / "file"
     write_random_file(file, job.size_bytes)
@@ -56,33 +56,37 @@ def measure_two_hosts(job: Job) -> Report:
         )
         samples = run_interleaved(
             {
-                LINK: partial(encrypted, "--link"),
-                EXPORT: encrypted,
-                IMPORT_EXPORT: partial(encrypted, include_import=True),
-                UNENCRYPTED: partial(plain, "--link"),
+                LINKED_EXPORT_LABEL: partial(encrypted, "--link"),
+                EXPORT_LABEL: encrypted,
+                IMPORT_EXPORT_LABEL: partial(encrypted, include_import=True),
+                UNENCRYPTED_EXPORT_LABEL: partial(plain, "--link"),
                 **enter(start_nginx(file, job.directory / "web", sender, receiver)),
                 **enter(start_sshd(file, job.directory / "ssh", sender, receiver)),
                 "libtorrent": enter(
                     start_libtorrent(file, job.directory / "torrent", [sender, receiver])
                 ),
-                DISK: partial(time_disk_write, job.directory / "written", job.size_bytes),
+                DISK_BASELINE_LABEL: partial(
+                    time_disk_write, job.directory / "written", job.size_bytes
+                ),
             },
             job.runs,
             job.log,
         )
     figures = [
-        _build_speedup_figure(samples, LINK, "https + curl", 1.0),
-        _build_speedup_figure(samples, IMPORT_EXPORT, "rsync", 1.0),
-        _build_speedup_figure(samples, LINK, "scp", 2.5),
-        _build_speedup_figure(samples, UNENCRYPTED, "http + curl", 1.0),
-        _build_speedup_figure(samples, UNENCRYPTED, "libtorrent", 2.0),
-        _build_speedup_figure(samples, EXPORT, LINK, 0.7),
-        _build_memory_figure(samples, [LINK, EXPORT, UNENCRYPTED]),
+        _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "https + curl", 1.0),
+        _build_speedup_figure(samples, IMPORT_EXPORT_LABEL, "rsync", 1.0),
+        _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "scp", 2.5),
+        _build_speedup_figure(samples, UNENCRYPTED_EXPORT_LABEL, "http + curl", 1.0),
+        _build_speedup_figure(samples, UNENCRYPTED_EXPORT_LABEL, "libtorrent", 2.0),
+        _build_speedup_figure(samples, EXPORT_LABEL, LINKED_EXPORT_LABEL, 0.7),
+        _build_memory_figure(
+            samples, [LINKED_EXPORT_LABEL, EXPORT_LABEL, UNENCRYPTED_EXPORT_LABEL]
+        ),
     ]
     return Report(figures, summarize_samples(samples, job.size_bytes))
 
 
-def measure_one_to_four(job: Job) -> Report:
+def measure_one_to_four(job: BenchmarkParams) -> Report:
     """Transfer a file to four machines concurrently and compare with libtorrent.
 
     The rate is the aggregate over all receivers.
@@ -96,23 +100,25 @@ def measure_one_to_four(job: Job) -> Report:
         plain = enter(start_gossipcache(file, job.directory / "off", machines, encrypted=False))
         samples = run_interleaved(
             {
-                LINK: partial(encrypted, "--link"),
-                UNENCRYPTED: partial(plain, "--link"),
+                LINKED_EXPORT_LABEL: partial(encrypted, "--link"),
+                UNENCRYPTED_EXPORT_LABEL: partial(plain, "--link"),
                 "libtorrent": enter(start_libtorrent(file, job.directory / "torrent", machines)),
-                DISK: partial(time_disk_write, job.directory / "written", 4 * job.size_bytes),
+                DISK_BASELINE_LABEL: partial(
+                    time_disk_write, job.directory / "written", 4 * job.size_bytes
+                ),
             },
             job.runs,
             job.log,
         )
     figures = [
-        _build_speedup_figure(samples, LINK, "libtorrent", 2.0),
-        _build_speedup_figure(samples, UNENCRYPTED, "libtorrent", 2.0),
-        _build_memory_figure(samples, [LINK, UNENCRYPTED]),
+        _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "libtorrent", 2.0),
+        _build_speedup_figure(samples, UNENCRYPTED_EXPORT_LABEL, "libtorrent", 2.0),
+        _build_memory_figure(samples, [LINKED_EXPORT_LABEL, UNENCRYPTED_EXPORT_LABEL]),
     ]
     return Report(figures, summarize_samples(samples, 4 * job.size_bytes))
 
 
-def measure_one_to_twenty(job: Job) -> Report:
+def measure_one_to_twenty(job: BenchmarkParams) -> Report:
     """Transfer a file to twenty machines over 40 Mbit/s links and compare with the lower bound."""
     file = job.directory / "file"
     write_random_file(file, job.size_bytes)
@@ -132,18 +138,18 @@ def measure_one_to_twenty(job: Job) -> Report:
             copies.append((_read_sent_bytes(sender) - sent_before_bytes) / job.size_bytes)
             return sample
 
-        samples = run_interleaved({LINK: run}, job.runs, job.log)
+        samples = run_interleaved({LINKED_EXPORT_LABEL: run}, job.runs, job.log)
     # An optimal broadcast delivers the first piece in log2(machines) steps and pipelines the rest.
     pieces = math.ceil(job.size_bytes / PIECE_BYTES)
     steps = pieces + math.ceil(math.log2(1 + BROADCAST_RECEIVERS)) - 1
     bound_s = steps / pieces * job.size_bytes / BROADCAST_LINK_BYTES_PER_S
-    last_s = median(sample.seconds for sample in samples[LINK])
+    last_s = median(sample.seconds for sample in samples[LINKED_EXPORT_LABEL])
     figures = [
         Figure("completion time", last_s, "s"),
         Figure("lower bound", bound_s, "s"),
         Figure("completion time vs lower bound", last_s / bound_s, "times"),
         Figure("copies sent by the source", median(copies)),
-        _build_memory_figure(samples, [LINK]),
+        _build_memory_figure(samples, [LINKED_EXPORT_LABEL]),
     ]
     return Report(figures, summarize_samples(samples, BROADCAST_RECEIVERS * job.size_bytes))
 

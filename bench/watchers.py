@@ -13,30 +13,30 @@ from contextlib import contextmanager
 from functools import partial
 from threading import Thread
 
-from bench.report import Figure, Job, Report
+from bench.report import BenchmarkParams, Figure, Report
 from gossipcache.testing import LocalNode, cluster
 
-NODES = 5
-WATCHERS = 50
+NODE_COUNT = 5
+WATCHER_COUNT = 50
 VERSIONS_PER_RUN = 10
 PUBLISH_INTERVAL_S = 0.3
 WATCH_TIMEOUT_S = 60.0
 
 
-def measure_watchers(job: Job) -> Report:
+def measure_watchers(job: BenchmarkParams) -> Report:
     """Measure the notification latency of 50 `gossipcache watch` processes on five nodes.
 
     Latency is measured from when the new version is signed, so it includes writing the record.
     """
     delays_ms: list[float] = []
-    with cluster(NODES) as nodes:
+    with cluster(NODE_COUNT) as nodes:
         nodes[0].import_bytes(b"first", "policy")
         with _start_watchers(nodes) as outputs:
             # Wait for every watcher to print the first version, so we know that all are running.
             _collect_latencies_ms(outputs)
             for number in range(VERSIONS_PER_RUN * job.runs):
                 time.sleep(PUBLISH_INTERVAL_S)
-                publish = partial(nodes[number % NODES].import_bytes, b"%d" % number, "policy")
+                publish = partial(nodes[number % NODE_COUNT].import_bytes, b"%d" % number, "policy")
                 publishing = Thread(target=publish, kwargs={"replace": True})
                 publishing.start()
                 delays_ms += _collect_latencies_ms(outputs)
@@ -55,7 +55,7 @@ def _start_watchers(nodes: Sequence[LocalNode]) -> Iterator[list[int]]:
     """Start the watchers and yield the file descriptors of their stdout."""
     started: list[subprocess.Popen[bytes]] = []
     try:
-        for number in range(WATCHERS):
+        for number in range(WATCHER_COUNT):
             home = str(nodes[number % len(nodes)].home)
             command = [sys.executable, "-P", "-m", "gossipcache", "--home", home]
             command += ["--json", "watch", "policy"]

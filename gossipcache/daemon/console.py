@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl
 from gossipcache.daemon.api import ControlApi
 from gossipcache.daemon.handlers import JSON_HEADER
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
-from gossipcache.gateway.auth import Permission, require_token
+from gossipcache.gateway.auth import Permission, require_authenticated
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 
@@ -115,7 +115,7 @@ class Console(Frontend):
         if self.access.tokens is not None:
             token = fields.get("token", "")
             await exchange.authenticate(
-                lambda: require_token(self.access.get_token_permission(token))
+                lambda: require_authenticated(self.access.get_token_permission(token))
             )
         path = ("v1", "tasks", fields.get("cid", ""), "content")
         await self._forward_to_api(

@@ -130,7 +130,7 @@ async def _prune_checkouts(home: Home, node: Node) -> None:
         for path in (home.checkouts_path, home.checkouts_link_path):
             checkouts = CheckoutCache(path)
             if found := await trio.to_thread.run_sync(checkouts.scan, abandon_on_cancel=True):
-                store = await node.look_up(list_task_ids(found))
+                store = await node.look_up_stored_tasks(list_task_ids(found))
                 await trio.to_thread.run_sync(checkouts.prune, found, store, abandon_on_cancel=True)
 
 

@@ -180,7 +180,7 @@ async def list_members(call: ApiCall, params: MembersParams) -> object:
         members = call.node.members()
     else:
         members = await call.node.wait_for_members(params.expect, params.timeout_s)
-    return {"members": members, "problems": call.node.problems()}
+    return {"members": members, "problems": call.node.list_problems()}
 
 
 async def measure_clock_offsets(call: ApiCall, _params: NoParams) -> object:
@@ -192,7 +192,7 @@ async def check_reachability(call: ApiCall, _params: NoParams) -> object:
 
 
 async def get_ring(call: ApiCall, params: OptionalTaskParams) -> object:
-    return call.node.ring(params.task)
+    return call.node.describe_ring(params.task)
 
 
 async def get_policy(call: ApiCall, _params: NoParams) -> object:
@@ -205,7 +205,7 @@ async def change_policy(call: ApiCall, params: PolicyParams) -> object:
 
 async def create_invite(call: ApiCall, params: InviteParams) -> object:
     addresses = [parse_address(text) for text in params.addresses]
-    return await call.node.invite(params.role, params.ttl_s, addresses)
+    return await call.node.create_invite(params.role, params.ttl_s, addresses)
 
 
 async def revoke_access(call: ApiCall, params: RevokeParams) -> object:
@@ -218,7 +218,7 @@ async def recover_cluster(call: ApiCall, params: RecoverParams) -> object:
             "invalid parameter 'root_key': expected 64 hexadecimal digits",
             "send the contents of the recovery key file",
         )
-    return await call.node.recover(bytes.fromhex(params.root_key), params.without)
+    return await call.node.rotate_signing_key(bytes.fromhex(params.root_key), params.without)
 
 
 async def list_transfers(call: ApiCall, _params: NoParams) -> object:
@@ -235,7 +235,7 @@ async def list_changes(call: ApiCall, _params: NoParams) -> object:
 async def list_tasks(call: ApiCall, params: ListParams) -> object:
     if params.all:
         after = None if params.after_cid is None else (params.after_cid, params.after_tag)
-        return await call.node.list_cluster(params.prefix, after)
+        return await call.node.list_cluster_tasks(params.prefix, after)
     tasks = call.node.list_tasks()
     return {"tasks": [task for task in tasks if task.cid.startswith(params.prefix)]}
 
@@ -244,7 +244,7 @@ async def look_up_tasks(call: ApiCall, params: LookupParams) -> object:
     for task_id in params.task_ids:
         if re.fullmatch("[0-9a-f]{64}", task_id) is None:
             raise UsageError(f"invalid task id: {task_id!r}", "send 64 hexadecimal digits")
-    return await call.node.look_up(params.task_ids)
+    return await call.node.look_up_stored_tasks(params.task_ids)
 
 
 async def stat_task(call: ApiCall, params: StatParams) -> object:
@@ -260,7 +260,7 @@ async def get_history(call: ApiCall, params: HistoryParams) -> object:
 
 
 async def diagnose_task(call: ApiCall, task: TaskQuery) -> object:
-    return await call.node.diagnose(task)
+    return await call.node.diagnose_availability(task)
 
 
 async def wait_for_version(call: ApiCall, params: NextVersionParams) -> object:
@@ -512,8 +512,8 @@ async def _send_framed(exchange: Exchange, reader: TaskReader, *, size_only: boo
         while True:
             await trio.sleep(STALL_REPORT_INTERVAL_S)
             async with write_lock:
-                if reader.waits_for != reported:
-                    reported = reader.waits_for
+                if reader.stalled_on != reported:
+                    reported = reader.stalled_on
                     await exchange.write(encode_line({"waits_for": reported}))
 
     async def send_frames() -> None:
@@ -528,7 +528,7 @@ async def _send_framed(exchange: Exchange, reader: TaskReader, *, size_only: boo
     await run_with_background(report_stalls, send_frames)
     if sent_bytes != stop - start:
         raise GossipcacheError(f"content truncated after {sent_bytes} of {stop - start} bytes")
-    sources = await reader.sources() if sent_bytes == reader.size else ()
+    sources = await reader.get_download_sources() if sent_bytes == reader.size else ()
     result = {
         "size": sent_bytes,
         "total": reader.size,

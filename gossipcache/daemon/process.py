@@ -203,7 +203,7 @@ async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
     """Report that the node is ready, after waiting briefly to see whether it joins the cluster."""
     await node.wait_for_join(JOIN_WARNING_DELAY_S)
     if not node.services.membership.join_attempted.is_set():
-        for problem in node.problems():
+        for problem in node.list_problems():
             _log.info(problem.message)
         await node.wait_for_join(JOIN_WAIT_S - JOIN_WARNING_DELAY_S)
     on_ready(ready)

@@ -68,7 +68,7 @@ class AccessPolicy:
         """Public because S3 signatures and upload URLs use the tokens as secret keys."""
         self._address = address
 
-    def check_site(self, request: HttpRequest, *, allow_links: bool = False) -> None:
+    def reject_cross_site_request(self, request: HttpRequest, *, allow_links: bool = False) -> None:
         """Raise `NotPermitted` if the request may be a cross-site request from a browser."""
         # DNS rebinding cannot obtain a token, so with tokens we accept any Host, such as a proxy's.
         if self.tokens is None:
@@ -107,7 +107,7 @@ def has_credentials(request: HttpRequest) -> bool:
     )
 
 
-def require_token(granted: Permission | None) -> Permission:
+def require_authenticated(granted: Permission | None) -> Permission:
     """Return the granted permission, or raise `Unauthenticated` if there is no valid token."""
     if granted is None:
         raise Unauthenticated("missing or invalid token", "pass a token as the password")

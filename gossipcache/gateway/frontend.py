@@ -35,7 +35,12 @@ from gossipcache.errors import (
     Unauthenticated,
     UsageError,
 )
-from gossipcache.gateway.auth import AccessPolicy, Permission, has_credentials, require_token
+from gossipcache.gateway.auth import (
+    AccessPolicy,
+    Permission,
+    has_credentials,
+    require_authenticated,
+)
 from gossipcache.gateway.objects.blobs import Contents
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import OCTETS, Content, Names, Value
@@ -44,7 +49,9 @@ from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
 from gossipcache.node.node import Node
 
 READ_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
-PATHS_HINT = "files are served under /cache/; see docs/how-to/gateways.md for the other endpoints"
+UNKNOWN_PATH_HINT = (
+    "files are served under /cache/; see docs/how-to/gateways.md for the other endpoints"
+)
 AUTH_CHALLENGE_HEADER = ("www-authenticate", 'Basic realm="gossipcache"')
 
 
@@ -88,17 +95,20 @@ class Frontend:
         """Return the granted permission, or raise `Unauthenticated`."""
         request = exchange.request
         return await exchange.authenticate(
-            lambda: require_token(self.get_granted_permission(request)),
+            lambda: require_authenticated(self.get_granted_permission(request)),
             has_credentials=has_credentials(request),
         )
 
     async def handle_request(self, exchange: Exchange) -> None:
         """Handle an authorized request; the default responds with 404."""
-        raise NotFound(f"no such path: /{exchange.request.path[0]}", PATHS_HINT)
+        raise NotFound(f"no such path: /{exchange.request.path[0]}", UNKNOWN_PATH_HINT)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response. This is called only if the response has not started yet."""
-        headers = [("content-type", "text/plain; charset=utf-8"), *build_challenge_headers(error)]
+        headers = [
+            ("content-type", "text/plain; charset=utf-8"),
+            *build_auth_challenge_headers(error),
+        ]
         await exchange.respond(status_for_error(error), f"{error}\n".encode(), headers)
 
     async def put_ref(
@@ -118,14 +128,14 @@ class Frontend:
         value = Value(
             digest=content.digest,
             size=content.size,
-            modified_at=self.now(),
+            modified_at=self.get_cluster_time(),
             type=kind,
             metadata=metadata or {},
         )
         await self.refs.put(cid, value, tag, instead_of=instead_of)
         return value
 
-    async def check_preconditions(self, headers: Mapping[str, str], cid: str) -> str | None:
+    async def evaluate_preconditions(self, headers: Mapping[str, str], cid: str) -> str | None:
         """Evaluate the conditional request headers against the ref named `cid`.
 
         Returns the version to pass to `Names.put`, or None if the request is unconditional. Raises
@@ -145,7 +155,7 @@ class Frontend:
             raise PreconditionFailed(f"precondition failed for /{cid}")
         return "none" if current is None else current.version
 
-    def now(self) -> float:
+    def get_cluster_time(self) -> float:
         """Return the cluster time as a Unix timestamp, so that all gateways use the same clock."""
         return self.node.services.records.clock.now()
 
@@ -173,6 +183,6 @@ def is_modified_since(header: str | None, value: Value) -> bool | None:
     raise UsageError(f"invalid date: {header!r}", "use the form Sun, 06 Nov 1994 08:49:37 GMT")
 
 
-def build_challenge_headers(error: GossipcacheError) -> Headers:
+def build_auth_challenge_headers(error: GossipcacheError) -> Headers:
     """Return a `WWW-Authenticate` header if `error` is an authentication failure."""
     return [AUTH_CHALLENGE_HEADER] if isinstance(error, Unauthenticated) else []

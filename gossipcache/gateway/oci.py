@@ -22,7 +22,7 @@ from gossipcache.errors import (
     PreconditionFailed,
     Unauthenticated,
 )
-from gossipcache.gateway.frontend import Frontend, build_challenge_headers
+from gossipcache.gateway.frontend import Frontend, build_auth_challenge_headers
 from gossipcache.gateway.objects.blobs import SANDBOX, Upload
 from gossipcache.gateway.objects.refs import OCTETS, Content
 from gossipcache.httpd.exchange import (
@@ -40,7 +40,7 @@ MAX_TAGS_PER_PAGE = 10_000
 _REPOSITORY_PATTERN = re.compile(r"[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*")
 _TAG_PATTERN = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
-ARTIFACT_TYPE = "artifactType"
+ARTIFACT_TYPE_KEY = "artifactType"
 """The key under which a referrer's artifact type is stored next to its annotations."""
 _IMAGE_MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_MEDIA_TYPE = "application/vnd.oci.image.index.v1+json"
@@ -98,13 +98,17 @@ class RegistryFrontend(Frontend):
                 await exchange.respond(200, b"{}", [JSON_HEADER, ("docker-distribution-api-version",
                                                            "registry/2.0")])  # fmt: skip
             case (*parts, "manifests", reference) if parts:
-                await self._handle_manifest(exchange, _parse_repository(request, parts), reference)
+                await self._handle_manifest_request(
+                    exchange, _parse_repository(request, parts), reference
+                )
             case (*parts, "blobs", "uploads") if parts and request.method == "POST":
                 await self._start_upload(exchange, _parse_repository(request, parts))
             case (*parts, "blobs", "uploads", upload_id) if parts:
-                await self._handle_upload(exchange, _parse_repository(request, parts), upload_id)
+                await self._handle_upload_request(
+                    exchange, _parse_repository(request, parts), upload_id
+                )
             case (*parts, "blobs", digest) if parts:
-                await self._handle_blob(exchange, digest)
+                await self._handle_blob_request(exchange, digest)
             case (*parts, "referrers", digest) if parts and request.method == "GET":
                 await self._list_referrers(exchange, _parse_repository(request, parts), digest)
             case (*parts, "tags", "list") if parts:
@@ -126,12 +130,14 @@ class RegistryFrontend(Frontend):
                 status, code = 400, "DIGEST_INVALID"
         body = {"errors": [{"code": code, "message": str(error), "detail": None}]}
         await exchange.respond(
-            status, msgspec.json.encode(body), [JSON_HEADER, *build_challenge_headers(error)]
+            status, msgspec.json.encode(body), [JSON_HEADER, *build_auth_challenge_headers(error)]
         )
 
     # Manifests and tags
 
-    async def _handle_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
+    async def _handle_manifest_request(
+        self, exchange: Exchange, repository: str, reference: str
+    ) -> None:
         match exchange.request.method:
             case "GET" | "HEAD":
                 await self._send_manifest(exchange, repository, reference)
@@ -228,9 +234,11 @@ class RegistryFrontend(Frontend):
             subject = _parse_manifest(await self.blobs.read(content)).subject
             if subject is not None:
                 await self.refs.delete(_build_referrers_cid(repository, subject.digest), reference)
-        await self._delete_content(exchange, reference, "MANIFEST_UNKNOWN", had_tags=bool(tags))
+        await self._delete_blob_if_unused(
+            exchange, reference, "MANIFEST_UNKNOWN", had_tags=bool(tags)
+        )
 
-    async def _delete_content(
+    async def _delete_blob_if_unused(
         self, exchange: Exchange, text: str, unknown: str, *, had_tags: bool = False
     ) -> None:
         """Delete a blob unless other images use it.
@@ -251,7 +259,7 @@ class RegistryFrontend(Frontend):
         self, repository: str, manifest: OciManifest, subject: str, content: Content
     ) -> None:
         kind = manifest.artifact_type or (manifest.config.media_type if manifest.config else "")
-        about = {**manifest.annotations, ARTIFACT_TYPE: kind}
+        about = {**manifest.annotations, ARTIFACT_TYPE_KEY: kind}
         cid = _build_referrers_cid(repository, subject)
         await self.put_ref(cid, content, content.digest, kind=manifest.type, metadata=about)
 
@@ -264,7 +272,7 @@ class RegistryFrontend(Frontend):
             if entry.value is None:
                 continue
             annotations = dict(entry.value.metadata)
-            kind = annotations.pop(ARTIFACT_TYPE, "")
+            kind = annotations.pop(ARTIFACT_TYPE_KEY, "")
             if artifact_type in (None, kind):
                 about = {
                     "mediaType": entry.value.type,
@@ -307,9 +315,9 @@ class RegistryFrontend(Frontend):
 
     # Blobs
 
-    async def _handle_blob(self, exchange: Exchange, text: str) -> None:
+    async def _handle_blob_request(self, exchange: Exchange, text: str) -> None:
         if exchange.request.method == "DELETE":
-            await self._delete_content(exchange, text, "BLOB_UNKNOWN")
+            await self._delete_blob_if_unused(exchange, text, "BLOB_UNKNOWN")
             return
         if exchange.request.method not in ("GET", "HEAD"):
             raise _make_method_not_allowed_error(exchange.request)
@@ -337,7 +345,9 @@ class RegistryFrontend(Frontend):
                 return
         await _respond_upload_status(exchange, repository, self.blobs.begin_upload(()), 202)
 
-    async def _handle_upload(self, exchange: Exchange, repository: str, upload_id: str) -> None:
+    async def _handle_upload_request(
+        self, exchange: Exchange, repository: str, upload_id: str
+    ) -> None:
         method, query = exchange.request.method, exchange.request.query
         try:
             upload = self.blobs.upload(upload_id)

@@ -71,7 +71,7 @@ class Gateway:
         """
         request = exchange.request
         frontend = self._select_frontend(request)
-        self._access.check_site(request, allow_links=frontend.allows_links)
+        self._access.reject_cross_site_request(request, allow_links=frontend.allows_links)
         check_permission(
             await frontend.authenticate(exchange), frontend.get_required_permission(request)
         )

@@ -35,18 +35,18 @@ class WebDavFrontend(Frontend):
         names_file = len(request.path) > 1 and not request.has_trailing_slash
         match request.method:
             case "GET" | "HEAD" if digest is not None:
-                await self._send_content(exchange, digest)
+                await self._send_blob(exchange, digest)
             case "PUT" if digest is not None:
                 await self.blobs.receive(exchange, digest, (BUILD_CONTENT,))
                 await exchange.respond(201, b"", [])
             case "GET" | "HEAD" if request.has_trailing_slash:
-                await self._send_index(exchange, cid + "/")
+                await self._send_directory_index(exchange, cid + "/")
             case "GET" | "HEAD":
                 await self._send_file(exchange, cid)
             case "PUT" if names_file:
-                await self._put(exchange, cid)
+                await self._put_file(exchange, cid)
             case "DELETE" if digest is None and names_file:
-                version = await self.check_preconditions(request.headers, cid)
+                version = await self.evaluate_preconditions(request.headers, cid)
                 if not await self.refs.delete(cid, version=version):
                     raise _make_file_not_found_error(cid)
                 await exchange.respond(204, b"", [])
@@ -61,7 +61,7 @@ class WebDavFrontend(Frontend):
             case _:
                 await exchange.respond(405, b"", [("allow", ", ".join(ALLOWED_METHODS))])
 
-    async def _send_content(self, exchange: Exchange, digest: str) -> None:
+    async def _send_blob(self, exchange: Exchange, digest: str) -> None:
         content = await self.blobs.find(digest)
         if content is None:
             raise NotFound(f"no such blob: {digest}")
@@ -82,13 +82,13 @@ class WebDavFrontend(Frontend):
         headers = [("content-type", value.type), ("last-modified", _format_http_date(value))]
         await self.blobs.send(exchange, value.contents, value.etag, headers)
 
-    async def _put(self, exchange: Exchange, cid: str) -> None:
+    async def _put_file(self, exchange: Exchange, cid: str) -> None:
         if "content-range" in exchange.request.headers:
             # Ignoring it would replace the entire file with this fragment (RFC 9110, 14.5).
             raise UsageError(
                 "partial uploads are not supported", "send the entire file without Content-Range"
             )
-        instead_of = await self.check_preconditions(exchange.request.headers, cid)
+        instead_of = await self.evaluate_preconditions(exchange.request.headers, cid)
         content = await self.blobs.receive(exchange, needed_by=(derive_task_id(cid, ""),))
         kind = exchange.request.headers.get("content-type", OCTETS)
         value = await self.put_ref(cid, content, kind=kind, instead_of=instead_of)
@@ -101,7 +101,7 @@ class WebDavFrontend(Frontend):
             return True
         return False
 
-    async def _send_index(self, exchange: Exchange, directory: str) -> None:
+    async def _send_directory_index(self, exchange: Exchange, directory: str) -> None:
         """Send an HTML index, which also works with `pip install --find-links`."""
         lines = [
             f"<!DOCTYPE html><title>/{escape(directory)}</title><h1>/{escape(directory)}</h1><pre>"
@@ -118,19 +118,19 @@ class WebDavFrontend(Frontend):
         found = None if exchange.request.has_trailing_slash else await self.refs.find(cid)
         rows = []
         if found is not None:
-            rows.append(_format_properties(Entry(cid, value=found.value)))
+            rows.append(_format_propfind_entry(Entry(cid, value=found.value)))
         elif exchange.request.has_trailing_slash or await self._is_directory(cid):
-            rows.append(_format_properties(Entry(cid + "/")))
+            rows.append(_format_propfind_entry(Entry(cid + "/")))
             if exchange.request.headers.get("depth") != "0":
                 entries = self.refs.entries(cid + "/", delimiter="/")
-                rows += [_format_properties(entry) async for entry in entries]
+                rows += [_format_propfind_entry(entry) async for entry in entries]
         else:
             raise _make_file_not_found_error(cid)
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
         await exchange.respond(207, f"{text}{''.join(rows)}</D:multistatus>".encode(), [XML_HEADER])
 
 
-def _format_properties(entry: Entry) -> str:
+def _format_propfind_entry(entry: Entry) -> str:
     value = entry.value
     if value is None:
         about = "<D:resourcetype><D:collection/></D:resourcetype>"

@@ -41,11 +41,11 @@ from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
 
-MAX_FAILED_EXPORTS = 1000
+MAX_RECORDED_EXPORT_FAILURES = 1000
 MAX_NAMES_IN_MESSAGE = 10
-CALLBACKS_PER_S = 1.0
-CALLBACK_BURST = 20.0
-REPORT_INTERVAL_S = 0.25
+DIAL_BACKS_PER_S = 1.0
+DIAL_BACK_BURST = 20.0
+PROGRESS_REPORT_INTERVAL_S = 0.25
 MIN_REPORTED_STALL_S = 2.0
 """Shorter stalls are not shown to the user."""
 R = TypeVar("R")
@@ -87,10 +87,10 @@ class NodeContext:
     eviction_backoff: EvictionBackoff = field(default_factory=EvictionBackoff)
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
     """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
-    pending_callbacks: dict[bytes, trio.Event] = field(default_factory=dict)
+    pending_dial_backs: dict[bytes, trio.Event] = field(default_factory=dict)
     """Reachability probes that await a datagram from another member, keyed by nonce."""
-    callback_limiter: TokenBucket = field(
-        default_factory=lambda: TokenBucket(CALLBACKS_PER_S, CALLBACK_BURST)
+    dial_back_limiter: TokenBucket = field(
+        default_factory=lambda: TokenBucket(DIAL_BACKS_PER_S, DIAL_BACK_BURST)
     )
     """Limits how often other members can make this node send a reachability probe."""
     interrupted_imports: dict[TaskId, float] = field(default_factory=dict)
@@ -99,7 +99,7 @@ class NodeContext:
     Each value is the Trio time until which a record replica may still be writing the record.
     """
     followed_tasks: set[TaskId] = field(default_factory=set)
-    """Tasks that `TaskFollower` keeps up to date."""
+    """Tasks that `SubscriptionManager` keeps up to date."""
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
     """Long polls for a new version that are in flight. The event is set when the poll ends."""
     renamed_cids: dict[str, str] = field(default_factory=dict)
@@ -118,7 +118,7 @@ class NodeContext:
         """Return the lock that serializes publishing a task and recovering its import."""
         return self._publish_locks.setdefault(task_id, trio.Lock())
 
-    def record_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
+    def get_record_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the schedulers that hold the task's record, owner first."""
         return self.membership.ring().replicas(task_id)
 
@@ -136,15 +136,17 @@ class NodeContext:
             if member.state == "alive" and member.node_id != self.node_id
         ]
 
-    def name_of(self, node: NodeId) -> str:
+    def get_member_name(self, node: NodeId) -> str:
         """Return a member's name, or its hexadecimal id if the member is unknown."""
         member = self.membership.get_member(node)
         return member.name if member is not None else node.hex()
 
-    def sources_of(self, bytes_by_source: Mapping[NodeId, int]) -> tuple[DownloadSource, ...]:
+    def describe_download_sources(
+        self, bytes_by_source: Mapping[NodeId, int]
+    ) -> tuple[DownloadSource, ...]:
         """Convert per-node byte counts to `DownloadSource` objects, adding the node names."""
         return tuple(
-            DownloadSource(node.hex(), self.name_of(node), count)
+            DownloadSource(node.hex(), self.get_member_name(node), count)
             for node, count in bytes_by_source.items()
         )
 
@@ -165,7 +167,7 @@ class NodeContext:
                 nursery.start_soon(send_request, node)
         return responses
 
-    async def run_abandonable(
+    async def run_cancellable_in_thread(
         self, work: Callable[[Callable[[int], None]], R], tracker: ProgressTracker | None = None
     ) -> R:
         """Run `work(progress)` in a worker thread, with cooperative cancellation.
@@ -239,7 +241,7 @@ async def track_progress(report: ProgressCallback | None) -> AsyncIterator[Progr
         while True:
             if tracker.phase:
                 report(tracker.snapshot())
-            await trio.sleep(REPORT_INTERVAL_S)
+            await trio.sleep(PROGRESS_REPORT_INTERVAL_S)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(report_periodically)
@@ -280,7 +282,7 @@ def check_write_permission(
         if publisher == services.node_id:
             check_local_owner(services, current, action, user)
         return
-    name = services.name_of(publisher)
+    name = services.get_member_name(publisher)
     task = format_task_name(current.manifest.cid, current.manifest.tag)
     raise NotPermitted(
         f"cannot {action} {task}: only its publisher ({name}) may do so",
@@ -330,7 +332,7 @@ def record_export_failure(services: NodeContext, query: TaskQuery) -> Iterator[N
         failed.pop(task_id, None)
         at = int(services.env.wall_time())
         failed[task_id] = FailedExport(at, typed.code, typed.message, typed.hint)
-        while len(failed) > MAX_FAILED_EXPORTS:
+        while len(failed) > MAX_RECORDED_EXPORT_FAILURES:
             del failed[next(iter(failed))]
         raise
     failed.pop(task_id, None)

@@ -66,7 +66,7 @@ from gossipcache.node.commands import drain as draining
 from gossipcache.node.commands import export, import_, import_batch, read
 from gossipcache.node.commands import push as pushing
 from gossipcache.node.commands import stat as inspecting
-from gossipcache.node.commands.follow import TaskFollower
+from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.content import eviction, maintenance
 from gossipcache.node.context import (
     MAX_NAMES_IN_MESSAGE,
@@ -96,7 +96,7 @@ STAT_TIMEOUT_S = 10.0
 REACHABILITY_TIMEOUT_S = 5.0
 IMPORT_REACHABILITY_TIMEOUT_S = 1.0
 """How long an import waits for the check that other members can reach this node."""
-REACHABILITY_TTL_S = 300.0
+REACHABILITY_CACHE_TTL_S = 300.0
 RENAME_NOTICE_DURATION_S = 3600.0
 """How long after startup `members` reports tasks that were renamed on joining the cluster."""
 
@@ -129,7 +129,7 @@ class Node:
         self._make_security = make_security
         self._services_class = services_class
         self._services: NodeContext | None = None
-        self._follower: TaskFollower | None = None
+        self._subscriptions: SubscriptionManager | None = None
         self._started_at = 0.0
         self._reachable_until = 0.0
         """The Trio time until which imports skip the reachability check."""
@@ -172,11 +172,14 @@ class Node:
                 self.metrics,
                 store,
             )
-            self._services, self._follower = node_services.services, node_services.follower
+            self._services, self._subscriptions = (
+                node_services.services,
+                node_services.subscriptions,
+            )
             self._started_at = trio.current_time()
             await node_services.run(port, self.address, task_status)
         finally:
-            self._services = self._follower = None
+            self._services = self._subscriptions = None
             with trio.CancelScope(shield=True):
                 if port is not None:
                     await port.aclose()
@@ -208,11 +211,11 @@ class Node:
         return self._services
 
     @property
-    def follower(self) -> TaskFollower:
+    def subscriptions(self) -> SubscriptionManager:
         """The service that implements `follow`. Available only while the node is running."""
-        if self._follower is None:
+        if self._subscriptions is None:
             raise RuntimeError("node is not running")
-        return self._follower
+        return self._subscriptions
 
     # Commands
 
@@ -229,12 +232,12 @@ class Node:
                 result = await import_.import_file(self.services, request, source, tracker)
         warnings = list(result.warnings)
         if trio.current_time() >= self._reachable_until:
-            if warning := await health_checks.get_reachability_warning(
+            if warning := await health_checks.probe_for_reachability_warning(
                 self.services, IMPORT_REACHABILITY_TIMEOUT_S
             ):
                 warnings.append(warning)
             else:
-                self._reachable_until = trio.current_time() + REACHABILITY_TTL_S
+                self._reachable_until = trio.current_time() + REACHABILITY_CACHE_TTL_S
         return replace(result, warnings=tuple(warnings))
 
     async def import_files(
@@ -247,7 +250,7 @@ class Node:
         started_at = trio.current_time()
 
         def record_outcome(number: int, outcome: BatchItemResult) -> None:
-            record_command(self.metrics, "import", started_at, outcome)
+            record_command_metrics(self.metrics, "import", started_at, outcome)
             on_outcome(number, outcome)
 
         await import_batch.import_files(self.services, requests, contents, record_outcome)
@@ -295,7 +298,7 @@ class Node:
         started_at = trio.current_time()
         found = await export.provide_small(self.services, requests)
         for _ in found:
-            record_command(self.metrics, "export", started_at)
+            record_command_metrics(self.metrics, "export", started_at)
         return found
 
     def open_reader(
@@ -312,9 +315,9 @@ class Node:
             self.services, task, path=path, prefetch=prefetch, local=local, timeout_s=timeout_s
         )
 
-    async def diagnose(self, task: TaskQuery) -> TaskDiagnosis:
+    async def diagnose_availability(self, task: TaskQuery) -> TaskDiagnosis:
         """Report which nodes hold a task's record and content, and whether they respond."""
-        return await inspecting.diagnose(self.services, task)
+        return await inspecting.diagnose_availability(self.services, task)
 
     async def delete(self, request: DeleteRequest) -> DeleteResult:
         """Delete a task from the cluster, or with `request.local` only from this node."""
@@ -331,14 +334,14 @@ class Node:
 
     async def follow(self, task: TaskQuery) -> FollowedTask:
         """Subscribe to a task, so that this node downloads each new version automatically."""
-        return await self.follower.follow(task)
+        return await self.subscriptions.subscribe(task)
 
     async def unfollow(self, task: TaskQuery) -> None:
         """Stop following a task. Raises `TaskNotFound` if it is not being followed."""
-        await self.follower.unfollow(task)
+        await self.subscriptions.unsubscribe(task)
 
     def list_followed(self) -> tuple[FollowedTask, ...]:
-        return self.follower.tasks()
+        return self.subscriptions.list_subscriptions()
 
     async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
         """Copy this node's tasks to other nodes as needed, so that this node can stop safely."""
@@ -353,12 +356,12 @@ class Node:
         """List the tasks in this node's store."""
         return maintenance.list_tasks(self.services)
 
-    async def look_up(self, task_ids: Sequence[str]) -> StoreLookup:
+    async def look_up_stored_tasks(self, task_ids: Sequence[str]) -> StoreLookup:
         """Look up tasks in the local store by their hexadecimal IDs."""
         ids = [TaskId(bytes.fromhex(task_id)) for task_id in task_ids]
         return await maintenance.look_up(self.services, ids)
 
-    async def list_cluster(
+    async def list_cluster_tasks(
         self, prefix: str = "", after: tuple[str, str] | None = None
     ) -> ClusterTasks:
         """List one page of the cluster's tasks whose cid has the given prefix.
@@ -366,7 +369,7 @@ class Node:
         The page starts after the given cid and tag.
         """
         with time_command(self.metrics, "list"):
-            return await inspecting.list_cluster(self.services, prefix, after)
+            return await inspecting.list_cluster_tasks(self.services, prefix, after)
 
     async def list_transfers(self) -> ClusterTransfers:
         """List the downloads in progress across the cluster."""
@@ -445,7 +448,7 @@ class Node:
         audit.log_event(self.services, "cluster settings changed", **changed)
         return self.cluster_policy()
 
-    async def invite(
+    async def create_invite(
         self, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
     ) -> InviteInfo:
         """Create an invite token for new nodes."""
@@ -456,9 +459,11 @@ class Node:
         await admin.revoke_invite_or_node(self.services, name, with_nodes=with_nodes)
         return self.cluster_policy()
 
-    async def recover(self, root_seed: bytes, without: Sequence[str]) -> KeyRotationProgress:
+    async def rotate_signing_key(
+        self, root_seed: bytes, without: Sequence[str]
+    ) -> KeyRotationProgress:
         """Replace the cluster's signing key, using the recovery key `root_seed`."""
-        return await admin.recover_cluster(self.services, root_seed, without)
+        return await admin.rotate_key_with_recovery_file(self.services, root_seed, without)
 
     # Status
 
@@ -481,7 +486,7 @@ class Node:
             for member in self.services.membership.members()
         )
 
-    def problems(self) -> tuple[JoinFailure, ...]:
+    def list_problems(self) -> tuple[JoinFailure, ...]:
         """Return warnings about join failures, duplicate node keys and recently renamed tasks."""
         problems = self.services.membership.list_problems()
         names = [f"{old} is now {new!r}" for old, new in self.services.renamed_cids.items()]
@@ -533,17 +538,17 @@ class Node:
         """Check whether other members can reach this node."""
         return await health_checks.check_reachability(self.services, REACHABILITY_TIMEOUT_S)
 
-    def ring(self, task: TaskQuery | None) -> RingResult:
+    def describe_ring(self, task: TaskQuery | None) -> RingResult:
         """Return each scheduler's share of the ring, and the record replicas of `task` if given."""
         services = self.services
         ring = services.membership.ring()
         replicas = (
-            () if task is None else services.record_replicas(derive_task_id(task.cid, task.tag))
+            () if task is None else services.get_record_replicas(derive_task_id(task.cid, task.tag))
         )
         return RingResult(
             epoch=ring.epoch.hex(),
             schedulers=tuple(
-                RingShare(node.hex(), services.name_of(node), share)
+                RingShare(node.hex(), services.get_member_name(node), share)
                 for node, share in ring.compute_ownership().items()
             ),
             owner=replicas[0].hex() if replicas else None,
@@ -611,12 +616,12 @@ def time_command(metrics: Metrics, command: str) -> Iterator[None]:
     try:
         yield
     except (GossipcacheError, OSError) as error:
-        record_command(metrics, command, started_at, normalize_error(error))
+        record_command_metrics(metrics, command, started_at, normalize_error(error))
         raise
-    record_command(metrics, command, started_at)
+    record_command_metrics(metrics, command, started_at)
 
 
-def record_command(
+def record_command_metrics(
     metrics: Metrics, command: str, started_at: float, outcome: BatchItemResult | None = None
 ) -> None:
     """Record the result of a command that began at the Trio time `started_at`."""

@@ -28,14 +28,14 @@ from gossipcache.node.cluster.health_checks import (
     handle_dial_back_datagram,
     handle_dial_back_request,
 )
-from gossipcache.node.cluster.policy_sync import PolicyService, restore_trust
+from gossipcache.node.cluster.policy_sync import PolicyService, load_saved_trust_state
 from gossipcache.node.commands.delete import (
-    accept_tombstone,
     handle_delete_copy,
     tombstone_repair_loop,
+    verify_and_apply_tombstone,
 )
 from gossipcache.node.commands.drain import handle_successor_request
-from gossipcache.node.commands.follow import TaskFollower
+from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.content.availability import handle_ask_cause, judge
 from gossipcache.node.content.eviction import drop_if_over, handle_storage_proof
 from gossipcache.node.content.fetch import announce
@@ -109,7 +109,7 @@ class NodeServices:
         cluster = LOOPBACK_CLUSTER
         if credentials is not None:
             cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
-        trust = restore_trust(credentials, TrustStore(cluster))
+        trust = load_saved_trust_state(credentials, TrustStore(cluster))
         self._security = security = make_security(env, identity, credentials, trust)
         rate_limiter = PerSourceRateLimiter()
         pool = ConnectionManager(
@@ -159,7 +159,7 @@ class NodeServices:
             transport,
             metrics,
             credentials.admission if credentials else b"",
-            policy.sync_with,
+            policy.sync_policy_with,
             rate_limiter,
         )
         pool.members = self._membership
@@ -209,7 +209,7 @@ class NodeServices:
             metrics,
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
-            on_deleted=self._on_deleted,
+            on_deleted=self._on_task_deleted,
             restore=self._restore_record,
         )
         limits = TransferLimits(config.transfer)
@@ -274,7 +274,7 @@ class NodeServices:
             AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders)
         )
         self._replication_queue = Deliveries(self.services)
-        self.follower = TaskFollower(self.services)
+        self.subscriptions = SubscriptionManager(self.services)
         self._last_live_members: dict[NodeId, Address] = {}
         """The live members as of the last iteration of `_watch_membership`."""
 
@@ -307,7 +307,7 @@ class NodeServices:
             else:
                 nursery.start_soon(self._join_ring, nursery)
             migrated = await take_along(services)
-            await self.follower.load()
+            await self.subscriptions.load_subscriptions()
             for stored in services.store.tasks():
                 announce(services, stored.task_id)
             note_unpublished(services)
@@ -329,7 +329,7 @@ class NodeServices:
             ):
                 nursery.start_soon(supervise, metrics, description, partial(loop, services))
             nursery.start_soon(self._replication_queue.run)
-            nursery.start_soon(self.follower.run)
+            nursery.start_soon(self.subscriptions.run)
             nursery.start_soon(self._policy.run)
             task_status.started()
 
@@ -446,12 +446,12 @@ class NodeServices:
         nursery.start_soon(activate)
         await attempted.wait()
 
-    async def _on_deleted(self, tombstone: Signed, manifest: Signed) -> None:
+    async def _on_task_deleted(self, tombstone: Signed, manifest: Signed) -> None:
         """Apply a deletion reported by a record replica.
 
         If this node holds a later generation, the replica has lost that record, so restore it.
         """
-        await accept_tombstone(self.services, tombstone, manifest)
+        await verify_and_apply_tombstone(self.services, tombstone, manifest)
         deletion = verify_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
         stored = self.services.store.find(deletion.task_id)
         if stored is not None and stored.generation > deletion.tombstone.generation:

@@ -132,7 +132,7 @@ class SimNode(Node):
                     progress=progress,
                 )
 
-        method = await self.services.run_abandonable(work)
+        method = await self.services.run_cancellable_in_thread(work)
         return result.to_export_result(str(request.path), trio.current_time() - started, method)
 
     async def export_files(

@@ -132,7 +132,7 @@ async def stale_ring(ctx: ScenarioContext) -> None:
         lambda: all(_get_record_payload(cluster, name, cid) is None for name in old),
         within_s=20.0,
     )
-    if len(cluster.node(reader).ring(None).schedulers) == len(ids):
+    if len(cluster.node(reader).describe_ring(None).schedulers) == len(ids):
         return  # The reader learned of the new ring anyway.
     started = cluster.clock.now
     await cluster.stat(reader, cid)
@@ -175,7 +175,9 @@ async def differing_views(ctx: ScenarioContext) -> None:
     others = [name for name in cluster.running_names() if name != reader]
     await cluster.expect_eventually(
         "the new schedulers are on the ring",
-        lambda: all(len(cluster.node(n).ring(None).schedulers) == ctx.nodes + 2 for n in others),
+        lambda: all(
+            len(cluster.node(n).describe_ring(None).schedulers) == ctx.nodes + 2 for n in others
+        ),
         within_s=PARTITION_DURATION_S,
     )
     await trio.sleep_until(injected_at + PARTITION_DURATION_S)

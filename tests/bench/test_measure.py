@@ -8,9 +8,9 @@ from bench.measure import (
     MIB,
     Sample,
     compute_speedup,
-    run_concurrently,
     run_interleaved,
     summarize_samples,
+    time_concurrent_commands,
 )
 
 
@@ -50,6 +50,6 @@ def test_summary_reports_medians_and_peak_memory() -> None:
 
 
 def test_run_concurrently_raises_when_any_command_fails() -> None:
-    assert run_concurrently([["true"], ["true"]]).seconds > 0
+    assert time_concurrent_commands([["true"], ["true"]]).seconds > 0
     with pytest.raises(RuntimeError, match="false: exit 1"):
-        run_concurrently([["false"], ["true"]])
+        time_concurrent_commands([["false"], ["true"]])

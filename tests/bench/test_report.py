@@ -16,7 +16,7 @@ REPORT = Report(
 
 
 def test_tables_mark_missed_goals() -> None:
-    assert REPORT.as_tables().splitlines() == [
+    assert REPORT.to_markdown().splitlines() == [
         "| | MiB/s (min to max) | CPU s | peak MiB, sender / receiver |",
         "|---|---|---|---|",
         "| ours | 2 (2 to 3) | 0.6 | 41 / 90 |",

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from bench.netns import GOSSIPCACHE, Machine, create_network
+from bench.netns import GOSSIPCACHE_COMMAND, Machine, create_network
 from gossipcache.cli.app import main
 from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import TimedOut
@@ -31,7 +31,7 @@ def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:
 
 def run_on_loopback(node: Node, *arguments: str, exit_code: int = 0) -> Any:
     """Run a command for a loopback node and return its JSON output or its stderr."""
-    command = [*GOSSIPCACHE, "--home", str(node.home.path), "--format", "json", *arguments]
+    command = [*GOSSIPCACHE_COMMAND, "--home", str(node.home.path), "--format", "json", *arguments]
     # Avoid the default port, because tests running in parallel may be using it.
     environment = os.environ | {"GOSSIPCACHE_LISTEN": "127.0.0.1:0"}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
@@ -112,7 +112,7 @@ def test_partial_download_does_not_reserve_name_in_next_cluster(
         one.gossipcache("import", "-i", "report", random_file(one.directory / "file", 30_000_000))
         network.limit_bandwidth(one, 1_000_000)
         export = ("export", "-i", "report", "-O", "copy")
-        two.run("timeout", "-s", "INT", "4", *GOSSIPCACHE, *export, exit_code=124)
+        two.run("timeout", "-s", "INT", "4", *GOSSIPCACHE_COMMAND, *export, exit_code=124)
         two.gossipcache("node", "stop")
         (two.directory / ".local/share/gossipcache/cluster.json").unlink()
         two.gossipcache("cluster", "init", "--recovery-file", two.directory / "key")
@@ -124,7 +124,7 @@ def test_init_reports_fallback_port(tmp_path: Path) -> None:
         (machine,) = network.machines
         listen = "import socket; one = socket.create_server(('', 7101))"
         script = f"{listen}; print('taken', flush=True); input()"
-        blocker = machine.start("sh", "-c", f'sleep 60 | {sys.executable} -c "{script}"')
+        blocker = machine.start_process("sh", "-c", f'sleep 60 | {sys.executable} -c "{script}"')
         assert blocker.stdout is not None
         assert blocker.stdout.readline() == "taken\n"
         done = machine.gossipcache("cluster", "init")
@@ -229,7 +229,7 @@ def test_scheduler_keeps_signing_key_when_joining_own_cluster(tmp_path: Path) ->
 def test_only_one_of_two_concurrent_inits_succeeds(tmp_path: Path) -> None:
     with create_cluster(tmp_path) as cluster:
         node = cluster.create_node()
-        init = [*GOSSIPCACHE, "--home", str(node.home.path), "cluster", "init"]
+        init = [*GOSSIPCACHE_COMMAND, "--home", str(node.home.path), "cluster", "init"]
         init += ["--listen", "127.0.0.1:0"]
         both = [subprocess.Popen(init, stderr=subprocess.DEVNULL) for _ in range(2)]
         assert sorted(each.wait(60) for each in both) == [0, 8]
@@ -329,7 +329,7 @@ def test_failed_join_reports_cause(tmp_path: Path) -> None:
         run(one, "cluster", "settings", "set", "admission=closed")
         assert "closed to new nodes" in run(three, "join", other, exit_code=10)
         run(one, "cluster", "settings", "set", "admission=open")
-        network.drop(one, three)
+        network.partition(one, three)
         assert "cannot reach a scheduler" in run(three, "join", other, exit_code=4)
         network.heal()
         assert run(three, "join", other)["members"] == 3
@@ -376,7 +376,7 @@ def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
         refused = run(one, "cluster", "revoke", "machine-4", exit_code=10)
         assert "cluster recover" in refused
 
-        export = two.start(*GOSSIPCACHE, "export", "-i", "big", "-O", "copy")
+        export = two.start_process(*GOSSIPCACHE_COMMAND, "export", "-i", "big", "-O", "copy")
         wait_until(lambda: received_bytes(two) > 2**20, "the export receives content")
         done = run(one, "cluster", "recover", recovery, "--without", "machine-4")
         assert done == {"renewed": 3, "nodes": 3}

@@ -8,7 +8,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE, Machine, create_network
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine, create_network
 from tests.e2e.cluster import wait_until
 
 MIB = 2**20
@@ -30,7 +30,7 @@ def test_send_transfers_file_and_leaves_no_other_files(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         (one.directory / "weights").write_bytes(bytes(range(256)) * 40_000)
-        sender = one.start(*GOSSIPCACHE, "send", "weights")
+        sender = one.start_process(*GOSSIPCACHE_COMMAND, "send", "weights")
         line = read_printed_command(sender)
         wrote = two.gossipcache(*line).stdout
         assert wrote.startswith(f"wrote {two.directory}/weights: 9.8 MiB in ")
@@ -43,8 +43,8 @@ def test_send_transfers_file_and_leaves_no_other_files(tmp_path: Path) -> None:
         used = two.gossipcache(*line, "-O", "again", exit_code=3)
         assert "expired or was already completed" in used.stderr
 
-        network.block(two, one, response="error")
-        stopped = one.start(*GOSSIPCACHE, "send", "weights")
+        network.block_traffic(two, one, response="error")
+        stopped = one.start_process(*GOSSIPCACHE_COMMAND, "send", "weights")
         line = read_printed_command(stopped)
         assert "get --listen" in two.gossipcache(*line, exit_code=4).stderr
         stopped.send_signal(signal.SIGINT)
@@ -56,8 +56,8 @@ def test_killed_get_resumes_with_listen(tmp_path: Path) -> None:
         one, two = network.machines
         (one.directory / "weights").write_bytes(bytes(range(256)) * 4096 * 24)
         network.limit_bandwidth(one, 40 * MIB)
-        sender = one.start(*GOSSIPCACHE, "send", "weights")
-        killed = two.start(*GOSSIPCACHE, *read_printed_command(sender))
+        sender = one.start_process(*GOSSIPCACHE_COMMAND, "send", "weights")
+        killed = two.start_process(*GOSSIPCACHE_COMMAND, *read_printed_command(sender))
         wait_until(
             lambda: any(
                 path.stat().st_size >= 9 * MIB for path in two.directory.rglob("staged-content")
@@ -69,7 +69,7 @@ def test_killed_get_resumes_with_listen(tmp_path: Path) -> None:
         sender.kill()
         assert not (two.directory / "weights").exists()
 
-        receiver = two.start(*GOSSIPCACHE, "get", "--listen")
+        receiver = two.start_process(*GOSSIPCACHE_COMMAND, "get", "--listen")
         assert one.gossipcache(*read_printed_command(receiver)[:-1], "weights").stdout.startswith(
             "sent weights "
         )
@@ -86,11 +86,13 @@ def test_pipe_transfer_resumes_after_connection_loss(tmp_path: Path) -> None:
         content = bytes(range(256)) * 4096 * 24
         (one.directory / "weights").write_bytes(content)
         network.limit_bandwidth(one, 40 * MIB)
-        command = shlex.join([*map(str, GOSSIPCACHE), "send", "-"])
-        sender = one.start("sh", "-c", f"cat weights | {command}")
-        line = shlex.join([*map(str, GOSSIPCACHE), *read_printed_command(sender), "-O", "-"])
+        command = shlex.join([*map(str, GOSSIPCACHE_COMMAND), "send", "-"])
+        sender = one.start_process("sh", "-c", f"cat weights | {command}")
+        line = shlex.join(
+            [*map(str, GOSSIPCACHE_COMMAND), *read_printed_command(sender), "-O", "-"]
+        )
         (two.directory / "copy").touch()
-        receiver = two.start("sh", "-c", f"{line} > copy")
+        receiver = two.start_process("sh", "-c", f"{line} > copy")
         wait_until(
             lambda: (two.directory / "copy").stat().st_size >= 9 * MIB, "a third has arrived"
         )
@@ -110,7 +112,7 @@ def test_get_preserves_mtimes_only_with_times_flag(tmp_path: Path) -> None:
         (one.directory / "src" / "a").write_bytes(b"a")
         os.utime(one.directory / "src" / "a", ns=(10**18, 10**18))
         for options, is_kept in ((["--times"], True), (["-O", "again"], False)):
-            sender = one.start(*GOSSIPCACHE, "send", "src")
+            sender = one.start_process(*GOSSIPCACHE_COMMAND, "send", "src")
             two.gossipcache(*read_printed_command(sender), *options)
             copy = two.directory / ("src" if is_kept else "again") / "a"
             assert (copy.stat().st_mtime_ns == 10**18) is is_kept
@@ -122,9 +124,13 @@ def test_code_resumes_in_new_process_and_refuses_other_machine(tmp_path: Path) -
         one, two, three = network.machines
         content = os.urandom(32 * MIB)
         (one.directory / "weights").write_bytes(content)
-        sender = one.start(*GOSSIPCACHE, "send", "weights")
+        sender = one.start_process(*GOSSIPCACHE_COMMAND, "send", "weights")
         line = read_printed_command(sender)
-        two.run("sh", "-c", f"{shlex.join([*map(str, GOSSIPCACHE), *line])} -O - | head -c 1 >one")
+        two.run(
+            "sh",
+            "-c",
+            f"{shlex.join([*map(str, GOSSIPCACHE_COMMAND), *line])} -O - | head -c 1 >one",
+        )
         three.gossipcache(*line, exit_code=10)
         two.gossipcache(*line)
         assert (two.directory / "weights").read_bytes() == content

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.netns import GOSSIPCACHE, Machine, create_network
+from bench.netns import GOSSIPCACHE_COMMAND, Machine, create_network
 from tests.e2e.cluster import random_file, wait_until
 
 SERVER = """
@@ -43,8 +43,10 @@ def test_export_works_across_machines_until_firewall_drops_traffic(tmp_path: Pat
         two.gossipcache("export", "-i", "model", "-t", "v1", "-O", "copy")
         assert (two.directory / "copy").read_bytes() == (one.directory / "weights").read_bytes()
 
-        network.drop(one, two)
-        export = two.start(*GOSSIPCACHE, "export", "-i", "model", "-t", "v2", "-O", "late")
+        network.partition(one, two)
+        export = two.start_process(
+            *GOSSIPCACHE_COMMAND, "export", "-i", "model", "-t", "v2", "-O", "late"
+        )
         assert export.stdout is not None
         assert f"machine-1 {seed}" in export.stdout.readline(), "the user hears whom it waits for"
         assert not (two.directory / "late").exists()
@@ -71,18 +73,18 @@ def test_network_harness_injects_faults(tmp_path: Path) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         assert two.run("hostname").stdout == "machine-2\n"
-        listening = two.start(sys.executable, "-c", SERVER).stdout
+        listening = two.start_process(sys.executable, "-c", SERVER).stdout
         assert listening is not None
         assert listening.readline() == "listening\n"
         assert call(one) == "300000"
         assert "refused" in call(one, port=7001)
 
-        network.drop(one, two)
-        network.drop(two, one)  # Repeating the rule is a no-op.
+        network.partition(one, two)
+        network.partition(two, one)  # Repeating the rule is a no-op.
         assert call(one, timeout_s=0.2) == "timed out"
         assert call(three) == "300000"
         network.heal()
-        network.block(None, two, port=7000, response="error")
+        network.block_traffic(None, two, port=7000, response="error")
         assert "No route to host" in call(one)
         assert "refused" in call(one, port=7001)
         network.heal()
@@ -90,7 +92,7 @@ def test_network_harness_injects_faults(tmp_path: Path) -> None:
         network.unplug(two)
         assert "unreachable" in call(one)
         network.plug(two)
-        network.readdress(two, "10.77.0.99")
+        network.change_address(two, "10.77.0.99")
         network.limit_bandwidth(two, bytes_per_s=400_000)
         started = time.monotonic()
         assert call(one) == "300000"
@@ -104,7 +106,7 @@ def test_peer_serves_files_behind_inbound_firewall(tmp_path: Path) -> None:
         invite = one.gossipcache("--format", "json", "cluster", "invite", "--role", "peer")
         code = json.loads(invite.stdout)["code"]
         two.gossipcache("join", code)
-        network.block(None, hidden, port=7101)
+        network.block_traffic(None, hidden, port=7101)
         hidden.gossipcache("join", code)
         for name, size in (("small", 1000), ("large", 20_000_000)):
             file = random_file(hidden.directory / name, size)
@@ -128,7 +130,7 @@ def test_node_is_rediscovered_after_address_change(tmp_path: Path, moving: int) 
         file = random_file(mover.directory / "file", 3_000_000)
         mover.gossipcache("import", "-i", "file", file)
 
-        network.readdress(mover, "10.77.0.99")
+        network.change_address(mover, "10.77.0.99")
         moved_at = time.monotonic()
         wait_until(lambda: "10.77.0.99" in three.gossipcache("members").stdout, "it is found")
         three.gossipcache("export", "-i", "file", "-O", "file")

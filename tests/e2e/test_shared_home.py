@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE, Machine, create_network
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine, create_network
 from gossipcache.errors import HomeInUse
 
 
@@ -18,7 +18,9 @@ def test_hosts_keep_separate_identities_when_joining_concurrently(tmp_path: Path
         founder, one, two = network.machines
         two.directory = one.directory
         code = json.loads(founder.gossipcache("--json", "cluster", "init").stdout)["code"]
-        for joining in [host.start(*GOSSIPCACHE, "join", code) for host in (one, two)]:
+        for joining in [
+            host.start_process(*GOSSIPCACHE_COMMAND, "join", code) for host in (one, two)
+        ]:
             assert joining.wait(COMMAND_TIMEOUT_S) == 0
         founder.gossipcache("members", "--expect", "3")
         ids = [read_node_id(host) for host in (one, two)]

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import gossipcache
-from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE, Machine, create_network
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine, create_network
 
 UNIT = Path(__file__).parents[2] / "deploy/systemd/gossipcache.service"
 NODE, ALICE, BOB, CAROL = range(64_001, 64_005)
@@ -51,7 +51,7 @@ class SharedMachine:
     def gossipcache(
         self, user: int, *arguments: str | Path, exit_code: int | None = 0
     ) -> subprocess.CompletedProcess[str]:
-        return self.run(user, *GOSSIPCACHE, *arguments, exit_code=exit_code)
+        return self.run(user, *GOSSIPCACHE_COMMAND, *arguments, exit_code=exit_code)
 
     def expect_denied(self, user: int, *arguments: str) -> str:
         """Run a command that must be denied and return its stderr."""
@@ -63,7 +63,9 @@ class SharedMachine:
     def start(self) -> None:
         """Start the node with the unit's `ExecStart` command and wait until it is ready."""
         assert self.node is None
-        self.node = self.machine.start(*_run_as_prefix(NODE), *GOSSIPCACHE, *unit_arguments())
+        self.node = self.machine.start_process(
+            *_run_as_prefix(NODE), *GOSSIPCACHE_COMMAND, *unit_arguments()
+        )
         assert self.node.stdout is not None
         while not (line := self.node.stdout.readline()).startswith("ready "):
             assert line, "the node has ended"
@@ -162,7 +164,7 @@ def test_import_and_export_work_in_private_mounts(shared: SharedMachine) -> None
     script = (
         "echo weights >/mnt/in; $0 import -i model /mnt/in; $0 export model /mnt/out; cat /mnt/out"
     )
-    command = " ".join((*GOSSIPCACHE, "--quiet"))
+    command = " ".join((*GOSSIPCACHE_COMMAND, "--quiet"))
     script = script.replace("$0", command)
     done = shared.run(ALICE, "sh", "-ec", script, prefix=private)
     assert done.stdout.endswith("\nweights\n")
@@ -186,7 +188,9 @@ def test_library_uses_system_wide_node(shared: SharedMachine) -> None:
 
 def test_command_waits_for_service_restart(shared: SharedMachine) -> None:
     shared.stop()
-    waiting = shared.machine.start(*_run_as_prefix(ALICE), *GOSSIPCACHE, "ls", "--no-start")
+    waiting = shared.machine.start_process(
+        *_run_as_prefix(ALICE), *GOSSIPCACHE_COMMAND, "ls", "--no-start"
+    )
     shared.start()
     assert waiting.wait(COMMAND_TIMEOUT_S) == 0
 
@@ -287,7 +291,7 @@ def test_niceness_of_first_caller_does_not_affect_later_commands(shared: SharedM
         return -int(json.loads(status)["low_limits"].get("PRIORITY", 0))
 
     usual = os.getpriority(os.PRIO_PROCESS, 0)
-    shared.run(CAROL, "nice", "-n", "5", *GOSSIPCACHE, "ls")
+    shared.run(CAROL, "nice", "-n", "5", *GOSSIPCACHE_COMMAND, "ls")
     assert niceness() == usual + 5
     shared.gossipcache(CAROL, "ls")
     assert niceness() == usual
@@ -298,7 +302,7 @@ def test_node_notifies_systemd_when_ready(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(address))
         manager.settimeout(COMMAND_TIMEOUT_S)
-        command = [*GOSSIPCACHE, "--home", str(tmp_path / "home"), "node", "run"]
+        command = [*GOSSIPCACHE_COMMAND, "--home", str(tmp_path / "home"), "node", "run"]
         environment = os.environ | {"NOTIFY_SOCKET": str(address)}
         with subprocess.Popen(
             command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL

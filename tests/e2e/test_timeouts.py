@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.netns import GOSSIPCACHE
+from bench.netns import GOSSIPCACHE_COMMAND
 from gossipcache.cli.doctor import run_checks
 from gossipcache.errors import NodeUnreachable, TimedOut
 from tests.e2e.cluster import Cluster, Node, create_cluster, random_file
@@ -65,6 +65,6 @@ def test_export_error_identifies_unreachable_advertised_address(
 
 
 def test_import_from_idle_pipe_times_out(cluster: Cluster) -> None:
-    command = [*GOSSIPCACHE, "--home", str(cluster.nodes[0].home.path), "import", "-"]
+    command = [*GOSSIPCACHE_COMMAND, "--home", str(cluster.nodes[0].home.path), "import", "-"]
     with subprocess.Popen([*command, "--timeout", "1s"], stdin=subprocess.PIPE) as importing:
         assert importing.wait(10) == TimedOut.exit_code

@@ -86,7 +86,7 @@ CHUNK_BYTES = 1000
 class FakeReader(TaskReader):
     """A task reader that raises `IntegrityError` after `fail_after` bytes, if that is set."""
 
-    waits_for = ""
+    stalled_on = ""
 
     def __init__(
         self, data: bytes, fail_after: int | None, kind: Literal["file", "tree"] = "file"
@@ -112,7 +112,7 @@ class FakeReader(TaskReader):
     def is_cached(self) -> bool:
         return True
 
-    async def sources(self) -> tuple[NamedSource, ...]:
+    async def get_download_sources(self) -> tuple[NamedSource, ...]:
         await self.at_end()
         return ()
 
@@ -255,7 +255,7 @@ class FakeNode(Node):
         last = TaskVersion(1, 0, self.publisher, "c", "blake3:00")
         return HistoryResult(task.cid, task.tag, (last,))
 
-    async def diagnose(self, task: TaskQuery) -> TaskDiagnosis:
+    async def diagnose_availability(self, task: TaskQuery) -> TaskDiagnosis:
         reachable = ProbedNode(NODE_ID, "fake", "127.0.0.1:1", "")
         offline = ProbedNode("cd" * 16, "gone", "127.0.0.1:2", "it is offline")
         failed = FailedExport(0, "unreachable", "gone has the only copy", "start it")
@@ -347,7 +347,7 @@ class FakeNode(Node):
             tuple(UnreplicatedTask(cid, "v1", 1) for cid in self.unreplicated_cids), len(self.tasks)
         )
 
-    async def list_cluster(
+    async def list_cluster_tasks(
         self, prefix: str = "", after: tuple[str, str] | None = None
     ) -> ClusterTasks:
         """List tasks with a page size of one, to exercise pagination."""
@@ -367,7 +367,7 @@ class FakeNode(Node):
         change = self.pinned.add if pinned else self.pinned.discard
         change((task.cid, task.tag))
 
-    async def look_up(self, task_ids: Sequence[str]) -> StoreLookup:
+    async def look_up_stored_tasks(self, task_ids: Sequence[str]) -> StoreLookup:
         return StoreLookup({}, 2**30)
 
     async def gc(self, dry_run: bool = False) -> GcResult:
@@ -384,7 +384,7 @@ class FakeNode(Node):
     def members(self) -> tuple[MemberInfo, ...]:
         return (MemberInfo(NODE_ID, "fake", "127.0.0.1:1", "alive", ("peer",), 7),)
 
-    def problems(self) -> tuple[JoinFailure, ...]:
+    def list_problems(self) -> tuple[JoinFailure, ...]:
         return self.known_problems
 
     async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
@@ -423,7 +423,7 @@ class FakeNode(Node):
         self.admin_calls.append((write, encryption, admission))
         return self.cluster_view
 
-    async def invite(
+    async def create_invite(
         self, role: str | None, ttl_s: float | None, addresses: Sequence[Address] = ()
     ) -> InviteInfo:
         self.admin_calls.append((role, ttl_s, *addresses))
@@ -433,11 +433,13 @@ class FakeNode(Node):
         self.admin_calls.append((name, with_nodes))
         return self.cluster_view
 
-    async def recover(self, root_seed: bytes, without: Sequence[str]) -> KeyRotationProgress:
+    async def rotate_signing_key(
+        self, root_seed: bytes, without: Sequence[str]
+    ) -> KeyRotationProgress:
         self.admin_calls.append((root_seed, tuple(without)))
         return KeyRotationProgress(2, 2)
 
-    def ring(self, task: TaskQuery | None) -> RingResult:
+    def describe_ring(self, task: TaskQuery | None) -> RingResult:
         owner = None if task is None else NODE_ID
         return RingResult("00", (RingShare(NODE_ID, "fake", 1.0),), owner, ())
 

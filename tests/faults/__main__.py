@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from bench.netns import diagnose_namespaces
+from bench.netns import get_namespaces_unavailable_reason
 from gossipcache.errors import UsageError
 from gossipcache.model.units import parse_duration
 from tests.faults.checker import check_history
@@ -79,7 +79,7 @@ def main(
         sys.exit(0 if _report(History.load(check)) else 1)
     if loopback and any(FAULT_KINDS[kind].needs_namespaces for kind in faults):
         raise click.UsageError("cannot inject network faults with --loopback")
-    if not loopback and (reason := diagnose_namespaces()):
+    if not loopback and (reason := get_namespaces_unavailable_reason()):
         raise click.UsageError(f"cannot create namespaces: {reason}\nhint: use --loopback")
     config = RunConfig(
         seed=random.randrange(10**6) if seed is None else seed,

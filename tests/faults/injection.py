@@ -57,9 +57,9 @@ def _partition(
     """Drop packets from the victims to all but `spare` other hosts, and back if `inbound`."""
     others = [host for host in testbed.hosts if host not in victims][spare:]
     for victim, other in product(_list_machines(victims), _list_machines(others)):
-        testbed.network.block(victim, other)
+        testbed.network.block_traffic(victim, other)
         if inbound:
-            testbed.network.block(other, victim)
+            testbed.network.block_traffic(other, victim)
     yield
     testbed.network.heal()
 
@@ -69,7 +69,7 @@ def _readdress(testbed: Testbed, victims: list[Host]) -> Iterator[None]:
     for machine in _list_machines(victims):
         *prefix, subnet, number = machine.address.split(".")
         address = ".".join([*prefix, str((int(subnet) + 1) % 256), number])
-        testbed.network.readdress(machine, address)
+        testbed.network.change_address(machine, address)
     yield
 
 

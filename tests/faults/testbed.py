@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from bench.netns import GOSSIPCACHE, Machine, Network, create_network
+from bench.netns import GOSSIPCACHE_COMMAND, Machine, Network, create_network
 from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
 from tests.e2e.cluster import Node, list_open_files
@@ -63,7 +63,7 @@ class Host:
         """Run `gossipcache --json`. Raise `subprocess.TimeoutExpired` if it hangs."""
         inherited = {key: text for key, text in os.environ.items() if "GOSSIPCACHE" not in key}
         return subprocess.run(
-            [*self.prefix, *GOSSIPCACHE, "--home", self.home, "--json", *arguments],
+            [*self.prefix, *GOSSIPCACHE_COMMAND, "--home", self.home, "--json", *arguments],
             env=inherited,
             stdin=subprocess.DEVNULL,
             capture_output=True,

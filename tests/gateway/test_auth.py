@@ -93,7 +93,7 @@ def test_site_check_accepts_omitted_default_port(port: int, scheme: str) -> None
 
     def come(host: str) -> None:
         headers = {"host": host, "origin": f"{scheme}://{host}"}
-        access.check_site(HttpRequest("GET", (), (), headers, None, scheme=scheme))
+        access.reject_cross_site_request(HttpRequest("GET", (), (), headers, None, scheme=scheme))
 
     for host in ("localhost", f"localhost:{port}", "[::1]"):
         come(host)

@@ -18,7 +18,7 @@ from gossipcache.net.connection import EnrollmentHandler
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager
 from gossipcache.net.tls import TlsSecurity
-from gossipcache.node.cluster.policy_sync import restore_trust
+from gossipcache.node.cluster.policy_sync import load_saved_trust_state
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, Hello
 from gossipcache.protocol.signing import Identity
@@ -104,7 +104,7 @@ def make_tls(
     cluster = LOOPBACK_CLUSTER
     if credentials is not None:
         cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
-    trust = restore_trust(credentials, TrustStore(cluster))
+    trust = load_saved_trust_state(credentials, TrustStore(cluster))
     tls = TlsSecurity(env or create_real_env(), identity, credentials, trust)
     # Create the contexts now, because a worker thread does not mix with a virtual clock.
     tls._contexts = tls._create_contexts()

@@ -201,13 +201,15 @@ def test_list_cluster_shows_publishers_and_holders() -> None:
         await world.export("n2", "report")
         await trio.sleep(1.0)  # Let n2 announce its copy.
         n0, n1, n2 = (NamedNode(node_id(world, name), name) for name in ("n0", "n1", "n2"))
-        model, report = (await world.node("n3").list_cluster()).tasks
+        model, report = (await world.node("n3").list_cluster_tasks()).tasks
         assert (model.cid, model.tag, model.size) == ("model", "v1", SIZE)
         assert (model.publisher, model.holders) == (n1, (n1,))
         assert report.publisher == n0
         assert set(report.holders) == {n0, n2}
         await world.delete("n3", "report")
-        assert [task.cid for task in (await world.node("n0").list_cluster()).tasks] == ["model"]
+        assert [task.cid for task in (await world.node("n0").list_cluster_tasks()).tasks] == [
+            "model"
+        ]
 
     run_in_cluster(test, nodes=4)
 

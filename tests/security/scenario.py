@@ -91,7 +91,7 @@ class AttackScenario:
             lambda: self.policy_numbers() == {number},
             within_s=CONVERGENCE_TIMEOUT_S,
         )
-        return policy._build_update()
+        return policy._build_policy_update()
 
     async def notify(
         self, attacker: str, message: Message, targets: list[str] | None = None

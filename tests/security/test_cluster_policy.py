@@ -180,7 +180,7 @@ def test_peer_cannot_change_policy_invite_or_fetch_signing_key() -> None:
                 peer.name, lambda node: node.change_cluster_policy(write="publisher")
             )
         with pytest.raises(NotPermitted, match="not a scheduler"):
-            await cluster.world.run_on(peer.name, lambda node: node.invite(None, None))
+            await cluster.world.run_on(peer.name, lambda node: node.create_invite(None, None))
         response = await cluster.request(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
         assert isinstance(response, NotPermitted)
 

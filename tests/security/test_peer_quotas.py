@@ -160,7 +160,7 @@ def test_last_copy_over_quota_is_not_evicted_for_cached_content(way: str) -> Non
         elif way == "read":
             await world.run_on(small, read)
         elif way == "follow":
-            await world.run_on(small, lambda node: node.follower.follow(query("other")))
+            await world.run_on(small, lambda node: node.subscriptions.subscribe(query("other")))
         else:
             await world.run_on("n0", lambda node: node.push(PushRequest(query("other"), (small,))))
         await trio.sleep(2.0)

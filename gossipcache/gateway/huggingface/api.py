@@ -42,10 +42,10 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.auth import Permission
 from gossipcache.gateway.frontend import (
-    PATHS_HINT,
+    UNKNOWN_PATH_HINT,
     Frontend,
     FrontendContext,
-    build_challenge_headers,
+    build_auth_challenge_headers,
 )
 from gossipcache.gateway.huggingface.commits import (
     COMMIT_MEDIA_TYPE,
@@ -55,10 +55,10 @@ from gossipcache.gateway.huggingface.commits import (
     HubNotFound,
     RepoFile,
     Repository,
-    check_path,
     compute_git_blob_id,
     decode_commit,
     encode_commit,
+    validate_repo_path,
 )
 from gossipcache.gateway.huggingface.mirror import HubMirror, Revision
 from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE
@@ -77,12 +77,12 @@ from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_BATCHED_FILE_BYTES
 from gossipcache.system.filesystem import Buffer
 
 JSON_HEADER = ("content-type", "application/json; charset=utf-8")
-MAX_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
+MAX_COMMIT_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
 """A line of a commit request can hold one small file in base64."""
 INLINE_BATCH_BYTES = 16 * 2**20
 MAX_ERROR_HEADER_BYTES = 1000
 MAX_REQUEST_BYTES = 8 * 2**20
-MAX_FILES = 100_000
+MAX_FILES_PER_COMMIT = 100_000
 """Applies separately to the files and to the directories of a commit."""
 MAX_COMMIT_BYTES = 32 * 2**20
 OFFLOAD_THRESHOLD_FILES = 500
@@ -93,7 +93,7 @@ MAX_CACHED_COMMITS = 16
 MAX_CACHED_FILES = 200_000
 UPLOAD_URL_LIFETIME_S = 24 * 3600
 _REPO_KINDS = ("models", "datasets", "spaces")
-_ACTION_PATTERN = re.compile(
+_REPO_ACTION_PATTERN = re.compile(
     "branch|commits?|info|paths-info|preupload|refs|resolve|revision|tag|tree|xet-write-token"
 )
 """The path segments that can follow a repository id."""
@@ -148,16 +148,16 @@ class HubFrontend(Frontend):
         if not is_upload or self.access.tokens is None:
             return super().get_granted_permission(request)
         until, signature = request.query.get("until", ""), request.query.get("signature", "")
-        if (parse_uint(until) or 0) < self.now():
+        if (parse_uint(until) or 0) < self.get_cluster_time():
             return None
-        rights = [
-            right
-            for right, token in self.access.tokens
+        permissions = [
+            permission
+            for permission, token in self.access.tokens
             if hmac.compare_digest(
                 _sign_upload_url(token, request.path[-1], until).encode(), signature.encode()
             )
         ]
-        return rights[0] if rights else None
+        return permissions[0] if permissions else None
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -189,17 +189,17 @@ class HubFrontend(Frontend):
                 await self._send_file(exchange, repository, revision, path)
             case "GET", "revision":
                 commit = await self._resolve_commit(repository, revision)
-                with_sizes = _is_true(exchange.request.query.get("blobs"))
+                with_sizes = _parse_bool_param(exchange.request.query.get("blobs"))
                 about = partial(_build_repo_info, repository, commit, with_sizes=with_sizes)
-                await self._respond_offloaded(exchange, commit, about)
+                await self._respond_json_in_thread(exchange, commit, about)
             case "GET", "tree":
-                await self._send_tree(exchange, repository, revision, path)
+                await self._send_directory_listing(exchange, repository, revision, path)
             case "POST", "paths-info":
-                await self._send_entries(exchange, repository, revision)
+                await self._send_paths_info(exchange, repository, revision)
             case "GET", "refs":
-                await self._send_branches(exchange, repository)
+                await self._send_branches_and_tags(exchange, repository)
             case "GET", "commits":
-                await self._send_history(exchange, repository, revision)
+                await self._send_commit_history(exchange, repository, revision)
             case "POST", "preupload":
                 await self._handle_preupload(exchange, repository, revision)
             case "POST", "info":
@@ -219,15 +219,17 @@ class HubFrontend(Frontend):
                 link = "/set-HF_HUB_DISABLE_XET=1-to-upload-files-of-this-size"
                 await exchange.respond(307, b"", [("location", link)])
             case method, _:
-                raise NotFound(f"no such endpoint: {method} {exchange.request.target}", PATHS_HINT)
+                raise NotFound(
+                    f"no such endpoint: {method} {exchange.request.target}", UNKNOWN_PATH_HINT
+                )
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response with the headers that Hub clients use to identify the error."""
         text = str(error)
         line = text.encode("ascii", "replace").decode().replace("\n", " ")[:MAX_ERROR_HEADER_BYTES]
-        headers = [JSON_HEADER, ("x-error-message", line), *build_challenge_headers(error)]
+        headers = [JSON_HEADER, ("x-error-message", line), *build_auth_challenge_headers(error)]
         if isinstance(error, HubNotFound):
-            headers.append(("x-error-code", error.missing))
+            headers.append(("x-error-code", error.hub_error_code))
         await exchange.respond(
             status_for_error(error), msgspec.json.encode({"error": text}), headers
         )
@@ -240,7 +242,7 @@ class HubFrontend(Frontend):
 
     async def _resolve_revision(self, repository: Repository, revision: str) -> Revision:
         """Resolve a revision, or raise `HubNotFound`."""
-        if (found := await self._mirror.resolve(repository, revision)) is not None:
+        if (found := await self._mirror.resolve_revision(repository, revision)) is not None:
             return found
         if (
             revision != MAIN_BRANCH
@@ -280,7 +282,7 @@ class HubFrontend(Frontend):
         async with self._offload_lock:
             return await self.node.services.env.workers.run(work)
 
-    async def _respond_offloaded(
+    async def _respond_json_in_thread(
         self, exchange: Exchange, commit: Commit, build_body: Callable[[], object]
     ) -> None:
         """Build a JSON response from a commit, in a worker thread if necessary, and send it."""
@@ -304,19 +306,19 @@ class HubFrontend(Frontend):
             ("x-linked-etag", etag),
             ("content-type", OCTETS),
         ]
-        if exchange.request.method == "GET" and self._mirror.must_verify(file):
-            await self._mirror.send_file(exchange, repository, path, file, headers)
+        if exchange.request.method == "GET" and self._mirror.needs_verification(file):
+            await self._mirror.send_verified_file(exchange, repository, path, file, headers)
         else:
             await self.blobs.send(exchange, [Content(file.digest, file.size)], etag, headers)
 
-    async def _send_tree(
+    async def _send_directory_listing(
         self, exchange: Exchange, repository: Repository, revision: str, directory: str
     ) -> None:
         """Send one page of a directory listing."""
         request = exchange.request
         commit = await self._resolve_commit(repository, revision)
         start = request.query.get("cursor", "")
-        is_recursive = _is_true(request.query.get("recursive"))
+        is_recursive = _parse_bool_param(request.query.get("recursive"))
 
         def list_paths() -> tuple[dict[str, RepoFile | None], list[str]]:
             found = _list_directory(commit.files, directory, recursive=is_recursive)
@@ -334,11 +336,11 @@ class HubFrontend(Frontend):
             query = "&".join(f"{quote(n)}={quote(t)}" for n, t in [*others, ("cursor", paths[-1])])
             link = f"{_get_base_url(request)}{request.target.partition('?')[0]}?{query}"
             headers.append(("link", f'<{link}>; rel="next"'))
-        expand = _is_true(request.query.get("expand"))
+        expand = _parse_bool_param(request.query.get("expand"))
         entries = [_build_tree_entry(commit, path, found[path], expand=expand) for path in paths]
         await _respond_json(exchange, entries, headers)
 
-    async def _send_entries(
+    async def _send_paths_info(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         """Send the entries for the requested paths, omitting those that do not exist."""
@@ -347,11 +349,13 @@ class HubFrontend(Frontend):
             query = _decode_json_body(data, _PathsInfoRequest)
         else:
             try:
-                form = parse_qsl(data.decode("utf-8", "replace"), max_num_fields=MAX_FILES)
+                form = parse_qsl(
+                    data.decode("utf-8", "replace"), max_num_fields=MAX_FILES_PER_COMMIT
+                )
             except ValueError as error:
                 raise _make_commit_too_large_error() from error
             paths = [text for name, text in form if name == "paths"]
-            query = _PathsInfoRequest(paths, _is_true(dict(form).get("expand")))
+            query = _PathsInfoRequest(paths, _parse_bool_param(dict(form).get("expand")))
         commit = await self._resolve_commit(repository, revision)
 
         def build_body() -> list[dict[str, Any]]:
@@ -362,15 +366,15 @@ class HubFrontend(Frontend):
                 if path in found
             ]
 
-        await self._respond_offloaded(exchange, commit, build_body)
+        await self._respond_json_in_thread(exchange, commit, build_body)
 
-    async def _send_branches(self, exchange: Exchange, repository: Repository) -> None:
+    async def _send_branches_and_tags(self, exchange: Exchange, repository: Repository) -> None:
         revisions = {
             MAIN_BRANCH: (await self._resolve_revision(repository, MAIN_BRANCH)).value.metadata
         }
         async for name in self._iter_revisions(repository):
             if name != MAIN_BRANCH and not _COMMIT_ID_PATTERN.fullmatch(name):
-                revision = await self._mirror.find_stored(repository, name)
+                revision = await self._mirror.find_stored_revision(repository, name)
                 if revision is not None:
                     revisions[name] = revision.value.metadata
         found: dict[str, list[dict[str, str]]] = {"heads": [], "tags": []}
@@ -391,7 +395,7 @@ class HubFrontend(Frontend):
                 if entry.value is not None and entry.value.type != CLAIM_MEDIA_TYPE:
                     yield entry.tag  # noqa: ASYNC119 (no cancel scope)
 
-    async def _send_history(
+    async def _send_commit_history(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         commit = await self._resolve_commit(repository, revision)
@@ -405,11 +409,11 @@ class HubFrontend(Frontend):
 
     async def _create_repo(self, exchange: Exchange) -> None:
         repository = _decode_json_body(await exchange.read_body(), _RepoRequest).repository
-        await self._mirror.check_upload(repository)
+        await self._mirror.check_upload_allowed(repository)
         link = {"url": f"{_get_base_url(exchange.request)}/{repository.path}"}
         if await self.refs.find(repository.cid, MAIN_BRANCH) is None:
             first = await self._store_commit(
-                repository, Commit({}, "initial commit", self._format_now())
+                repository, Commit({}, "initial commit", self._format_current_time())
             )
             with suppress(PreconditionFailed):  # Another client created it concurrently.
                 await self._set_revision(repository, MAIN_BRANCH, first, instead_of="none")
@@ -464,7 +468,7 @@ class HubFrontend(Frontend):
         if self.access.tokens is None:
             return link
         token = request.headers.get("authorization", "").partition(" ")[2].strip()
-        until = str(int(self.now()) + UPLOAD_URL_LIFETIME_S)
+        until = str(int(self.get_cluster_time()) + UPLOAD_URL_LIFETIME_S)
         return f"{link}?until={until}&signature={_sign_upload_url(token, oid, until)}"
 
     async def _receive_commit(
@@ -472,12 +476,12 @@ class HubFrontend(Frontend):
     ) -> None:
         if "create_pr" in exchange.request.query or _COMMIT_ID_PATTERN.fullmatch(revision):
             raise UsageError("commits must target a branch", "use a branch name such as 'main'")
-        await self._mirror.check_upload(repository)
+        await self._mirror.check_upload_allowed(repository)
         changes = _CommitChanges()
         async with aclosing(exchange.iter_body()) as body, aclosing(_iter_lines(body)) as lines:
             async for line in lines:
                 changes.add_line(_decode_json_body(line, _CommitLine))
-                if not changes.count % OFFLOAD_THRESHOLD_FILES:
+                if not changes.path_count % OFFLOAD_THRESHOLD_FILES:
                     await trio.lowlevel.checkpoint()
                 if (
                     changes.inline_bytes > INLINE_BATCH_BYTES
@@ -494,7 +498,7 @@ class HubFrontend(Frontend):
             changes.files[path] = RepoFile(found[digest].size, digest)
         # Serialize commits, because all but one of several concurrent ones would have to retry.
         async with self._commit_locks.setdefault(repository.cid, trio.Lock()):
-            commit_id = await self._add_commit(repository, revision, changes)
+            commit_id = await self._commit_to_branch(repository, revision, changes)
         link = f"{_get_base_url(exchange.request)}/{repository.path}/commit/{commit_id}"
         result = {"success": True, "commitOid": commit_id, "commitUrl": link, "hookOutput": ""}
         await _respond_json(exchange, result)
@@ -505,7 +509,7 @@ class HubFrontend(Frontend):
         for (path, data), content in zip(small.items(), contents, strict=True):
             changes.files[path] = RepoFile(content.size, content.digest, compute_git_blob_id(data))
 
-    async def _add_commit(
+    async def _commit_to_branch(
         self, repository: Repository, branch: str, changes: _CommitChanges
     ) -> str:
         """Add a commit to a branch and return its id, rebasing over concurrent commits.
@@ -532,7 +536,9 @@ class HubFrontend(Frontend):
             )
             if files == parent.files:
                 return parent.id
-            commit = Commit(files, changes.title, self._format_now(), parent.id, about=parent.about)
+            commit = Commit(
+                files, changes.title, self._format_current_time(), parent.id, about=parent.about
+            )
             saved = await self._store_commit(repository, commit)
             try:
                 await self._set_revision(repository, branch, saved, instead_of=head.version)
@@ -544,13 +550,13 @@ class HubFrontend(Frontend):
         start = _decode_json_body(
             await exchange.read_body() or b"{}", _CreateBranchRequest
         ).starting_point
-        await self._add_revision(exchange, repository, name, start, "heads")
+        await self._create_named_revision(exchange, repository, name, start, "heads")
 
     async def _create_tag(self, exchange: Exchange, repository: Repository, revision: str) -> None:
         name = _decode_json_body(await exchange.read_body(), _CreateTagRequest).tag
-        await self._add_revision(exchange, repository, name, revision, "tags")
+        await self._create_named_revision(exchange, repository, name, revision, "tags")
 
-    async def _add_revision(
+    async def _create_named_revision(
         self, exchange: Exchange, repository: Repository, name: str, start: str, kind: RefKind
     ) -> None:
         """Create a branch or tag at the revision `start`."""
@@ -558,7 +564,7 @@ class HubFrontend(Frontend):
             raise UsageError(
                 "a branch or tag name must not look like a commit ID", "use another name"
             )
-        await self._mirror.check_upload(repository)
+        await self._mirror.check_upload_allowed(repository)
         value = (await self._resolve_revision(repository, start)).value
         saved = _StoredCommit(value.metadata["commit"], value.contents[0])
         try:
@@ -583,8 +589,8 @@ class HubFrontend(Frontend):
         await self._set_revision(repository, commit_id, saved)
         return saved
 
-    def _format_now(self) -> str:
-        now = datetime.fromtimestamp(self.now(), UTC)
+    def _format_current_time(self) -> str:
+        now = datetime.fromtimestamp(self.get_cluster_time(), UTC)
         return now.strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
 
     async def _set_revision(
@@ -687,7 +693,7 @@ class _CommitChanges:
         self.inline_bytes = 0
         self._deleted: set[str] = set()
         self._deleted_directories: set[str] = set()
-        self.count = 0
+        self.path_count = 0
         """Number of paths added or deleted so far."""
 
     def add_line(self, line: _CommitLine) -> None:
@@ -697,7 +703,7 @@ class _CommitChanges:
             self.title, self.parent = value.summary, value.parent_commit
             return
         path = value.path.removesuffix("/")
-        check_path(path)
+        validate_repo_path(path)
         match line.key:
             case "file":
                 self.inline_files[path] = value.content
@@ -708,8 +714,8 @@ class _CommitChanges:
                 self._deleted.add(path)
             case "deletedFolder":
                 self._deleted_directories.add(path)
-        self.count += 1
-        if self.count > MAX_FILES:
+        self.path_count += 1
+        if self.path_count > MAX_FILES_PER_COMMIT:
             raise _make_commit_too_large_error()
 
     def apply(self, files: Mapping[str, RepoFile]) -> dict[str, RepoFile]:
@@ -718,13 +724,13 @@ class _CommitChanges:
             path: file
             for path, file in files.items()
             if path not in self._deleted
-            and self._deleted_directories.isdisjoint(_iter_parents(path))
+            and self._deleted_directories.isdisjoint(_iter_parent_directories(path))
         }
         after = dict(sorted((kept | self.files).items()))
         directories: set[str] = set()
         for path in after:
-            directories.update(_iter_parents(path))
-            if max(len(after), len(directories)) > MAX_FILES:
+            directories.update(_iter_parent_directories(path))
+            if max(len(after), len(directories)) > MAX_FILES_PER_COMMIT:
                 raise _make_commit_too_large_error()
         if both := directories & after.keys():
             raise UsageError(
@@ -744,7 +750,7 @@ def _build_repo_info(repository: Repository, commit: Commit, *, with_sizes: bool
         if with_sizes:
             files[-1] |= {"size": file.size, "blobId": file.git_id}
             if not file.blob:
-                files[-1]["lfs"] = {"sha256": file.etag, **file.pointer}
+                files[-1]["lfs"] = {"sha256": file.etag, **file.lfs_sizes}
     body = {"id": repository.id, "tags": [], "downloads": 0, "likes": 0, **commit.about}
     body |= {"private": False, "gated": False, "disabled": False}
     return body | {"sha": commit.id, "lastModified": commit.date, "siblings": files}
@@ -758,7 +764,7 @@ def _build_tree_entry(
     if file is not None:
         entry |= {"type": "file", "size": file.size, "oid": file.git_id}
         if not file.blob:
-            entry["lfs"] = {"oid": file.etag, **file.pointer}
+            entry["lfs"] = {"oid": file.etag, **file.lfs_sizes}
     if expand:
         entry["lastCommit"] = _build_commit_info(commit)
     return entry
@@ -778,7 +784,9 @@ def _list_directory(
     for path, file in files.items():
         if not path.startswith(start):
             continue
-        inner = [parent for parent in _iter_parents(path) if len(parent) > len(directory)]
+        inner = [
+            parent for parent in _iter_parent_directories(path) if len(parent) > len(directory)
+        ]
         if recursive or not inner:
             found[path] = file
         for parent in inner if recursive else inner[:1]:
@@ -786,7 +794,7 @@ def _list_directory(
     return found
 
 
-def _iter_parents(path: str) -> Iterator[str]:
+def _iter_parent_directories(path: str) -> Iterator[str]:
     """Yield the parent directories of a path, outermost first."""
     parts = path.split("/")[:-1]
     return accumulate(parts, "{}/{}".format)
@@ -814,7 +822,7 @@ def _parse_repo_path(request: HttpRequest) -> tuple[Repository, str, Sequence[st
         kind, parts = (parts[1], parts[2:]) if len(parts) > 1 else ("", ())
     elif parts[0] in _REPO_KINDS:
         kind, parts = parts[0], parts[1:]
-    is_verb = [_ACTION_PATTERN.fullmatch(part) is not None for part in parts[1:3]]
+    is_verb = [_REPO_ACTION_PATTERN.fullmatch(part) is not None for part in parts[1:3]]
     if len(parts) == 1 or is_verb in ([True], [True, False]):
         parts = (DEFAULT_OWNER, *parts)
     owner, name, action, *rest = *parts, *("", "", "revision")[len(parts) :]
@@ -824,7 +832,7 @@ def _parse_repo_path(request: HttpRequest) -> tuple[Repository, str, Sequence[st
         or not _REPO_NAME_PATTERN.fullmatch(owner)
         or not _REPO_NAME_PATTERN.fullmatch(name)
     ):
-        raise NotFound(f"no such path: /{'/'.join(request.path)}", PATHS_HINT)
+        raise NotFound(f"no such path: /{'/'.join(request.path)}", UNKNOWN_PATH_HINT)
     return Repository(kind, f"{owner}/{name}"), action, rest
 
 
@@ -838,7 +846,7 @@ async def _iter_lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None
             yield bytes(rest[:end])
             del rest[: end + 1]
             searched = 0
-        if len(rest) > MAX_LINE_BYTES:
+        if len(rest) > MAX_COMMIT_LINE_BYTES:
             raise UsageError("line too long in commit request", "upload large files with Git LFS")
     if rest:
         yield bytes(rest)
@@ -862,13 +870,13 @@ def _get_base_url(request: HttpRequest) -> str:
     return f"{scheme}://{request.headers.get('host', '')}"
 
 
-def _is_true(text: str | None) -> bool:
+def _parse_bool_param(text: str | None) -> bool:
     return (text or "").lower() in ("true", "1")
 
 
 def _make_commit_too_large_error() -> GossipcacheError:
     return UsageError(
-        f"too many files or directories in the commit (maximum {MAX_FILES})",
+        f"too many files or directories in the commit (maximum {MAX_FILES_PER_COMMIT})",
         "split them across several repositories",
     )
 

@@ -27,7 +27,7 @@ class HubNotFound(NotFound):
 
     def __init__(self, missing: HubErrorCode, message: str, hint: str | None = None) -> None:
         super().__init__(message, hint)
-        self.missing = missing
+        self.hub_error_code = missing
 
 
 class RepoFile(msgspec.Struct, frozen=True):
@@ -49,15 +49,15 @@ class RepoFile(msgspec.Struct, frozen=True):
     @property
     def git_id(self) -> str:
         """The Git object ID. For an LFS file, this is the ID of its pointer file."""
-        return self.blob or compute_git_blob_id(self._pointer)
+        return self.blob or compute_git_blob_id(self._lfs_pointer)
 
     @property
-    def pointer(self) -> dict[str, int]:
+    def lfs_sizes(self) -> dict[str, int]:
         """The sizes of the content and of its LFS pointer."""
-        return {"size": self.size, "pointerSize": len(self._pointer)}
+        return {"size": self.size, "pointerSize": len(self._lfs_pointer)}
 
     @property
-    def _pointer(self) -> bytes:
+    def _lfs_pointer(self) -> bytes:
         oid = self.digest.partition(":")[2]
         text = f"version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize {self.size}\n"
         return text.encode()
@@ -125,11 +125,11 @@ def decode_commit(data: bytes) -> Commit:
     except msgspec.DecodeError as error:
         raise UsageError(f"invalid commit: {error}", "upload the files again") from error
     for path in commit.files:
-        check_path(path)
+        validate_repo_path(path)
     return commit
 
 
-def check_path(path: str) -> None:
+def validate_repo_path(path: str) -> None:
     """Raise `UsageError` unless `path` is a valid path within a repository."""
     parts = path.split("/")
     is_short = len(path.encode()) <= MAX_PATH_BYTES and len(parts) <= MAX_PATH_DEPTH + 1

@@ -47,11 +47,11 @@ from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_and_log_errors, run_with_background
 
-SHA256_KEY = "sha256"
-UPSTREAM_KEY = "origin"
+SHA256_METADATA_KEY = "sha256"
+UPSTREAM_METADATA_KEY = "origin"
 """The metadata key that marks a cached upstream response, which can become stale."""
-UPSTREAM_TTL_S = 60.0
-RESPONSE_TIMEOUT_S = 4.0
+REVISION_CACHE_TTL_S = 60.0
+MAX_RESPONSE_DELAY_S = 4.0
 """Maximum time that we leave a client without a response. Clients time out after 10 s."""
 PEER_DOWNLOAD_GRACE_S = 60.0
 MIN_PEER_RATE_BYTES_S = 2**20
@@ -100,14 +100,14 @@ class HubMirror:
 
     # Revisions
 
-    async def resolve(self, repository: Repository, revision: str) -> Revision | None:
+    async def resolve_revision(self, repository: Repository, revision: str) -> Revision | None:
         """Resolve a revision, or return None if it does not exist.
 
         If the upstream has to be queried, errors from `UpstreamHub.fetch_commit` propagate.
         """
         origin = self._origin
         if origin is None:
-            return _to_revision(await self._refs.find(repository.cid, revision))
+            return _ref_to_revision(await self._refs.find(repository.cid, revision))
         if (known := await self._find_trusted_revision(repository, revision)) is not None:
             if self._is_stale(known.value):
                 return await self._refresh_revision(origin, repository, revision, known)
@@ -115,14 +115,14 @@ class HubMirror:
         publisher = await self._refs.find_publisher(repository.cid, revision, wait_for_ring=True)
         is_by_peer = publisher is not None and not self._refs.is_trusted(publisher)
         if is_by_peer and await self._is_missing_upstream(origin, repository):
-            return _to_revision(await self._refs.find(repository.cid, revision))
+            return _ref_to_revision(await self._refs.find(repository.cid, revision))
         cid = repository.cid if self._is_scheduler else self._build_private_cid(repository)
         fetch = partial(self._fetch_revision, origin, repository, revision)
         value = await self._single_flight.run_once(cid, fetch, tag=revision)
         known = await self._find_trusted_revision(repository, revision)
-        return known or await self._record_revision(repository, revision, Revision(value))
+        return known or await self._cache_revision(repository, revision, Revision(value))
 
-    async def find_stored(self, repository: Repository, revision: str) -> Revision | None:
+    async def find_stored_revision(self, repository: Repository, revision: str) -> Revision | None:
         """Return the revision stored in the cluster, or None if the upstream takes precedence."""
         if self._origin is not None:
             if (known := await self._find_trusted_revision(repository, revision)) is not None:
@@ -132,14 +132,14 @@ class HubMirror:
                     return None
             except GossipcacheError:
                 return None
-        return _to_revision(await self._refs.find(repository.cid, revision))
+        return _ref_to_revision(await self._refs.find(repository.cid, revision))
 
-    async def check_upload(self, repository: Repository) -> None:
+    async def check_upload_allowed(self, repository: Repository) -> None:
         """Raise `NotPermitted` if other gateways would ignore an upload made through this node."""
         if self._origin is None or self._is_scheduler:
             return
         known = await self._find_trusted_revision(repository, MAIN_BRANCH)
-        is_mirrored = known is not None and UPSTREAM_KEY in known.value.metadata
+        is_mirrored = known is not None and UPSTREAM_METADATA_KEY in known.value.metadata
         with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
             is_mirrored = is_mirrored or not await self._is_missing_upstream(
                 self._origin, repository
@@ -154,17 +154,17 @@ class HubMirror:
         self, repository: Repository, revision: str
     ) -> Revision | None:
         """Return a trusted upload if there is one, or else the latest cached upstream response."""
-        shared = _to_revision(await self._refs.find_trusted(repository.cid, revision))
+        shared = _ref_to_revision(await self._refs.find_trusted(repository.cid, revision))
         if shared is not None and not self._is_stale(shared.value):
             return shared
-        own = _to_revision(
+        own = _ref_to_revision(
             await self._refs.find_trusted(self._build_private_cid(repository), revision)
         )
         if own is None or (shared is not None and shared.value.modified_at > own.value.modified_at):
             return shared
         return Revision(own.value)
 
-    async def _record_revision(
+    async def _cache_revision(
         self, repository: Repository, revision: str, found: Revision
     ) -> Revision:
         """Cache an upstream response, sharing it with all gateways if possible.
@@ -193,16 +193,16 @@ class HubMirror:
             try:
                 with suppress(GossipcacheError):
                     # Recording the time first keeps other gateways from querying too.
-                    value = msgspec.structs.replace(known.value, modified_at=self._now())
-                    refresh.result = await self._record_revision(
+                    value = msgspec.structs.replace(
+                        known.value, modified_at=self._get_cluster_time()
+                    )
+                    refresh.result = await self._cache_revision(
                         *key, Revision(value, known.version)
                     )
                     latest = await self._fetch_revision(origin, *key, value)
                     if latest is not value:
                         version = refresh.result.version
-                        refresh.result = await self._record_revision(
-                            *key, Revision(latest, version)
-                        )
+                        refresh.result = await self._cache_revision(*key, Revision(latest, version))
             finally:
                 del self._refreshes[key]
                 refresh.done.set()
@@ -217,7 +217,7 @@ class HubMirror:
                 update,
                 refresh,
             )
-        with trio.move_on_after(RESPONSE_TIMEOUT_S):
+        with trio.move_on_after(MAX_RESPONSE_DELAY_S):
             await refresh.done.wait()
         return refresh.result
 
@@ -232,7 +232,7 @@ class HubMirror:
         value = Value(
             digest=content.digest,
             size=content.size,
-            modified_at=self._now(),
+            modified_at=self._get_cluster_time(),
             type=COMMIT_MEDIA_TYPE,
             metadata={"commit": commit.id, "kind": "heads"},
         )
@@ -240,11 +240,11 @@ class HubMirror:
             return value
         if await self._find_trusted_revision(repository, commit.id) is None:
             try:
-                await self._record_revision(repository, commit.id, Revision(value, "none"))
+                await self._cache_revision(repository, commit.id, Revision(value, "none"))
             except PreconditionFailed:
-                await self._record_revision(repository, commit.id, Revision(value))
+                await self._cache_revision(repository, commit.id, Revision(value))
         return msgspec.structs.replace(
-            value, metadata=value.metadata | {UPSTREAM_KEY: origin.address}
+            value, metadata=value.metadata | {UPSTREAM_METADATA_KEY: origin.address}
         )
 
     async def _is_missing_upstream(self, origin: UpstreamHub, repository: Repository) -> bool:
@@ -260,7 +260,7 @@ class HubMirror:
                 return False
         elif self._is_stale(known.value):
             exists = False
-            with trio.move_on_after(RESPONSE_TIMEOUT_S), suppress(GossipcacheError):
+            with trio.move_on_after(MAX_RESPONSE_DELAY_S), suppress(GossipcacheError):
                 exists = await origin.has_repository(repository.to_upstream())
             if exists:
                 await self._refs.delete(cid)
@@ -268,7 +268,10 @@ class HubMirror:
         else:
             return True
         value = Value(
-            digest="", size=0, modified_at=self._now(), metadata={UPSTREAM_KEY: origin.address}
+            digest="",
+            size=0,
+            modified_at=self._get_cluster_time(),
+            metadata={UPSTREAM_METADATA_KEY: origin.address},
         )
         with suppress(NotPermitted):
             await self._refs.put(cid, value)
@@ -282,15 +285,18 @@ class HubMirror:
         return self._node.services.policy.trust.is_scheduler(self._node.node_id)
 
     def _is_stale(self, value: Value) -> bool:
-        return UPSTREAM_KEY in value.metadata and value.modified_at + UPSTREAM_TTL_S < self._now()
+        return (
+            UPSTREAM_METADATA_KEY in value.metadata
+            and value.modified_at + REVISION_CACHE_TTL_S < self._get_cluster_time()
+        )
 
-    def _now(self) -> float:
+    def _get_cluster_time(self) -> float:
         # Not the local clock, because other gateways judge staleness by the times that we record.
         return self._node.services.records.clock.now()
 
     # Files
 
-    def must_verify(self, file: RepoFile) -> bool:
+    def needs_verification(self, file: RepoFile) -> bool:
         """Return whether `file` must be verified and served by `send_file`.
 
         If an upstream is configured, this applies to uploaded files too. A scheduler's upload can
@@ -299,7 +305,7 @@ class HubMirror:
         """
         return file.size > 0 and (bool(file.source) or self._origin is not None)
 
-    async def send_file(
+    async def send_verified_file(
         self,
         exchange: Exchange,
         repository: Repository,
@@ -311,7 +317,7 @@ class HubMirror:
 
         It is not enough to abort a corrupt response before its last byte, because clients keep what
         they have received and request the rest. Raises `IntegrityError` if verification fails.
-        Errors from `UpstreamHub.iter_file` propagate.
+        Errors from `UpstreamHub.stream_file` propagate.
         """
         digest, etag = file.digest, f'"{file.etag}"'
         if file.source:
@@ -340,7 +346,7 @@ class HubMirror:
         name = f"hub/files/{file.etag}"
 
         def get_digest(value: Value) -> str:
-            return file.digest or f"sha256:{value.metadata.get(SHA256_KEY)}"
+            return file.digest or f"sha256:{value.metadata.get(SHA256_METADATA_KEY)}"
 
         async def is_available(digest: str) -> bool:
             query = TaskQuery(digest)
@@ -365,11 +371,11 @@ class HubMirror:
                 )
             digest, referrers = file.digest or None, (derive_task_id(name, ""),)
             async with aclosing(
-                self._origin.iter_file(repository.to_upstream(), path, file)
+                self._origin.stream_file(repository.to_upstream(), path, file)
             ) as parts:
                 content = await self._blobs.put(parts, digest, referrers, no_wait=True)
-            found = {SHA256_KEY: content.digest.partition(":")[2]}
-            return Value(digest="", size=0, modified_at=self._now(), metadata=found)
+            found = {SHA256_METADATA_KEY: content.digest.partition(":")[2]}
+            return Value(digest="", size=0, modified_at=self._get_cluster_time(), metadata=found)
 
         if file.digest and await is_available(file.digest):
             return file.digest
@@ -382,7 +388,7 @@ class HubMirror:
         return get_digest(value)
 
 
-def _to_revision(ref: Standing | None) -> Revision | None:
+def _ref_to_revision(ref: Standing | None) -> Revision | None:
     if ref is None or ref.value.type == CLAIM_MEDIA_TYPE:
         return None
     return Revision(ref.value, ref.version)
@@ -407,7 +413,7 @@ async def _run_with_keepalive(exchange: Exchange, work: Callable[[], Awaitable[T
     async def send_interim_responses() -> None:
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while True:
-                await trio.sleep(RESPONSE_TIMEOUT_S)
+                await trio.sleep(MAX_RESPONSE_DELAY_S)
                 await exchange.send_interim_response()
 
     return await run_with_background(send_interim_responses, work)

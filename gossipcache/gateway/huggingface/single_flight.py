@@ -33,18 +33,18 @@ from gossipcache.system.concurrency import log_errors
 CLAIM_MEDIA_TYPE = "application/vnd.gossipcache.claim"
 LIVENESS_CHECK_INTERVAL_S = 1.5
 """How often a waiting node checks that the claimant is alive."""
-MAX_FAILED_CHECKS = 3
+MAX_FAILED_LIVENESS_CHECKS = 3
 """Number of failed checks after which another node takes over."""
-NODE_KEY = "node"
-START_TIME_KEY = "start"
+CLAIMANT_ID_KEY = "node"
+CLAIMANT_START_TIME_KEY = "start"
 """Identifies the claimant's process, so that a restart invalidates its claims."""
 CLAIM_DELAY_PER_JOB_S = 0.1
 """Delay before claiming a job, for each job already running here. This balances the load."""
 WRITE_RETRY_DELAY_S = 1.0
 MAX_CONCURRENT_JOBS = 8
 
-Work = Callable[[], Awaitable[Value]]
-Validator = Callable[[Value], Awaitable[bool]]
+JobFunction = Callable[[], Awaitable[Value]]
+ResultValidator = Callable[[Value], Awaitable[bool]]
 
 
 class SingleFlight:
@@ -66,10 +66,10 @@ class SingleFlight:
     async def run_once(
         self,
         cid: str,
-        work: Work,
+        work: JobFunction,
         *,
         tag: str = "",
-        is_valid: Validator | None = None,
+        is_valid: ResultValidator | None = None,
         peer_timeout_s: float = 0.0,
     ) -> Value:
         """Return the value of a ref, running `work` on one node to produce it if necessary.
@@ -81,14 +81,16 @@ class SingleFlight:
         if job is None:
             job = self._jobs[cid, tag] = _Job()
             assert self._nursery is not None, "the gateway is not running"
-            result = partial(self._await_or_claim, cid, tag, work, is_valid, peer_timeout_s)
+            result = partial(
+                self._await_result_or_claim_job, cid, tag, work, is_valid, peer_timeout_s
+            )
             self._nursery.start_soon(self._run_job, job, cid, tag, result)
         await job.done.wait()
         if isinstance(job.outcome, GossipcacheError):
             raise job.outcome
         return job.outcome
 
-    async def _run_job(self, job: _Job, cid: str, tag: str, result: Work) -> None:
+    async def _run_job(self, job: _Job, cid: str, tag: str, result: JobFunction) -> None:
         try:
             with log_errors(self._node.metrics, f"single-flight job {cid}"):
                 try:
@@ -99,8 +101,13 @@ class SingleFlight:
             del self._jobs[cid, tag]
             job.done.set()
 
-    async def _await_or_claim(
-        self, cid: str, tag: str, work: Work, is_valid: Validator | None, peer_timeout_s: float
+    async def _await_result_or_claim_job(
+        self,
+        cid: str,
+        tag: str,
+        work: JobFunction,
+        is_valid: ResultValidator | None,
+        peer_timeout_s: float,
     ) -> Value:
         missed, known = 0, 0
         deadline = trio.current_time() + peer_timeout_s
@@ -115,7 +122,7 @@ class SingleFlight:
                 break  # The value is malformed, or its holders are gone.
             if current is not None and current.value.type == CLAIM_MEDIA_TYPE:
                 missed = 0 if self._is_claimant_alive(current.value) else missed + 1
-                if missed < MAX_FAILED_CHECKS:
+                if missed < MAX_FAILED_LIVENESS_CHECKS:
                     query = TaskQuery(cid, tag)
                     update = await self._node.wait_for_version(
                         query, known, timeout_s=LIVENESS_CHECK_INTERVAL_S
@@ -128,7 +135,9 @@ class SingleFlight:
             async with self._limiter:
                 me = self._node.services.node_id.hex()
                 own = next(
-                    _identify_process(member) for member in self._node.members() if member.id == me
+                    _build_claimant_metadata(member)
+                    for member in self._node.members()
+                    if member.id == me
                 )
                 claim = Value(digest="", size=0, modified_at=0, type=CLAIM_MEDIA_TYPE, metadata=own)
                 before = "none" if current is None else current.version
@@ -138,11 +147,11 @@ class SingleFlight:
                     continue  # Another node claimed it first.
                 except NotPermitted:
                     break
-                return await self._run_claimed(cid, tag, version, work)
+                return await self._run_claimed_job(cid, tag, version, work)
         async with self._limiter:
             return await work()
 
-    async def _run_claimed(self, cid: str, tag: str, claim: str, work: Work) -> Value:
+    async def _run_claimed_job(self, cid: str, tag: str, claim: str, work: JobFunction) -> Value:
         """Run the job and replace our claim with its result, or release the claim on failure."""
         try:
             value = await work()
@@ -163,15 +172,16 @@ class SingleFlight:
         me = self._node.services.node_id.hex()
         others = (member for member in self._node.members() if member.id != me)
         return any(
-            other.reachable and _identify_process(other) == claim.metadata for other in others
+            other.reachable and _build_claimant_metadata(other) == claim.metadata
+            for other in others
         )
 
 
-def _identify_process(member: MemberInfo) -> dict[str, str]:
+def _build_claimant_metadata(member: MemberInfo) -> dict[str, str]:
     """Return the metadata that identifies a member's current process in a claim."""
     return {
-        NODE_KEY: member.id,
-        START_TIME_KEY: str(member.incarnation >> INCARNATION_COUNTER_BITS),
+        CLAIMANT_ID_KEY: member.id,
+        CLAIMANT_START_TIME_KEY: str(member.incarnation >> INCARNATION_COUNTER_BITS),
     }
 
 

@@ -29,8 +29,8 @@ from gossipcache.gateway.huggingface.commits import (
     HubNotFound,
     RepoFile,
     Repository,
-    check_path,
     create_git_blob_hasher,
+    validate_repo_path,
 )
 from gossipcache.httpd.exchange import decode_json
 
@@ -46,7 +46,7 @@ CHUNK_BYTES = 2**20
 MAX_JSON_RESPONSE_BYTES = 64 * 2**20
 T = TypeVar("T")
 
-_OMITTED_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
+_OMITTED_METADATA_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
 """Large metadata fields that are not needed to load a model."""
 
 
@@ -62,7 +62,7 @@ class _TreeEntry(msgspec.Struct):
     lfs: _LfsInfo | None = None
 
 
-async def check_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
+async def reject_unsafe_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
     """Raise `NotPermitted` if a redirect leads to plain HTTP or into a private network (SSRF).
 
     An upstream that is itself private may redirect to other private servers.
@@ -117,7 +117,7 @@ class UpstreamHub:
             follow_redirects=True,
             timeout=limits,
             # The hook also runs for every redirect.
-            event_hooks={"request": [partial(check_redirect, httpx2.URL(self.address))]},
+            event_hooks={"request": [partial(reject_unsafe_redirect, httpx2.URL(self.address))]},
         ) as self._client:
             task_status.started()
             await trio.sleep_forever()
@@ -131,7 +131,7 @@ class UpstreamHub:
         try:
             await self._fetch_json(path, dict[str, Any])
         except HubNotFound as error:
-            return error.missing != "RepoNotFound"
+            return error.hub_error_code != "RepoNotFound"
         return True
 
     async def fetch_commit(self, repository: Repository, revision: str) -> Commit:
@@ -150,7 +150,7 @@ class UpstreamHub:
             entries, page = await self._fetch_json(page, list[_TreeEntry])
             for entry in entries:
                 if entry.type == "file":
-                    check_path(entry.path)
+                    validate_repo_path(entry.path)
                     digest, blob = ("", entry.oid)
                     if entry.lfs is not None:
                         digest, blob = f"sha256:{entry.lfs.oid}", ""
@@ -159,10 +159,10 @@ class UpstreamHub:
             dict(sorted(files.items())),
             date=str(about.get("lastModified") or ""),
             id=commit_id,
-            about={name: about[name] for name in about.keys() - _OMITTED_FIELDS},
+            about={name: about[name] for name in about.keys() - _OMITTED_METADATA_FIELDS},
         )
 
-    async def iter_file(
+    async def stream_file(
         self, repository: Repository, path: str, file: RepoFile
     ) -> AsyncGenerator[bytes, None]:
         """Yield a file's content, resuming if the connection breaks.

@@ -212,7 +212,7 @@ class Names:
 
     async def any(self, prefix: str) -> bool:
         """Whether the cid of any name begins with `prefix`. Reads no value. Raises `Busy`."""
-        page = await self._node.list_cluster(prefix)
+        page = await self._node.list_cluster_tasks(prefix)
         if page.silent and not page.tasks:
             raise Busy("cannot list all names: too few schedulers responded")
         return bool(page.tasks)
@@ -232,7 +232,7 @@ class Names:
             place = (after + _LAST, "") if is_group else (after, _LAST)
         group = after if is_group else ""
         while True:
-            page = await self._node.list_cluster(prefix, place)
+            page = await self._node.list_cluster_tasks(prefix, place)
             if page.silent:
                 raise Busy("cannot list all names: too few schedulers responded")
             rows: list[ClusterTask | str] = []

@@ -32,13 +32,13 @@ from gossipcache.errors import (
 from gossipcache.gateway.auth import Permission
 from gossipcache.gateway.frontend import Frontend, is_modified_since, matches_etag
 from gossipcache.gateway.objects.refs import OCTETS, Content, Value
-from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS, AwsChunkedDecoder, Checksums
+from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS, AwsChunkedDecoder, ChecksumVerifier
 from gossipcache.gateway.s3.operations import (
     STORED_HEADERS,
     S3Error,
-    check_delete_entry,
     identify_operation,
-    unsupported_error,
+    make_not_implemented_error,
+    validate_delete_objects_entry,
 )
 from gossipcache.gateway.s3.sigv4 import (
     ChunkSignatureVerifier,
@@ -70,9 +70,9 @@ MAX_XML_TEXT_CHARS = 4096
 """Enough for the longest allowed key, which is 1,024 bytes."""
 XML_CHUNK_BYTES = 64 * 1024
 """A new element must start in every chunk of this size, which bounds the parser's work."""
-MAX_KEYS = 1000
+MAX_KEYS_PER_REQUEST = 1000
 """The limit for one page of a listing, and for one DeleteObjects request."""
-MAX_PARTS = 10_000
+MAX_MULTIPART_PARTS = 10_000
 MAX_CONCURRENT_DELETES = 32
 EMPTY_TAGGING_XML = b"<Tagging><TagSet></TagSet></Tagging>"
 XMLNS_ATTRIBUTE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
@@ -81,7 +81,7 @@ _SHA256_PATTERN = re.compile(r"[0-9a-f]{64}")
 _CONTROL_CHAR_ESCAPES = {code: f"&#{code};" for code in range(32)}
 
 
-class UploadHeaders(msgspec.Struct):
+class MultipartUploadMetadata(msgspec.Struct):
     """The object metadata from CreateMultipartUpload, encoded in the upload id."""
 
     type: str
@@ -104,13 +104,17 @@ class S3Frontend(Frontend):
             hint = "use 3 to 63 lowercase letters, digits, dots and hyphens"
             raise S3Error(400, "InvalidBucketName", f"invalid bucket name: {bucket!r}", hint)
         elif not key:
-            await self._handle_bucket(exchange, identify_operation(request, "bucket"), bucket)
+            await self._handle_bucket_request(
+                exchange, identify_operation(request, "bucket"), bucket
+            )
         else:
-            await self._handle_object(exchange, identify_operation(request, "object"), bucket, key)
+            await self._handle_object_request(
+                exchange, identify_operation(request, "object"), bucket, key
+            )
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an S3 XML error document."""
-        status, fields = _describe_error(error)
+        status, fields = _to_s3_error_response(error)
         await exchange.respond(
             status, _build_xml_document("Error", fields, namespace=""), [XML_HEADER]
         )
@@ -143,8 +147,8 @@ class S3Frontend(Frontend):
             hint = "check the client's clock"
             raise S3Error(403, "RequestTimeTooSkewed", "the signature has expired", hint)
         found = [
-            (right, token, signature)
-            for right, token in self.access.tokens
+            (permission, token, signature)
+            for permission, token in self.access.tokens
             if signature.is_signed_by(token)
         ]
         if not found:
@@ -154,7 +158,7 @@ class S3Frontend(Frontend):
 
     # Buckets
 
-    async def _handle_bucket(self, exchange: Exchange, operation: str, bucket: str) -> None:
+    async def _handle_bucket_request(self, exchange: Exchange, operation: str, bucket: str) -> None:
         match operation:
             case "GetBucketTagging":
                 await exchange.respond(200, EMPTY_TAGGING_XML, [XML_HEADER])
@@ -177,9 +181,9 @@ class S3Frontend(Frontend):
                 await self._check_bucket_exists(bucket)
                 await exchange.respond(200, b"", [])
             case "CreateBucket":
-                await self._read_document(exchange, _get_headers(exchange))
-                if await self._get_bucket_ctime(bucket) is None:
-                    value = Value(digest="", size=0, modified_at=self.now())
+                await self._read_verified_body(exchange, _get_headers(exchange))
+                if await self._get_bucket_creation_time(bucket) is None:
+                    value = Value(digest="", size=0, modified_at=self.get_cluster_time())
                     await self.refs.put(_build_cid(bucket), value)
                 await exchange.respond(200, b"", [("location", f"/{bucket}")])
             case "DeleteBucket":
@@ -193,7 +197,7 @@ class S3Frontend(Frontend):
             case _:
                 raise AssertionError(operation)
 
-    async def _get_bucket_ctime(self, bucket: str) -> float | None:
+    async def _get_bucket_creation_time(self, bucket: str) -> float | None:
         """Return a bucket's creation time, or None if the bucket does not exist.
 
         For a bucket that was created implicitly, the mtime of one of its objects is used.
@@ -215,13 +219,13 @@ class S3Frontend(Frontend):
         names = [entry.cid async for entry in self.refs.entries("s3/", delimiter="/")]
         rows = []
         for name in dict.fromkeys(name.split("/")[1] for name in names):
-            created_at = await self._get_bucket_ctime(name)
+            created_at = await self._get_bucket_creation_time(name)
             if created_at is not None:
                 rows.append(
                     _format_xml_element(
                         "Bucket",
-                        _format_xml_text("Name", name),
-                        _format_xml_text("CreationDate", _format_timestamp(created_at)),
+                        _format_text_element("Name", name),
+                        _format_text_element("CreationDate", _format_timestamp(created_at)),
                     )
                 )
         owner = "<Owner><ID>gossipcache</ID><DisplayName>gossipcache</DisplayName></Owner>"
@@ -237,11 +241,11 @@ class S3Frontend(Frontend):
         is_v1 = query.get("list-type") != "2"
         token = query.get("continuation-token", "")
         after = query.get("marker" if is_v1 else "start-after", "")
-        limit = query.get("max-keys", str(MAX_KEYS))
+        limit = query.get("max-keys", str(MAX_KEYS_PER_REQUEST))
         wanted = parse_uint(limit)
         if wanted is None:
             raise S3Error(400, "InvalidArgument", f"invalid max-keys: {limit!r}")
-        count = min(wanted, MAX_KEYS)
+        count = min(wanted, MAX_KEYS_PER_REQUEST)
         encode = quote if query.get("encoding-type") == "url" else str
         base = _build_cid(bucket, "")
         rows: list[str] = []
@@ -262,7 +266,7 @@ class S3Frontend(Frontend):
                 if entry.value is None:
                     rows.append(
                         _format_xml_element(
-                            "CommonPrefixes", _format_xml_text("Prefix", encode(last))
+                            "CommonPrefixes", _format_text_element("Prefix", encode(last))
                         )
                     )
                 else:
@@ -270,24 +274,24 @@ class S3Frontend(Frontend):
         if not rows:
             await self._check_bucket_exists(bucket)
         fields = [
-            _format_xml_text("Name", bucket),
-            _format_xml_text("Prefix", encode(prefix)),
-            _format_xml_text("MaxKeys", count),
-            _format_xml_text("IsTruncated", "true" if is_truncated else "false"),
+            _format_text_element("Name", bucket),
+            _format_text_element("Prefix", encode(prefix)),
+            _format_text_element("MaxKeys", count),
+            _format_text_element("IsTruncated", "true" if is_truncated else "false"),
         ]
         if delimiter:
-            fields.append(_format_xml_text("Delimiter", encode(delimiter)))
+            fields.append(_format_text_element("Delimiter", encode(delimiter)))
         if encode is quote:
-            fields.append(_format_xml_text("EncodingType", "url"))
+            fields.append(_format_text_element("EncodingType", "url"))
         if is_v1:
-            fields.append(_format_xml_text("Marker", encode(after)))
-            fields += [_format_xml_text("NextMarker", encode(last))] if is_truncated else []
+            fields.append(_format_text_element("Marker", encode(after)))
+            fields += [_format_text_element("NextMarker", encode(last))] if is_truncated else []
         else:
-            fields.append(_format_xml_text("KeyCount", len(rows)))
-            fields += [_format_xml_text("StartAfter", encode(after))] if after else []
-            fields += [_format_xml_text("ContinuationToken", token)] if token else []
+            fields.append(_format_text_element("KeyCount", len(rows)))
+            fields += [_format_text_element("StartAfter", encode(after))] if after else []
+            fields += [_format_text_element("ContinuationToken", token)] if token else []
             fields += (
-                [_format_xml_text("NextContinuationToken", _encode_base64url(last.encode()))]
+                [_format_text_element("NextContinuationToken", _encode_base64url(last.encode()))]
                 if is_truncated
                 else []
             )
@@ -296,25 +300,27 @@ class S3Frontend(Frontend):
         )
 
     async def _delete_objects(self, exchange: Exchange, bucket: str) -> None:
-        objects, options = await self._read_xml(
+        objects, options = await self._parse_xml_body(
             exchange, _get_headers(exchange), "Object", "Delete"
         )
         keys = [item.get("Key", "") for item in objects]
-        if not 0 < len(keys) <= MAX_KEYS or "" in keys:
+        if not 0 < len(keys) <= MAX_KEYS_PER_REQUEST or "" in keys:
             raise S3Error(
-                400, "MalformedXML", f"the request must list between 1 and {MAX_KEYS} keys"
+                400,
+                "MalformedXML",
+                f"the request must list between 1 and {MAX_KEYS_PER_REQUEST} keys",
             )
         is_quiet = any(item.get("Quiet") == "true" for item in options)
         rows: list[str] = []
 
         async def delete(entry: dict[str, str]) -> None:
-            key = _format_xml_text("Key", entry["Key"])
+            key = _format_text_element("Key", entry["Key"])
             try:
-                check_delete_entry(entry)
+                validate_delete_objects_entry(entry)
                 conditions = {"if-match": entry["ETag"]} if "ETag" in entry else {}
-                await self._delete(_build_cid(bucket, entry["Key"]), conditions)
+                await self._delete_object(_build_cid(bucket, entry["Key"]), conditions)
             except GossipcacheError as error:
-                rows.append(_format_xml_element("Error", key, _describe_error(error)[1]))
+                rows.append(_format_xml_element("Error", key, _to_s3_error_response(error)[1]))
             else:
                 if not is_quiet:
                     rows.append(_format_xml_element("Deleted", key))
@@ -325,7 +331,7 @@ class S3Frontend(Frontend):
 
     # Objects
 
-    async def _handle_object(
+    async def _handle_object_request(
         self, exchange: Exchange, operation: str, bucket: str, key: str
     ) -> None:
         headers, cid = _get_headers(exchange), _build_cid(bucket, key)
@@ -333,38 +339,38 @@ class S3Frontend(Frontend):
             case "GetObjectTagging":
                 await exchange.respond(200, EMPTY_TAGGING_XML, [XML_HEADER])
             case "GetObject" | "HeadObject":
-                await self._send_object(exchange, await self._get_object(bucket, key))
+                await self._send_object(exchange, await self._get_object_metadata(bucket, key))
             case "CopyObject":
                 source = await self._get_copy_source(headers)
-                value = msgspec.structs.replace(source, modified_at=self.now())
+                value = msgspec.structs.replace(source, modified_at=self.get_cluster_time())
                 if headers.get("x-amz-metadata-directive") == "REPLACE":
                     kind, metadata = _extract_metadata(headers)
                     value = msgspec.structs.replace(value, type=kind, metadata=metadata)
-                instead_of = await self.check_preconditions(headers, cid)
+                instead_of = await self.evaluate_preconditions(headers, cid)
                 await self.refs.put(cid, value, instead_of=instead_of)
                 fields = (
-                    _format_xml_text("LastModified", _format_timestamp(value.modified_at)),
-                    _format_xml_text("ETag", value.etag),
+                    _format_text_element("LastModified", _format_timestamp(value.modified_at)),
+                    _format_text_element("ETag", value.etag),
                 )
                 await exchange.respond(
                     200, _build_xml_document("CopyObjectResult", *fields), [XML_HEADER]
                 )
             case "PutObject":
-                instead_of = await self.check_preconditions(headers, cid)
-                content = await self._receive(exchange, (derive_task_id(cid, ""),))
+                instead_of = await self.evaluate_preconditions(headers, cid)
+                content = await self._store_request_body(exchange, (derive_task_id(cid, ""),))
                 kind, metadata = _extract_metadata(headers)
                 value = await self.put_ref(
                     cid, content, kind=kind, metadata=metadata, instead_of=instead_of
                 )
                 await exchange.respond(200, b"", [("etag", value.etag)])
             case "DeleteObject":
-                await self._delete(cid, headers)
+                await self._delete_object(cid, headers)
                 await exchange.respond(204, b"", [])
             case _:
-                await self._handle_multipart(exchange, operation, bucket, key)
+                await self._handle_multipart_request(exchange, operation, bucket, key)
 
-    async def _delete(self, cid: str, conditions: Mapping[str, str]) -> None:
-        version = await self.check_preconditions(conditions, cid)
+    async def _delete_object(self, cid: str, conditions: Mapping[str, str]) -> None:
+        version = await self.evaluate_preconditions(conditions, cid)
         if version is None:
             await self.refs.delete(cid)
         elif version != "none":
@@ -373,7 +379,7 @@ class S3Frontend(Frontend):
                     return
             raise PreconditionFailed("the object has changed")
 
-    async def _get_object(self, bucket: str, key: str) -> Value:
+    async def _get_object_metadata(self, bucket: str, key: str) -> Value:
         found = await self.refs.find(_build_cid(bucket, key))
         if found is None:
             raise NotFound(f"no such key in {bucket}: {key!r}", "check the key")
@@ -382,7 +388,7 @@ class S3Frontend(Frontend):
     async def _send_object(self, exchange: Exchange, value: Value) -> None:
         request = exchange.request
         if "partNumber" in request.query and value.parts:
-            raise unsupported_error("'partNumber'")
+            raise make_not_implemented_error("'partNumber'")
         if not _evaluate_read_conditions(request.headers, value):
             await exchange.respond(304, b"", [("etag", value.etag)])
             return
@@ -398,37 +404,39 @@ class S3Frontend(Frontend):
         """Return the source object of a copy request, after checking its conditions."""
         name = unquote(headers["x-amz-copy-source"].partition("?")[0])
         bucket, _, key = name.lstrip("/").partition("/")
-        value = await self._get_object(bucket, key)
+        value = await self._get_object_metadata(bucket, key)
         if not _evaluate_read_conditions(headers, value, "x-amz-copy-source-"):
             raise PreconditionFailed("the source has not changed")
         return value
 
     # Multipart uploads
 
-    async def _handle_multipart(
+    async def _handle_multipart_request(
         self, exchange: Exchange, operation: str, bucket: str, key: str
     ) -> None:
         match operation:
             case "CreateMultipartUpload":
                 salt = self.node.services.env.entropy(8).hex()
                 headers = msgspec.json.encode(
-                    UploadHeaders(*_extract_metadata(_get_headers(exchange)), salt)
+                    MultipartUploadMetadata(*_extract_metadata(_get_headers(exchange)), salt)
                 )
-                fields = [_format_xml_text("Bucket", bucket), _format_xml_text("Key", key)]
-                fields.append(_format_xml_text("UploadId", _encode_base64url(headers)))
+                fields = [_format_text_element("Bucket", bucket), _format_text_element("Key", key)]
+                fields.append(_format_text_element("UploadId", _encode_base64url(headers)))
                 document = _build_xml_document("InitiateMultipartUploadResult", *fields)
                 await exchange.respond(200, document, [XML_HEADER])
             case "UploadPartCopy":
                 part = await self._copy_part(_get_headers(exchange))
                 fields = [
-                    _format_xml_text("LastModified", _format_timestamp(self.now())),
-                    _format_xml_text("ETag", _format_part_etag(part)),
+                    _format_text_element(
+                        "LastModified", _format_timestamp(self.get_cluster_time())
+                    ),
+                    _format_text_element("ETag", _format_part_etag(part)),
                 ]
                 await exchange.respond(
                     200, _build_xml_document("CopyPartResult", *fields), [XML_HEADER]
                 )
             case "UploadPart":
-                part = await self._receive(exchange, ())
+                part = await self._store_request_body(exchange, ())
                 await exchange.respond(200, b"", [("etag", _format_part_etag(part))])
             case "CompleteMultipartUpload":
                 await self._complete_multipart(exchange, bucket, key)
@@ -459,9 +467,9 @@ class S3Frontend(Frontend):
         # Here the x-amz-checksum-* headers describe the object, not the request's body.
         headers = _get_headers(exchange)
         checksums = {name: headers.pop(name) for name in CHECKSUM_HEADERS if name in headers}
-        (records,) = await self._read_xml(exchange, headers, "Part")
+        (records,) = await self._parse_xml_body(exchange, headers, "Part")
         numbers = [parse_uint(item.get("PartNumber", "").strip()) or 0 for item in records]
-        if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_PARTS:
+        if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_MULTIPART_PARTS:
             raise S3Error(400, "InvalidPartOrder", "the parts are not in ascending order")
         digests = ["sha256:" + item.get("ETag", "").strip().strip('"') for item in records]
         known = [
@@ -477,7 +485,7 @@ class S3Frontend(Frontend):
         value = Value(
             digest=digests[0] if len(parts) == 1 else f"sha256:{combined_hash}",
             size=sum(part.size for part in parts),
-            modified_at=self.now(),
+            modified_at=self.get_cluster_time(),
             type=upload.type,
             metadata=upload.metadata,
             parts=parts if len(parts) > 1 else (),
@@ -487,19 +495,21 @@ class S3Frontend(Frontend):
                 f"x-amz-mp-object-size does not match the size of the parts ({value.size} bytes)"
             )
         await self._verify_stored_checksums(parts, checksums)
-        await self.refs.put(cid, value, instead_of=await self.check_preconditions(headers, cid))
+        await self.refs.put(cid, value, instead_of=await self.evaluate_preconditions(headers, cid))
         fields = (
-            _format_xml_text("Bucket", bucket),
-            _format_xml_text("Key", key),
-            _format_xml_text("ETag", value.etag),
+            _format_text_element("Bucket", bucket),
+            _format_text_element("Key", key),
+            _format_text_element("ETag", value.etag),
         )
-        location = _format_xml_text("Location", request.target)
+        location = _format_text_element("Location", request.target)
         document = _build_xml_document("CompleteMultipartUploadResult", location, *fields)
         await exchange.respond(200, document, [XML_HEADER])
 
     # Bodies
 
-    async def _receive(self, exchange: Exchange, needed_by: tuple[TaskId, ...]) -> Content:
+    async def _store_request_body(
+        self, exchange: Exchange, needed_by: tuple[TaskId, ...]
+    ) -> Content:
         """Verify and store the request body.
 
         See `Contents.receive` for how references to the stored blob are recorded.
@@ -520,13 +530,13 @@ class S3Frontend(Frontend):
         self, contents: Sequence[Content], headers: Mapping[str, str]
     ) -> None:
         """Raise `IntegrityError` unless `contents` match the checksums in `headers`, if any."""
-        checksums = Checksums(headers)
+        checksums = ChecksumVerifier(headers)
         if checksums.is_empty:
             return
         async with self.blobs.chunks(contents, 0, sum(item.size for item in contents)) as parts:
             async for part in parts:
                 await self.node.services.env.workers.run(partial(checksums.update, part))
-        checksums.check({})
+        checksums.verify({})
 
     async def _iter_verified_body(
         self, exchange: Exchange, headers: Mapping[str, str]
@@ -534,7 +544,7 @@ class S3Frontend(Frontend):
         """Yield the decoded body, then verify it. The caller verifies x-amz-content-sha256."""
         run = self.node.services.env.workers.run
         payload_hash = headers.get("x-amz-content-sha256", "")
-        checksums, chunks, size = Checksums(headers), None, 0
+        checksums, chunks, size = ChecksumVerifier(headers), None, 0
         # Clients that do not sign their requests omit x-amz-content-sha256.
         is_chunked = "aws-chunked" in headers.get("content-encoding", "")
         if payload_hash.startswith("STREAMING-") or (is_chunked and not payload_hash):
@@ -555,12 +565,12 @@ class S3Frontend(Frontend):
                     await run(partial(checksums.update, data))
                 size += len(data)
                 yield data  # noqa: ASYNC119 (no cancel scope)
-        checksums.check({} if chunks is None else chunks.finish())
+        checksums.verify({} if chunks is None else chunks.finish())
         if int(headers.get("x-amz-decoded-content-length", size)) != size:
             message = f"x-amz-decoded-content-length does not match the body size ({size} bytes)"
             raise S3Error(400, "IncompleteBody", message, "retry the upload")
 
-    async def _read_document(self, exchange: Exchange, headers: Mapping[str, str]) -> bytes:
+    async def _read_verified_body(self, exchange: Exchange, headers: Mapping[str, str]) -> bytes:
         data = bytearray()
         async with aclosing(self._iter_verified_body(exchange, headers)) as parts:
             async for part in parts:
@@ -578,15 +588,15 @@ class S3Frontend(Frontend):
             )
         return bytes(data)
 
-    async def _read_xml(
+    async def _parse_xml_body(
         self, exchange: Exchange, headers: Mapping[str, str], *names: str
     ) -> list[list[dict[str, str]]]:
         """Parse the XML request body, and return the matching elements for each given name."""
-        data = await self._read_document(exchange, headers)
+        data = await self._read_verified_body(exchange, headers)
         return await self.node.services.env.workers.run(partial(_parse_xml_records, data, *names))
 
 
-def _describe_error(error: GossipcacheError) -> tuple[int, str]:
+def _to_s3_error_response(error: GossipcacheError) -> tuple[int, str]:
     """Return the HTTP status and the XML elements for an error response."""
     status, name = status_for_error(error), "InternalError"
     match error:
@@ -604,7 +614,7 @@ def _describe_error(error: GossipcacheError) -> tuple[int, str]:
             name = "InvalidRequest"
         case _ if status == 503:
             name = "ServiceUnavailable"
-    return status, _format_xml_text("Code", name) + _format_xml_text("Message", str(error))
+    return status, _format_text_element("Code", name) + _format_text_element("Message", str(error))
 
 
 def _get_headers(exchange: Exchange) -> dict[str, str]:
@@ -655,9 +665,9 @@ def _format_part_etag(part: Content) -> str:
     return f'"{part.digest.removeprefix("sha256:")}"'
 
 
-def _parse_upload_id(text: str) -> UploadHeaders:
+def _parse_upload_id(text: str) -> MultipartUploadMetadata:
     try:
-        return decode_json(_decode_base64url(text), UploadHeaders)
+        return decode_json(_decode_base64url(text), MultipartUploadMetadata)
     except ValueError as error:
         raise S3Error(404, "NoSuchUpload", "no such upload", "start a new upload") from error
 
@@ -680,7 +690,7 @@ def _make_no_such_bucket_error(bucket: str) -> S3Error:
 # XML
 
 
-def _format_xml_text(name: str, value: object) -> str:
+def _format_text_element(name: str, value: object) -> str:
     """Build a text element, escaping control characters so that parsers preserve them."""
     return _format_xml_element(name, escape(str(value)).translate(_CONTROL_CHAR_ESCAPES))
 
@@ -703,7 +713,7 @@ def _format_object_entry(key: str, value: Value) -> str:
         "StorageClass": "STANDARD",
     }
     return _format_xml_element(
-        "Contents", *(_format_xml_text(name, text) for name, text in fields.items())
+        "Contents", *(_format_text_element(name, text) for name, text in fields.items())
     )
 
 

@@ -51,14 +51,14 @@ class AwsChunkedDecoder:
                 if self._signatures is not None:
                     self._hash.update(part)
                     if not self._remaining_bytes:
-                        self._check_chunk(self._signatures)
+                        self._verify_chunk_signature(self._signatures)
                 continue
             head = bytes(rest[:MAX_LINE_BYTES])
             end = head.find(b"\n") + 1
             self._partial_line += head[:end] if end else head
             rest = rest[end or len(head) :]
             if end:
-                self._handle_line(self._partial_line.strip())
+                self._parse_header_or_trailer(self._partial_line.strip())
                 self._partial_line = b""
             elif len(self._partial_line) > MAX_LINE_BYTES:
                 raise UsageError("invalid chunk header")
@@ -73,10 +73,10 @@ class AwsChunkedDecoder:
             raise IntegrityError("the request body is truncated", "retry the upload")
         signature = self._trailers.pop("x-amz-trailer-signature", "")
         if self._signatures is not None and self._trailers:
-            _require_valid_signature(self._signatures.check_trailers(self._trailers, signature))
+            _require_valid_signature(self._signatures.verify_trailers(self._trailers, signature))
         return self._trailers
 
-    def _handle_line(self, line: bytes) -> None:
+    def _parse_header_or_trailer(self, line: bytes) -> None:
         if not line:
             return  # A blank line terminates a chunk or the body.
         if self._is_last:
@@ -91,10 +91,10 @@ class AwsChunkedDecoder:
         self._remaining_bytes, self._signature = int(head[1], 16), (head[2] or b"").decode()
         self._is_last = not self._remaining_bytes
         if self._is_last and self._signatures is not None:
-            self._check_chunk(self._signatures)
+            self._verify_chunk_signature(self._signatures)
 
-    def _check_chunk(self, signatures: ChunkSignatureVerifier) -> None:
-        _require_valid_signature(signatures.check_chunk(self._hash.hexdigest(), self._signature))
+    def _verify_chunk_signature(self, signatures: ChunkSignatureVerifier) -> None:
+        _require_valid_signature(signatures.verify_chunk(self._hash.hexdigest(), self._signature))
         self._hash = hashlib.sha256()
 
 
@@ -138,7 +138,7 @@ _CHECKSUM_FACTORIES: dict[str, Callable[[], _Hash]] = {
 CHECKSUM_HEADERS = tuple(name for name in _CHECKSUM_FACTORIES if name.startswith("x-amz-"))
 
 
-class Checksums:
+class ChecksumVerifier:
     """A verifier for the checksums that a request sends in its headers or trailers."""
 
     def __init__(self, headers: Mapping[str, str]) -> None:
@@ -157,7 +157,7 @@ class Checksums:
         for hasher in self._hashes.values():
             hasher.update(data)
 
-    def check(self, trailers: Mapping[str, str]) -> None:
+    def verify(self, trailers: Mapping[str, str]) -> None:
         """Compare the computed checksums with those that the client sent.
 
         Raises `IntegrityError` on a mismatch, and `UsageError` if there are unexpected `trailers`.

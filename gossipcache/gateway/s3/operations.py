@@ -25,7 +25,7 @@ STORED_HEADERS = (
 )  # fmt: skip
 """Headers that are stored with an object, besides Content-Type and `x-amz-meta-*`."""
 
-_CHECKED_HEADERS = ("x-amz-", "if-", "content-range", "trailer")
+_VALIDATED_HEADER_PREFIXES = ("x-amz-", "if-", "content-range", "trailer")
 """Only headers with these prefixes must be allowlisted, because proxies and SDKs add others."""
 _METADATA_HEADER_PATTERN = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _ANY_VALUE = ".*"
@@ -202,34 +202,36 @@ def identify_operation(request: HttpRequest, resource: Resource) -> str:
     headers = {
         "x-amz-meta-*" if _METADATA_HEADER_PATTERN.fullmatch(name) else name: value
         for name, value in request.headers.items()
-        if name.startswith(_CHECKED_HEADERS)
+        if name.startswith(_VALIDATED_HEADER_PREFIXES)
     }
     names = request.query.keys() | headers.keys()
     for operation in OPERATIONS:
         is_match = (operation.method, operation.resource) == (request.method, resource)
         if is_match and names.issuperset(operation.selectors):
             selectors = _allow_any_value(*operation.selectors)
-            _check_allowed(request.query_items, {**_COMMON_QUERY, **selectors, **operation.query})
-            _check_allowed(headers.items(), {**_COMMON_HEADERS, **operation.headers})
+            _reject_unsupported_params(
+                request.query_items, {**_COMMON_QUERY, **selectors, **operation.query}
+            )
+            _reject_unsupported_params(headers.items(), {**_COMMON_HEADERS, **operation.headers})
             return operation.name
-    _check_allowed(request.query_items, _COMMON_QUERY)
+    _reject_unsupported_params(request.query_items, _COMMON_QUERY)
     raise S3Error(405, "MethodNotAllowed", f"{request.method} is not allowed on this resource")
 
 
-def check_delete_entry(entry: Mapping[str, str]) -> None:
+def validate_delete_objects_entry(entry: Mapping[str, str]) -> None:
     """Raise `S3Error` if an `Object` element of DeleteObjects has an unsupported child."""
-    _check_allowed(entry.items(), _DELETE_ENTRY_FIELDS)
+    _reject_unsupported_params(entry.items(), _DELETE_ENTRY_FIELDS)
 
 
-def _check_allowed(parameters: Iterable[tuple[str, str]], allowed: Allowlist) -> None:
+def _reject_unsupported_params(parameters: Iterable[tuple[str, str]], allowed: Allowlist) -> None:
     for name, value in parameters:
         if name not in allowed:
-            raise unsupported_error(repr(name))
+            raise make_not_implemented_error(repr(name))
         if not re.fullmatch(allowed[name], value, re.DOTALL):
-            raise unsupported_error(f"this value of {name!r}")
+            raise make_not_implemented_error(f"this value of {name!r}")
 
 
-def unsupported_error(feature: str) -> S3Error:
+def make_not_implemented_error(feature: str) -> S3Error:
     """Build the S3 error for a feature that is not implemented."""
     message = f"{feature} is not supported"
     return S3Error(501, "NotImplemented", message, "retry the request without it")

@@ -18,7 +18,7 @@ from gossipcache.httpd.exchange import HttpRequest
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD"
-MAX_SKEW_S = 900
+MAX_CLOCK_SKEW_S = 900
 """Allowed clock skew between client and node, which also bounds replays."""
 MAX_URL_LIFETIME_S = 7 * 86400
 _AMZ_DATE_PATTERN = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z", re.ASCII)
@@ -135,7 +135,7 @@ def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
     elif headers.get("authorization", "").startswith(ALGORITHM):
         words = headers["authorization"].removeprefix(ALGORITHM).split(",")
         fields = {name: text for name, _, text in (word.strip().partition("=") for word in words)}
-        time, valid_s = headers.get("x-amz-date", ""), MAX_SKEW_S
+        time, valid_s = headers.get("x-amz-date", ""), MAX_CLOCK_SKEW_S
         content = headers.get("x-amz-content-sha256", "")
     else:
         return None
@@ -155,7 +155,7 @@ def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
     digest = hashlib.sha256(build_canonical_request(request, names, content)).hexdigest()
     text = "\n".join((ALGORITHM, time, scope, digest))
     signature = fields.get("Signature", "")
-    return SigV4Signature(signature, scope, time, at - MAX_SKEW_S, at + valid_s, text)
+    return SigV4Signature(signature, scope, time, at - MAX_CLOCK_SKEW_S, at + valid_s, text)
 
 
 def build_canonical_request(request: HttpRequest, names: list[str], content: str) -> bytes:
@@ -189,17 +189,19 @@ class ChunkSignatureVerifier:
         self._key = seed.derive_key(secret)
         self._last = seed.signature
 
-    def check_chunk(self, digest: str, signature: str) -> bool:
+    def verify_chunk(self, digest: str, signature: str) -> bool:
         """Return whether `signature` is valid for the next chunk, whose SHA-256 is `digest`."""
-        return self._check(f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature)
+        return self._verify_next_signature(
+            f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature
+        )
 
-    def check_trailers(self, trailers: Mapping[str, str], signature: str) -> bool:
+    def verify_trailers(self, trailers: Mapping[str, str], signature: str) -> bool:
         """Return whether `signature` is valid for the trailers after the last chunk."""
         text = "".join(f"{name}:{value}\n" for name, value in trailers.items())
         digest = hashlib.sha256(text.encode("latin-1")).hexdigest()
-        return self._check(f"{ALGORITHM}-TRAILER", digest, signature)
+        return self._verify_next_signature(f"{ALGORITHM}-TRAILER", digest, signature)
 
-    def _check(self, what: str, signed: str, signature: str) -> bool:
+    def _verify_next_signature(self, what: str, signed: str, signature: str) -> bool:
         text = "\n".join((what, self._seed.time, self._seed.scope, self._last, signed))
         self._last = _hmac(self._key, text).hex()
         return _is_equal_constant_time(self._last, signature)

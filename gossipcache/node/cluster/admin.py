@@ -91,7 +91,7 @@ def seed_addresses(services: NodeContext) -> list[Address]:
     return [address for address in addresses if address is not None][:MAX_TOKEN_ADDRESSES]
 
 
-async def recover_cluster(
+async def rotate_key_with_recovery_file(
     services: NodeContext, root_seed: bytes, without: Sequence[str]
 ) -> KeyRotationProgress:
     """Rotate the signing key using the root key from the recovery file.
@@ -101,7 +101,7 @@ async def recover_cluster(
     current_keys = services.policy.trust.keys
     if current_keys is None:
         raise NotPermitted("this node is not in a cluster", "run 'gossipcache cluster init'")
-    revoked = [_resolve_node(services, name) for name in without]
+    revoked = [_resolve_node_id(services, name) for name in without]
     seed = services.env.entropy(SEED_BYTES)
     new_key = await services.env.workers.run(
         lambda: rotate_signing_key(root_seed, seed, current_keys)
@@ -111,7 +111,7 @@ async def recover_cluster(
     return KeyRotationProgress(*renewed)
 
 
-def _resolve_node(services: NodeContext, name: str) -> NodeId:
+def _resolve_node_id(services: NodeContext, name: str) -> NodeId:
     """Return the ID of the node with the given name or ID.
 
     Members are reaped after a day offline, and can then only be referred to by ID.
@@ -163,7 +163,7 @@ async def revoke_invite_or_node(services: NodeContext, name: str, *, with_nodes:
         await policy_service.amend_policy(**{field: [bytes.fromhex(name)]}, revoked_nodes=nodes)
         log_event(services, "invite revoked", invite=name, with_nodes=with_nodes)
         return
-    node = _resolve_node(services, name)
+    node = _resolve_node_id(services, name)
     _check_revocable(services, node, name)
     await policy_service.amend_policy(revoked_nodes=[node])
     log_event(services, "node revoked", revoked=node, name=name)

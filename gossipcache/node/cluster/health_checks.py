@@ -23,8 +23,8 @@ from gossipcache.protocol.messages.diagnostics import (
 
 CLOCK_REQUEST_TIMEOUT_S = 3.0
 MAX_DIAL_BACK_PEERS = 3
-DATAGRAM_TIMEOUT_S = 0.5
-TIMEOUT_MARGIN_S = 1.0
+DIAL_BACK_DATAGRAM_TIMEOUT_S = 0.5
+DIAL_BACK_TIMEOUT_MARGIN_S = 1.0
 MAX_FAILURE_MESSAGE_CHARS = 500
 
 
@@ -73,7 +73,7 @@ async def measure_clock_skew(
     after_s = services.env.wall_time()
     return ClockOffset(
         node=node.hex(),
-        name=services.name_of(node),
+        name=services.get_member_name(node),
         skew_s=response.wall_time_ms / 1000 - (before_s + after_s) / 2,
         within_s=max(0.0, after_s - before_s) / 2,
     )
@@ -87,7 +87,7 @@ async def handle_dial_back_request(
     A member can advertise any address and could use this as a port scanner, so requests beyond what
     `doctor` and `import` need are rejected with `Busy`.
     """
-    limiter, now = services.callback_limiter, trio.current_time()
+    limiter, now = services.dial_back_limiter, trio.current_time()
     if limiter.is_overdrawn(now):
         raise Busy("too many dial-back requests")
     limiter.consume(1, now)
@@ -112,8 +112,8 @@ async def handle_dial_back_request(
 
 def handle_dial_back_datagram(services: NodeContext, message: DialBackDatagram) -> None:
     """Wake the reachability check that is waiting for this datagram, if any."""
-    if message.nonce in services.pending_callbacks:
-        services.pending_callbacks[message.nonce].set()
+    if message.nonce in services.pending_dial_backs:
+        services.pending_dial_backs[message.nonce].set()
 
 
 async def check_reachability(
@@ -123,30 +123,30 @@ async def check_reachability(
 
     With `stop_on_success`, return as soon as one of them can reach this node.
     """
-    views: dict[NodeId, Reachability] = {}
+    results: dict[NodeId, Reachability] = {}
     others = services.other_alive_members()
     dialers = services.env.rng.sample(others, min(MAX_DIAL_BACK_PEERS, len(others)))
 
     async def request_dial_back(node: NodeId) -> None:
         nonce = services.env.entropy(NONCE_BYTES)
-        datagram_received = services.pending_callbacks[nonce] = trio.Event()
+        datagram_received = services.pending_dial_backs[nonce] = trio.Event()
         request = DialBackRequest(nonce=nonce, timeout_ms=int(1000 * timeout_s))
         try:
             response = await services.transport.request(
-                node, request, DialBackResponse, timeout_s + TIMEOUT_MARGIN_S
+                node, request, DialBackResponse, timeout_s + DIAL_BACK_TIMEOUT_MARGIN_S
             )
             if stop_on_success and (response.on_request or not response.failure):
                 nursery.cancel_scope.cancel()
             else:
-                with trio.move_on_after(DATAGRAM_TIMEOUT_S):
+                with trio.move_on_after(DIAL_BACK_DATAGRAM_TIMEOUT_S):
                     await datagram_received.wait()
         except GossipcacheError:
             return
         finally:
-            del services.pending_callbacks[nonce]
-        views[node] = Reachability(
+            del services.pending_dial_backs[nonce]
+        results[node] = Reachability(
             node.hex(),
-            services.name_of(node),
+            services.get_member_name(node),
             response.failure,
             datagram_received.is_set(),
             response.on_request,
@@ -155,17 +155,17 @@ async def check_reachability(
     async with trio.open_nursery() as nursery:
         for node in dialers:
             nursery.start_soon(request_dial_back, node)
-    return tuple(views[node] for node in dialers if node in views)
+    return tuple(results[node] for node in dialers if node in results)
 
 
-async def get_reachability_warning(services: NodeContext, timeout_s: float) -> str:
+async def probe_for_reachability_warning(services: NodeContext, timeout_s: float) -> str:
     """Return a warning if other members cannot download from this node, or else an empty string."""
-    views = await check_reachability(services, timeout_s, stop_on_success=True)
-    if not views or any(view.on_request or not view.failure for view in views):
+    results = await check_reachability(services, timeout_s, stop_on_success=True)
+    if not results or any(result.on_request or not result.failure for result in results):
         return ""
     me = services.membership.get_member(services.node_id)
     address = "its address" if me is None else me.address
     return (
-        f"other nodes cannot connect to this node at {address} ({views[0].name}: "
-        f"{views[0].failure}), so they cannot download its files; run 'gossipcache doctor'"
+        f"other nodes cannot connect to this node at {address} ({results[0].name}: "
+        f"{results[0].failure}), so they cannot download its files; run 'gossipcache doctor'"
     )

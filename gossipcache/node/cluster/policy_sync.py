@@ -59,7 +59,7 @@ from gossipcache.system.metrics import Metrics
 GOSSIP_FANOUT = 4
 MAX_POLICY_FETCH_ATTEMPTS = 3
 KEY_REQUEST_FANOUT = 32
-KEY_RETRY_INTERVAL_S = 1.0
+CREDENTIAL_RETRY_INTERVAL_S = 1.0
 """The retry interval while this node lacks a current certificate or the signing key."""
 CERTIFICATE_RENEWAL_TIMEOUT_S = 20.0
 """How long a key rotation waits for members to renew before it invalidates old certificates."""
@@ -163,11 +163,11 @@ class PolicyService:
         """
         authority, policy = self.authority, self.trust.policy
         assert policy is not None
-        await self._sign_and_apply(authority, amend_policy(policy, **changes))
+        await self._sign_and_apply_policy(authority, amend_policy(policy, **changes))
         assert self.trust.policy is not None
         return self.trust.policy
 
-    async def _sign_and_apply(self, authority: CertificateAuthority, policy: Policy) -> None:
+    async def _sign_and_apply_policy(self, authority: CertificateAuthority, policy: Policy) -> None:
         await self.apply_update(None, sign_policy(policy, authority.signing_key))
 
     async def apply_update(self, signing_keys: Signed | None, policy: Signed | None) -> bool:
@@ -210,7 +210,7 @@ class PolicyService:
             self._broadcast_needed = trio.Event()
             await self._broadcast_policy()
 
-    async def sync_with(self, node: NodeId, number: int) -> None:
+    async def sync_policy_with(self, node: NodeId, number: int) -> None:
         """Synchronize the policy with `node`, whose policy version is `number`.
 
         We pull its policy if that is newer than ours, and push ours if it is older.
@@ -218,7 +218,7 @@ class PolicyService:
         if number > self.trust.version:
             await self._fetch_policy(node)
         elif number < self.trust.version:
-            await self._rpc.notify(node, self._build_update())
+            await self._rpc.notify(node, self._build_policy_update())
 
     async def ensure_policy(self, number: int) -> None:
         """Fetch version `number` of the policy if this node does not have it yet.
@@ -242,14 +242,14 @@ class PolicyService:
             response = await self._rpc.request(node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S)
             await self.apply_update(response.signing_keys, response.policy)
 
-    def _build_update(self) -> PolicyUpdate:
+    def _build_policy_update(self) -> PolicyUpdate:
         keys, policy = self.trust.signed_keys, self.trust.signed_policy
         assert keys is not None
         assert policy is not None
         return PolicyUpdate(signing_keys=keys, policy=policy)
 
     async def _broadcast_policy(self) -> None:
-        update = self._build_update()
+        update = self._build_policy_update()
 
         async def notify(node: NodeId) -> None:
             with trio.move_on_after(RPC_TIMEOUT_S), suppress(GossipcacheError):
@@ -290,7 +290,7 @@ class PolicyService:
             else:
                 await policy_changed.wait()
                 continue
-            await trio.sleep(KEY_RETRY_INTERVAL_S)
+            await trio.sleep(CREDENTIAL_RETRY_INTERVAL_S)
         await trio.sleep_forever()
 
     def _is_admission_current(self, admission: bytes) -> bool:
@@ -380,11 +380,11 @@ class PolicyService:
             raise Conflict("a key rotation is already in progress", "try again in a minute")
         self._is_rotating = True
         try:
-            return await self._run_rotation(new_key, revoked_nodes)
+            return await self._run_key_rotation(new_key, revoked_nodes)
         finally:
             self._is_rotating = False
 
-    async def _run_rotation(
+    async def _run_key_rotation(
         self, new_key: SigningKeyRotation, revoked_nodes: Collection[NodeId]
     ) -> tuple[int, int]:
         credentials, policy = self._require_scheduler(), self.trust.policy
@@ -419,7 +419,9 @@ class PolicyService:
             )
             self._check_no_concurrent_rotation(new_key)
             policy = cap_policy_number(self.trust.policy or policy)
-            await self._sign_and_apply(authority, amend_policy(policy, revoked_nodes=revoked_nodes))
+            await self._sign_and_apply_policy(
+                authority, amend_policy(policy, revoked_nodes=revoked_nodes)
+            )
             with trio.move_on_after(CERTIFICATE_RENEWAL_TIMEOUT_S):
                 while not all(map(self.trust.has_current_admission, self._pending_renewals)):  # noqa: ASYNC110
                     await trio.sleep(0.05)
@@ -456,7 +458,7 @@ class PolicyService:
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(key, sorted_roles, invite)
         )
-        update = self._build_update()
+        update = self._build_policy_update()
         return EnrollmentResponse(
             chain=chain, admission=admission, roles=sorted_roles,
             signing_keys=update.signing_keys, policy=update.policy, members=(),
@@ -509,7 +511,7 @@ class PolicyService:
         await self._env.workers.run(lambda: write_file_atomically(self._env.disk, self._path, data))
 
 
-def restore_trust(credentials: Credentials | None, trust: TrustStore) -> TrustStore:
+def load_saved_trust_state(credentials: Credentials | None, trust: TrustStore) -> TrustStore:
     """Load the signing keys and policy saved in `credentials` into `trust`, and return it."""
     if credentials is not None:
         trust.apply_update(

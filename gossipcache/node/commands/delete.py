@@ -61,7 +61,7 @@ async def delete(
     deadline = trio.current_time() + request.timeout_s
     signed = await find_manifest(services, request.task, request.timeout_s)
     check_write_permission(services, signed, "delete", request.user)
-    holders, offline = await _find_copies(services, signed)
+    holders, offline = await _find_holders_and_offline_copies(services, signed)
     tombstone = _create_tombstone(services, signed)
     record_copies = await services.records.delete(
         tombstone, max(0.0, deadline - trio.current_time()), version
@@ -70,8 +70,10 @@ async def delete(
     await apply_tombstone(services, tombstone)
     others = [holder for holder in holders if holder != services.node_id]
     failures = await _drop_remote_copies(services, tombstone, others, deadline)
-    online = [_describe_copy(services, holder, failures.get(holder, "")) for holder in holders]
-    return _build_result((*online, *offline), record_copies)
+    online = [
+        _describe_deleted_copy(services, holder, failures.get(holder, "")) for holder in holders
+    ]
+    return _build_delete_result((*online, *offline), record_copies)
 
 
 def _create_tombstone(services: NodeContext, signed: SignedManifest) -> SignedTombstone:
@@ -83,7 +85,7 @@ def _create_tombstone(services: NodeContext, signed: SignedManifest) -> SignedTo
     )
 
 
-def _build_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
+def _build_delete_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
     copies = tuple(sorted(copies, key=lambda copy: (not copy.dropped, copy.name, copy.node)))
     return DeleteResult(
         confirmed=tuple(copy.node for copy in copies if copy.dropped),
@@ -93,13 +95,13 @@ def _build_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> Delete
     )
 
 
-def _describe_copy(services: NodeContext, node: NodeId, failure: str = "") -> DeletedCopy:
+def _describe_deleted_copy(services: NodeContext, node: NodeId, failure: str = "") -> DeletedCopy:
     member, down_since = services.membership.get_member(node), services.membership.down_since(node)
     if failure and down_since is not None:
         failure = _format_offline_since(services, down_since)
     return DeletedCopy(
         node=node.hex(),
-        name=services.name_of(node),
+        name=services.get_member_name(node),
         address="" if member is None else str(member.address),
         dropped=not failure,
         cause=failure,
@@ -110,7 +112,7 @@ def _format_offline_since(services: NodeContext, at: float) -> str:
     return f"offline since {format_time(at, services.env.wall_time())}"
 
 
-async def _find_copies(
+async def _find_holders_and_offline_copies(
     services: NodeContext, task: SignedManifest
 ) -> tuple[list[NodeId], list[DeletedCopy]]:
     """Return the live holders of a task, and the copies on offline nodes."""
@@ -120,7 +122,7 @@ async def _find_copies(
     holders = [holder.node_id for holder in found.online]
     if services.node_id not in holders and services.store.find(task.task_id) is not None:
         holders.append(services.node_id)  # The local copy has not been announced yet.
-    offline = {node: _describe_copy(services, node, "offline") for node in found.offline}
+    offline = {node: _describe_deleted_copy(services, node, "offline") for node in found.offline}
     now = services.env.wall_time()
     for copy in known.offline:
         node = NodeId(copy.node_id)
@@ -173,11 +175,13 @@ async def handle_delete_copy(
 
     The sender's identity does not matter, because the signatures authorize the deletion.
     """
-    await accept_tombstone(services, message.tombstone, message.manifest)
+    await verify_and_apply_tombstone(services, message.tombstone, message.manifest)
     return DeleteCopyResponse()
 
 
-async def accept_tombstone(services: NodeContext, tombstone: Signed, manifest: Signed) -> None:
+async def verify_and_apply_tombstone(
+    services: NodeContext, tombstone: Signed, manifest: Signed
+) -> None:
     """Verify a tombstone received from another node, and apply it locally.
 
     Do nothing if this node has no copy or has a later generation, because the record replicas
@@ -278,4 +282,6 @@ async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> D
     log_task_event(services, "delete local copy", stored.signed.manifest)
     with suppress(TimedOut):
         await services.announcer.flush(stored.signed.task_id, RPC_TIMEOUT_S)
-    return _build_result((_describe_copy(services, services.node_id),), record_copies=0)
+    return _build_delete_result(
+        (_describe_deleted_copy(services, services.node_id),), record_copies=0
+    )

@@ -31,8 +31,8 @@ from gossipcache.transfer.store.index import StoredTask
 MAX_CONCURRENT_TASKS = 64
 MAX_REPLICATION_ATTEMPTS = 3
 """Each attempt adds one more copy, in case another holder is trying to drop its copy too."""
-FLUSH_TIMEOUT_S = 5.0
-SUCCESSOR_WAIT_S = 10.0
+ANNOUNCE_FLUSH_TIMEOUT_S = 5.0
+SUCCESSOR_SCHEDULER_TIMEOUT_S = 10.0
 UNREPLICATED_CHECK_TIMEOUT_S = 2.0
 MAX_CONCURRENT_CHECKS = 32
 
@@ -56,9 +56,9 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
         raise Busy("a drain is already in progress") from None
     work = _DrainOperation(services, tracker)
     try:
-        await _require_successor(services)
+        await _require_remaining_scheduler(services)
         result = await work.run()
-        await _require_successor(services)  # It may have died while we were copying.
+        await _require_remaining_scheduler(services)  # It may have died while we were copying.
         return result
     except BaseException:
         services.drain_lock.release()
@@ -67,7 +67,7 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
         raise
 
 
-async def _require_successor(services: NodeContext) -> None:
+async def _require_remaining_scheduler(services: NodeContext) -> None:
     """Raise `NotPermitted` if other members would be left without a scheduler.
 
     The caller must already hold `services.drain_lock`. This ensures that if two schedulers drain
@@ -83,7 +83,7 @@ async def _require_successor(services: NodeContext) -> None:
     if not (membership.me.is_scheduler and has_dependents):
         return
     # A scheduler that has just joined needs a moment to copy its records.
-    with trio.move_on_after(SUCCESSOR_WAIT_S):
+    with trio.move_on_after(SUCCESSOR_SCHEDULER_TIMEOUT_S):
         while others := [node for node in membership.schedulers() if node != services.node_id]:
             responses = await services.request_all(
                 others, SuccessorRequest(), SuccessorResponse, RPC_TIMEOUT_S
@@ -118,7 +118,7 @@ class _DrainOperation:
         self._done_bytes: dict[TaskId, int] = {}
         self._copied: dict[TaskId, int] = {}
         """The size in bytes of each task that had to be copied."""
-        self._stuck: dict[str, str] = {}
+        self._failures: dict[str, str] = {}
         """The display name of each task that could not be copied, and the cause."""
 
     async def run(self) -> DrainResult:
@@ -133,9 +133,9 @@ class _DrainOperation:
         ]:
             self._tracker.total_bytes += sum(stored.size for stored in tasks)
             await for_each_concurrent(tasks, self._hand_off_task, limit=MAX_CONCURRENT_TASKS)
-            if self._stuck:
-                raise _make_no_destination_error(self._stuck)
-            await self._services.announcer.flush_all(self.released, FLUSH_TIMEOUT_S)
+            if self._failures:
+                raise _make_no_destination_error(self._failures)
+            await self._services.announcer.flush_all(self.released, ANNOUNCE_FLUSH_TIMEOUT_S)
         return DrainResult(len(self.released), len(self._copied), sum(self._copied.values()))
 
     async def _hand_off_task(self, stored: StoredTask) -> None:
@@ -148,7 +148,7 @@ class _DrainOperation:
             return  # An import replaced the content. The next pass copies the new version.
         if cause and current is not None:  # Otherwise the task was deleted meanwhile.
             manifest = stored.signed.manifest
-            self._stuck[format_task_name(manifest.cid, manifest.tag)] = cause
+            self._failures[format_task_name(manifest.cid, manifest.tag)] = cause
             return
         self._services.announcer.withdraw(stored.task_id)
         self.released[stored.task_id] = stored.manifest_name
@@ -194,11 +194,11 @@ def _list_complete_tasks(services: NodeContext) -> list[StoredTask]:
     return [stored for stored in services.unexpired_tasks() if stored.complete]
 
 
-def _make_no_destination_error(stuck: dict[str, str]) -> NoSpace:
-    names = ", ".join(sorted(stuck)[:MAX_NAMES_IN_MESSAGE])
-    if len(stuck) > MAX_NAMES_IN_MESSAGE:
-        names += f" and {len(stuck) - MAX_NAMES_IN_MESSAGE} more"
-    causes = "; ".join(dict.fromkeys(stuck.values()))
+def _make_no_destination_error(failures: dict[str, str]) -> NoSpace:
+    names = ", ".join(sorted(failures)[:MAX_NAMES_IN_MESSAGE])
+    if len(failures) > MAX_NAMES_IN_MESSAGE:
+        names += f" and {len(failures) - MAX_NAMES_IN_MESSAGE} more"
+    causes = "; ".join(dict.fromkeys(failures.values()))
     return NoSpace(
         f"no other node can store {names} ({causes})",
         "add a node or free up space on one, then try again; to stop without draining, run"

@@ -115,7 +115,7 @@ def _result(
         size=manifest.size,
         resumed_bytes=outcome.resumed_bytes,
         digest=manifest.digest,
-        sources=services.sources_of(outcome.bytes_by_source),
+        sources=services.describe_download_sources(outcome.bytes_by_source),
         warnings=() if outcome.is_cached else (NOT_KEPT,),
         listing_size=manifest.listing_size,
         executable=manifest.executable,
@@ -251,7 +251,7 @@ async def _open(
             return _Opened(file, may_link, mtime_ns)
 
     try:
-        return await services.run_abandonable(work, meter)
+        return await services.run_cancellable_in_thread(work, meter)
     except BaseException:
         if file is not None:
             file.close()

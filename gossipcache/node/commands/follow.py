@@ -37,7 +37,7 @@ RECHECK_INTERVAL_S = 60.0
 RECORD_TIMEOUT_S = 10.0
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
 """Bounds of the retry delay after a failure. A new version ends the delay early."""
-_MAX_FILE_BYTES = 4 * 2**20
+_MAX_STATE_FILE_BYTES = 4 * 2**20
 
 _log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class _Subscription:
         return derive_task_id(self.cid, self.tag)
 
 
-class TaskFollower:
+class SubscriptionManager:
     """The service that keeps followed tasks up to date. The list persists across restarts."""
 
     def __init__(self, services: NodeContext) -> None:
@@ -70,10 +70,10 @@ class TaskFollower:
         self._lock = trio.Lock()
         self._task_added = trio.Event()
 
-    async def load(self) -> None:
+    async def load_subscriptions(self) -> None:
         """Load the saved list of followed tasks. A corrupt file is logged and ignored."""
         try:
-            self._add_subscriptions(await self._services.env.workers.run(self._read_state))
+            self._add_subscriptions(await self._services.env.workers.run(self._read_state_file))
         except (OSError, ValueError, KeyError, TypeError) as error:
             _log.warning("cannot load the list of followed files from %s: %s", self._path, error)
 
@@ -89,7 +89,7 @@ class TaskFollower:
                 running = tuple(self._subscriptions.values())
                 await self._task_added.wait()
 
-    async def follow(self, task: TaskQuery) -> FollowedTask:
+    async def subscribe(self, task: TaskQuery) -> FollowedTask:
         """Start following a task, which need not exist yet.
 
         Raises `NotPermitted` if `MAX_FOLLOWED_TASKS` tasks are already being followed, and `NoSpace` if the list cannot be saved.
@@ -102,11 +102,11 @@ class TaskFollower:
                         f"too many followed files (maximum {MAX_FOLLOWED_TASKS})",
                         "unfollow one first; 'gossipcache follow --list' shows them all",
                     )
-                await self._write_state((*self._subscriptions.values(), entry))
+                await self._write_state_file((*self._subscriptions.values(), entry))
                 self._add_subscriptions([entry])
         return self._describe_subscription(self._subscriptions[entry.task_id])
 
-    async def unfollow(self, task: TaskQuery) -> None:
+    async def unsubscribe(self, task: TaskQuery) -> None:
         """Stop following a task. Its content stays until it is evicted.
 
         Raises `TaskNotFound` if the task is not being followed.
@@ -118,13 +118,13 @@ class TaskFollower:
                     f"this node is not following {format_task_name(task.cid, task.tag)}",
                     "run 'gossipcache follow --list' to see what it follows",
                 )
-            await self._write_state(
+            await self._write_state_file(
                 entry for key, entry in self._subscriptions.items() if key != task_id
             )
             self._subscriptions.pop(task_id).scope.cancel()
             self._services.followed_tasks.discard(task_id)
 
-    def tasks(self) -> tuple[FollowedTask, ...]:
+    def list_subscriptions(self) -> tuple[FollowedTask, ...]:
         """Return the followed tasks, sorted by cid and tag."""
         found = map(self._describe_subscription, self._subscriptions.values())
         return tuple(sorted(found, key=lambda entry: (entry.cid, entry.tag)))
@@ -141,15 +141,15 @@ class TaskFollower:
         self._services.followed_tasks.update(self._subscriptions)
         self._task_added.set()
 
-    def _read_state(self) -> list[_Subscription]:
+    def _read_state_file(self) -> list[_Subscription]:
         disk = self._services.env.disk
         if disk.stat(self._path) is None:
             return []
         with closing(disk.open(self._path, "read")) as file:
-            fields = json.loads(file.read_at(0, _MAX_FILE_BYTES))
+            fields = json.loads(file.read_at(0, _MAX_STATE_FILE_BYTES))
         return [_Subscription(str(entry["cid"]), str(entry["tag"])) for entry in fields["tasks"]]
 
-    async def _write_state(self, tasks: Iterable[_Subscription]) -> None:
+    async def _write_state_file(self, tasks: Iterable[_Subscription]) -> None:
         names = [{"cid": entry.cid, "tag": entry.tag} for entry in tasks]
         data = json.dumps({"tasks": names}, indent=1).encode() + b"\n"
         services = self._services
@@ -168,14 +168,14 @@ class TaskFollower:
         task, backoff_s = TaskQuery(entry.cid, entry.tag), INITIAL_BACKOFF_S
         while True:
             try:
-                await self._fetch_latest(entry)
+                await self._fetch_latest_version(entry)
                 backoff_s, wait_s = INITIAL_BACKOFF_S, RECHECK_INTERVAL_S
             except (GossipcacheError, OSError) as error:
                 entry.state, entry.cause = "missing", normalize_error(error).message
                 backoff_s, wait_s = min(2 * backoff_s, MAX_BACKOFF_S), backoff_s
             await wait_for_version(self._services, task, entry.version, wait_s)
 
-    async def _fetch_latest(self, entry: _Subscription) -> None:
+    async def _fetch_latest_version(self, entry: _Subscription) -> None:
         services = self._services
         record = await services.records.read(entry.task_id, timeout_s=RECORD_TIMEOUT_S)
         current = None if record is None else record.manifest
@@ -189,7 +189,7 @@ class TaskFollower:
             if services.drain_lock.locked():
                 raise Busy("the node is being drained")
             if await services.downloads.wait_for_conflicting(current):
-                return await self._fetch_latest(entry)
+                return await self._fetch_latest_version(entry)
             await fetch(services, current)
             stored = services.store.find(entry.task_id)
         if stored is not None and stored.manifest_name == current.hash:

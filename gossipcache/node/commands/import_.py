@@ -266,7 +266,7 @@ async def _ingest(
             progress=progress,
         )
 
-    return await with_room(services, lambda: services.run_abandonable(work, meter))
+    return await with_room(services, lambda: services.run_cancellable_in_thread(work, meter))
 
 
 async def _ingest_stream(
@@ -448,7 +448,7 @@ async def _replace_false(
         version = services.records.next_version(standing.manifest.generation)
         mine, tree = signed_for(services, content, version), content.ingested.tree
         await _adopt(services, content, staging, mine, tree, published=False)
-        for node in services.record_replicas(content.task_id):
+        for node in services.get_record_replicas(content.task_id):
             failures = await bring(services, mine, [node])
             found = await services.records.read_manifest(
                 content.task_id, timeout_s=PUBLISH_TIMEOUT_S
@@ -460,7 +460,7 @@ async def _replace_false(
             failure = "".join(f"; {error}" for error in failures.values())
     raise IntegrityError(
         f"cannot import {content.cid!r}: the existing entry has the same digest but different data"
-        f" ({services.name_of(standing.publisher)} published a forged manifest{failure})",
+        f" ({services.get_member_name(standing.publisher)} published a forged manifest{failure})",
         "on a scheduler, run 'gossipcache cluster revoke NODE' and delete the entry, then import it"
         " again",
     )
@@ -529,7 +529,7 @@ def _check_condition(
     if found == digest and wanted in ("", "any"):
         return
     if wanted not in ("any", found):
-        who = services.name_of(standing.publisher)
+        who = services.get_member_name(standing.publisher)
         hint = None if wanted else "use --replace to replace it"
         raise Conflict(f"{name} already exists with content {found}, published by {who}", hint)
     if found != digest:

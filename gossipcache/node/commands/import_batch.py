@@ -97,7 +97,7 @@ class _Batch:
         async with AsyncExitStack() as locks:
             try:
                 async with self.services.batch_lock:
-                    await self.services.run_abandonable(partial(self._stage, entries))
+                    await self.services.run_cancellable_in_thread(partial(self._stage, entries))
                 for task_id in sorted(self.staged):  # in one order, so that no two batches block
                     await locks.enter_async_context(self.services.publish_lock(task_id))
                 adopt = partial(self.services.store.adopt_all, self.packing)

@@ -61,9 +61,9 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
             break
     state = "fetching" if request.no_wait else "complete"
     copies = [
-        PushedCopy(node.hex(), services.name_of(node), "missing", failures[node].message)
+        PushedCopy(node.hex(), services.get_member_name(node), "missing", failures[node].message)
         if node in failures
-        else PushedCopy(node.hex(), services.name_of(node), state)
+        else PushedCopy(node.hex(), services.get_member_name(node), state)
         for node in nodes
     ]
     manifest = signed.manifest

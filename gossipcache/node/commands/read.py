@@ -90,7 +90,7 @@ class TaskReader:
         return "file" if self._archive_member is not None else self._manifest.kind
 
     @property
-    def waits_for(self) -> str:
+    def stalled_on(self) -> str:
         """The nodes that a stalled download is waiting for. See `Progress.waits_for`."""
         return self._tracker.snapshot().waits_for
 
@@ -119,7 +119,7 @@ class TaskReader:
             return ()
         return await self._services.env.workers.run(partial(_list_files, self._archive))
 
-    async def sources(self) -> tuple[DownloadSource, ...]:
+    async def get_download_sources(self) -> tuple[DownloadSource, ...]:
         """Return the nodes that served the content. Call this after the read completes.
 
         The result is empty for cached content, and for a single file read from a directory.
@@ -127,7 +127,7 @@ class TaskReader:
         if self._download is None or self._archive_member is not None:
             return ()
         outcome = await self._download.wait_written()
-        return self._services.sources_of(outcome.bytes_by_source)
+        return self._services.describe_download_sources(outcome.bytes_by_source)
 
     async def wait_complete(self) -> None:
         """Wait until all content is stored.
@@ -150,23 +150,23 @@ class TaskReader:
         When the range covers everything, the overall digest is verified before the last chunk.
         """
         end = self.size if stop is None else min(stop, self.size)
-        for part in self._parts(start, end):
+        for part in self._split_range(start, end):
             if isinstance(part, bytes):
-                self._record_first_byte()
+                self._record_time_to_first_byte()
                 yield part
                 continue
-            async with aclosing(self._iter_verified(part)) as chunks:
+            async with aclosing(self._iter_verified_chunks(part)) as chunks:
                 async for chunk in chunks:
-                    self._record_first_byte()
+                    self._record_time_to_first_byte()
                     yield chunk  # noqa: ASYNC119 (no cancel scope)
 
-    def _record_first_byte(self) -> None:
+    def _record_time_to_first_byte(self) -> None:
         if not self._has_yielded:
             self._has_yielded = True
             waited_s = trio.current_time() - self._started_at
             self._services.metrics.observe("first_byte_seconds", waited_s)
 
-    async def _iter_verified(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
+    async def _iter_verified_chunks(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
         """Yield the bytes of `part`, withholding a file's last chunk until it has been verified."""
         if part.file is not None:
             async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
@@ -201,7 +201,7 @@ class TaskReader:
         pieces = range(file.offset // size, -(-file.end // size))
         is_cached = self._download is None or self._download.has_pieces(pieces)
         if is_cached:
-            async for _ in self._iter_verified(file):
+            async for _ in self._iter_verified_chunks(file):
                 pass
         ends_served[file.offset] = is_cached
 
@@ -211,7 +211,7 @@ class TaskReader:
         stored = self._services.store.named(self._signed.task_id, self._signed.hash)
         return stored is not None and stored.complete and stored.digest_checked
 
-    def _parts(self, start: int, end: int) -> Iterable[bytes | TaskByteRange]:
+    def _split_range(self, start: int, end: int) -> Iterable[bytes | TaskByteRange]:
         if self._archive_member is not None:
             return (self._archive_member.subrange(start, end),) if start < end else ()
         if self._archive is not None:
@@ -245,10 +245,10 @@ class TaskReader:
             await self._download.wait_written()
 
     def _read_piece(self, index: int) -> bytes:
-        file, tree = self._open_content()
+        file, tree = self._open_data_file()
         return read_piece(file, self._manifest, tree, index)
 
-    def _open_content(self) -> tuple[DiskFile, DigestTree]:
+    def _open_data_file(self) -> tuple[DiskFile, DigestTree]:
         """Open the data file once, so that it stays readable even if the task is replaced."""
         if self._file is None or self._tree is None:
             store = self._services.store
@@ -262,7 +262,7 @@ class TaskReader:
         Parsed listings are cached, because clients read a large archive in many range requests.
         """
         if self._download is None:
-            await self._services.env.workers.run(self._open_content)
+            await self._services.env.workers.run(self._open_data_file)
         if self._manifest.kind != "tree":
             return
         cache, name = self._services.archive_cache, self._signed.hash
@@ -323,7 +323,7 @@ async def open_reader(
         with trio.move_on_after(timeout_s or float("inf")) as scope:
             while True:
                 signed, is_cached = await _find_manifest(services, query, timeout_s, local=local)
-                _check_path(signed, path)
+                _require_directory_if_path_given(signed, path)
                 tracker = ProgressTracker("export", signed.manifest.size)
                 download = joined(
                     services,
@@ -358,7 +358,7 @@ async def open_reader(
             raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")
 
 
-def _check_path(signed: SignedManifest, path: str | None) -> None:
+def _require_directory_if_path_given(signed: SignedManifest, path: str | None) -> None:
     if path is not None and signed.manifest.kind != "tree":
         raise UsageError(
             f"cannot read {path!r}: {signed.manifest.cid!r} is not a directory", "omit the path"

@@ -66,9 +66,9 @@ from gossipcache.transfer.store.index import StoredTask
 MAX_PROBED_HOLDERS = 8
 PROBE_TIMEOUT_S = 1.5
 """Short, so that `stat` stays responsive right after a holder has disappeared."""
-RECORD_WAIT_S = 0.5
+RECORD_GRACE_PERIOD_S = 0.5
 """How long `stat` waits for the record once it knows that no holder is reachable."""
-STRAGGLER_WAIT_S = 0.5
+SLOW_PROBE_GRACE_PERIOD_S = 0.5
 MAX_LISTED_CHANGES = 200
 R = TypeVar("R", bound=Message)
 
@@ -122,7 +122,7 @@ async def _find_manifest_and_holders(
     replicas may be down too and electing new ones takes several seconds.
     """
     task_id = derive_task_id(query.cid, query.tag)
-    record_deadline = trio.current_time() + RECORD_WAIT_S
+    record_deadline = trio.current_time() + RECORD_GRACE_PERIOD_S
     manifest: SignedManifest | None = None
     holders: HolderLookup | None = None
     faults: tuple[ParentFault, ...] = ()
@@ -210,7 +210,7 @@ async def _probe_holders(
 
     def shorten_deadline() -> None:
         scope = nursery.cancel_scope
-        scope.deadline = min(scope.deadline, trio.current_time() + STRAGGLER_WAIT_S)
+        scope.deadline = min(scope.deadline, trio.current_time() + SLOW_PROBE_GRACE_PERIOD_S)
 
     async with trio.open_nursery() as nursery:
         nursery.cancel_scope.deadline = trio.current_time() + PROBE_TIMEOUT_S
@@ -231,8 +231,8 @@ def build_stat_result(
 ) -> StatResult:
     """Build the result of `stat`. `unreachable` lists the holders that failed the probe."""
     manifest = signed.manifest
-    replicas = services.record_replicas(signed.task_id)
-    names = {node: services.name_of(node) for node in (signed.publisher, *replicas)}
+    replicas = services.get_record_replicas(signed.task_id)
+    names = {node: services.get_member_name(node) for node in (signed.publisher, *replicas)}
     ambiguous = {name for name, count in Counter(names.values()).items() if count > 1}
     complete = [holder for holder in holders if holder.complete]
     warnings = ("only one node has a complete copy",) if len(complete) == 1 else ()
@@ -269,7 +269,7 @@ def _describe_holder(
     member = services.membership.get_member(holder.node_id)
     return HolderStatus(
         node=holder.node_id.hex(),
-        name=services.name_of(holder.node_id),
+        name=services.get_member_name(holder.node_id),
         address=str(member.address) if member is not None and member.address else "",
         pieces=holder.pieces,
         complete=holder.complete,
@@ -337,12 +337,12 @@ def _describe_version(services: NodeContext, revision: RecordRevision) -> TaskVe
         version=revision.version,
         at=revision.at_s,
         publisher=revision.publisher.hex(),
-        name=services.name_of(NodeId(revision.publisher)),
+        name=services.get_member_name(NodeId(revision.publisher)),
         digest=revision.digest,
     )
 
 
-async def list_cluster(
+async def list_cluster_tasks(
     services: NodeContext, prefix: str, after: tuple[str, str] | None
 ) -> ClusterTasks:
     """Return one page of the cluster's tasks, sorted by cid and tag."""
@@ -368,7 +368,7 @@ def _describe_task(services: NodeContext, task: ListedTask) -> ClusterTask:
 
 
 def _describe_node(services: NodeContext, node: bytes) -> NamedNode:
-    return NamedNode(node.hex(), services.name_of(NodeId(node)))
+    return NamedNode(node.hex(), services.get_member_name(NodeId(node)))
 
 
 # Cluster activity. Each scheduler knows only part of it, so we query all of them.
@@ -450,7 +450,7 @@ async def _query_schedulers(
 # Diagnosis
 
 
-async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
+async def diagnose_availability(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
     """Probe the schedulers and holders of a task, to explain why it is or is not available."""
     task_id = derive_task_id(query.cid, query.tag)
     known = await ask_replicas(services, query.cid, query.tag)
@@ -470,7 +470,7 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
         live = [holder.node_id for holder in found.online if holder.node_id not in offline]
     except NodeUnreachable:
         live = []
-    replicas = list(services.record_replicas(task_id))
+    replicas = list(services.get_record_replicas(task_id))
     results: dict[NodeId, ProbedNode] = {}
 
     async def probe(node: NodeId) -> None:
@@ -480,7 +480,7 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
         except GossipcacheError as error:
             failure = error.message
         address = "" if member is None else str(member.address)
-        results[node] = ProbedNode(node.hex(), services.name_of(node), address, failure)
+        results[node] = ProbedNode(node.hex(), services.get_member_name(node), address, failure)
 
     async with trio.open_nursery() as nursery:
         for node in dict.fromkeys((*replicas, *live)):

@@ -79,7 +79,7 @@ async def ask_replicas(services: NodeContext, cid: str, tag: str) -> Availabilit
     """What all replicas of the task know, merged."""
     task_id = derive_task_id(cid, tag)
     question = AvailabilityRequest(task_id=task_id, cid=cid)
-    alive = filter(services.membership.is_alive, services.record_replicas(task_id))
+    alive = filter(services.membership.is_alive, services.get_record_replicas(task_id))
     answers = (
         await services.request_all(alive, question, AvailabilityResponse, ASK_CAUSE_S)
     ).values()
@@ -157,7 +157,7 @@ def deleted(
     if tombstone is None:
         return not_found_error(query, "it was deleted", "import it again")
     at = format_time(tombstone.tombstone.deleted_at, services.env.wall_time())
-    who = services.name_of(tombstone.signer)
+    who = services.get_member_name(tombstone.signer)
     return not_found_error(query, f"it was deleted by {who} at {at}", "import it again")
 
 

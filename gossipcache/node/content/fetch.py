@@ -244,7 +244,7 @@ def _by_name(services: NodeContext, bytes_by_source: Mapping[NodeId, int]) -> di
     """Bytes for each source, by its name, or by its id if two have one name."""
     named: dict[str, int] = {}
     for node, count in bytes_by_source.items():
-        name = services.name_of(node)
+        name = services.get_member_name(node)
         named[node.hex() if name in named else name] = count
     return named
 

@@ -204,7 +204,7 @@ class Question:
         is_alive, me = services.membership.is_alive, services.node_id
         if len(asked) > MAX_ASKED:
             return None
-        replicas = services.record_replicas(task_id)
+        replicas = services.get_record_replicas(task_id)
         if not asked and me in replicas:
             return me
         zone_of, zone = services.membership.zone_of, services.config.zone

@@ -176,7 +176,10 @@ def _zone(services: NodeContext, node: NodeId) -> str:
 
 def why_no_more(services: NodeContext, made: Spread) -> str:
     """Why there are fewer copies than wanted."""
-    causes = [f"{services.name_of(node)}: {error.message}" for node, error in made.failures.items()]
+    causes = [
+        f"{services.get_member_name(node)}: {error.message}"
+        for node, error in made.failures.items()
+    ]
     if causes:
         return "; ".join(causes[:MAX_CAUSES])
     count = len(made.holders)

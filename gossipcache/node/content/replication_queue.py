@@ -167,7 +167,7 @@ class Deliveries:
 
     def _check_room(self, signed: SignedManifest) -> None:
         if self._exceeds_share(signed):
-            name = self._services.name_of(signed.publisher)
+            name = self._services.get_member_name(signed.publisher)
             raise NoSpace(f"the cache is full, and {name} has used up its quota")
         if (refused := self._refusal(signed.manifest.size)) is not None:
             raise NoSpace(refused.message)

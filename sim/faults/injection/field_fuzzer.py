@@ -96,7 +96,7 @@ async def _run_all_operations(
     tasks = [own, *(TaskQuery(known) for known, _ in cluster.oracle.model.acknowledged)]
     operations: list[Callable[[], Awaitable[object]]] = [
         lambda: node.import_file(ImportRequest(path=path, cid=cid)),
-        lambda: node.list_cluster("", None),
+        lambda: node.list_cluster_tasks("", None),
         *(partial(node.stat, task, timeout_s=OPERATION_TIMEOUT_S) for task in tasks),
         *(
             partial(node.export, ExportRequest(task=task, path=DATA_DIR / task.cid, timeout_s=2.0))

@@ -37,7 +37,7 @@ from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.policy_sync import restore_trust
+from gossipcache.node.cluster.policy_sync import load_saved_trust_state
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.membership import (
     Gossip,
@@ -140,7 +140,7 @@ class Node:
             zone=zone,
         )
         credentials = None if cluster is None else cluster.issue_credentials(self.identity, roles)
-        self.trust = restore_trust(
+        self.trust = load_saved_trust_state(
             credentials, TrustStore(LOOPBACK_CLUSTER if cluster is None else cluster.cluster)
         )
         self.cipher = boxes = cast(Any, DatagramCipher(self.identity, env.entropy))

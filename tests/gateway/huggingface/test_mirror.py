@@ -25,7 +25,7 @@ from gossipcache.gateway.huggingface.commits import (
     Repository,
     compute_git_blob_id,
 )
-from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE, _identify_process
+from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE, _build_claimant_metadata
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
@@ -207,7 +207,7 @@ def write_policy() -> WritePolicy:
 def run_mirror(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> ScenarioRunner:
     origin = FakeOrigin()
     monkeypatch.setattr(api, "UpstreamHub", lambda _address: origin)
-    monkeypatch.setattr(mirror, "UPSTREAM_TTL_S", ORIGIN_AGE_S)
+    monkeypatch.setattr(mirror, "REVISION_CACHE_TTL_S", ORIGIN_AGE_S)
     monkeypatch.setattr(mirror, "PEER_DOWNLOAD_GRACE_S", 5.0)
 
     def run(test: Callable[[MirrorScenario], Awaitable[None]]) -> None:
@@ -302,7 +302,9 @@ def test_mirror_serves_origin_when_peer_occupies_names(
     async def test(scenario: MirrorScenario) -> None:
         attacker_id = scenario.cluster.node_id(ATTACKER).hex()
         members = scenario.cluster.world.node(ATTACKER).members()
-        (signs,) = [_identify_process(member) for member in members if member.id == attacker_id]
+        (signs,) = [
+            _build_claimant_metadata(member) for member in members if member.id == attacker_id
+        ]
         for cid, tag in ((CID, COMMIT), (f"hub/files/{describe('model.py').etag}", "")):
             if obstacle == "claim":
                 await scenario.put_ref(ATTACKER, cid, tag, type=CLAIM_MEDIA_TYPE, metadata=signs)

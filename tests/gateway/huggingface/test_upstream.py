@@ -26,7 +26,7 @@ from gossipcache.gateway.huggingface.commits import RepoFile, Repository
 from gossipcache.gateway.huggingface.upstream import (
     MAX_DOWNLOAD_ATTEMPTS,
     UpstreamHub,
-    check_redirect,
+    reject_unsafe_redirect,
 )
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
@@ -295,7 +295,7 @@ async def download_from_origin(hub: CountingHub, path: str, size: int) -> bytes:
         await nursery.start(origin.run)
         file = RepoFile(size, digest="", source=COMMIT)
         with suppress(NodeUnreachable):
-            async for part in origin.iter_file(Repository("models", "me/model"), path, file):
+            async for part in origin.stream_file(Repository("models", "me/model"), path, file):
                 data += part
         nursery.cancel_scope.cancel()
     return data
@@ -398,7 +398,7 @@ async def test_public_origin_cannot_redirect_to_private_address(
 ) -> None:
     request = httpx2.Request("GET", target)
     if is_allowed:
-        await check_redirect(httpx2.URL(origin), request)
+        await reject_unsafe_redirect(httpx2.URL(origin), request)
     else:
         with pytest.raises(NotPermitted, match="only public HTTPS"):
-            await check_redirect(httpx2.URL(origin), request)
+            await reject_unsafe_redirect(httpx2.URL(origin), request)

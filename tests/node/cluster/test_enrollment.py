@@ -19,7 +19,7 @@ from gossipcache.auth.invites import (
 from gossipcache.auth.trust import ClusterIdentity, TrustStore, hash_root_certificate
 from gossipcache.model.ids import Address
 from gossipcache.node.cluster.enrollment import PENDING_SCHEDULER_TTL_S, EnrollmentServer
-from gossipcache.node.cluster.policy_sync import restore_trust
+from gossipcache.node.cluster.policy_sync import load_saved_trust_state
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -47,7 +47,7 @@ RESPONSE_TYPES: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRe
 def make_server(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
     """Create an enrollment server for a cluster with this scheduler count and policy."""
     credentials = CLUSTER.credentials(Identity(b"s" * 32), **settings)
-    trust = restore_trust(
+    trust = load_saved_trust_state(
         credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
     )
     decisions = SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority)

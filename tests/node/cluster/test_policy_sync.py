@@ -24,7 +24,7 @@ from gossipcache.auth.trust import (
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, NotReady, UsageError
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.policy_sync import PolicyService, restore_trust
+from gossipcache.node.cluster.policy_sync import PolicyService, load_saved_trust_state
 from gossipcache.protocol.messages.enrollment import (
     CertificateRenewalRequest,
     EnrollmentResponse,
@@ -59,7 +59,7 @@ async def open_schedulers(
             nodes[0].trust.verify_claims(node, credentials.admission)
 
     for number, credentials in enumerate(given):
-        trust = restore_trust(
+        trust = load_saved_trust_state(
             credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
         )
         for other in NODE_NUMBERS:
@@ -87,7 +87,7 @@ def load_trust(node: PolicyService) -> TrustStore:
     data = disk.get(PurePath("/cluster.json"))
     assert data is not None
     credentials = decode_credentials(data, "the file")
-    return restore_trust(
+    return load_saved_trust_state(
         credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
     )
 
@@ -320,12 +320,12 @@ async def test_sync_with_updates_whichever_node_is_behind(
 ) -> None:
     board = FakeRpcNetwork()
     async with open_schedulers(board) as (one, two, three):
-        await one.sync_with(node_id(1), two.trust.version)
+        await one.sync_policy_with(node_id(1), two.trust.version)
         assert board.sent == [], "both know the same"
         await one.amend_policy(write="anyone")
-        await one.sync_with(node_id(1), two.trust.version)
+        await one.sync_policy_with(node_id(1), two.trust.version)
         assert two.trust.version == one.trust.version
-        await three.sync_with(node_id(0), one.trust.version)
+        await three.sync_policy_with(node_id(0), one.trust.version)
         assert three.trust.version == one.trust.version
 
 

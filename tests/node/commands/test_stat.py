@@ -76,7 +76,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
         request = make_import_request(path, "k")
         await world.run_on("n0", partial(SimNode.import_file, request=request))
-        found = await world.node("n1").diagnose(query("k"))
+        found = await world.node("n1").diagnose_availability(query("k"))
         assert sorted(node.name for node in found.schedulers) == ["n0", "n1", "n2"]
         assert [(node.name, node.failure) for node in found.holders] == [("n0", "")]
         assert found.failed_export is None
@@ -84,7 +84,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         await world.kill("n0")
         with pytest.raises(GossipcacheError) as caught:
             await world.run_on("n1", lambda node: node.export(make_export_request("k", "out")))
-        found = await world.node("n1").diagnose(query("k"))
+        found = await world.node("n1").diagnose_availability(query("k"))
         (holder,) = found.holders
         assert holder.name == "n0"
         assert "offline since" in holder.failure
@@ -95,7 +95,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         world.machines["n1"].put_file("out", b"")
         request_again = make_export_request("k", "out", overwrite=True)
         await world.run_on("n1", lambda node: node.export(request_again))
-        found = await world.node("n1").diagnose(query("k"))
+        found = await world.node("n1").diagnose_availability(query("k"))
         assert found.failed_export is None
         assert sorted(node.name for node in found.holders) == ["n0", "n1"]
 
@@ -112,7 +112,7 @@ def test_diagnose_reports_read_timeout_as_failed_export() -> None:
 
         with pytest.raises(TimedOut) as caught:
             await world.run_on("n1", read_slowly)
-        found = await world.node("n1").diagnose(query("k"))
+        found = await world.node("n1").diagnose_availability(query("k"))
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message
 
@@ -134,7 +134,7 @@ def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.M
 
     async def test(world: SimCluster) -> None:
         silent.extend(world.node(name).services.node_id for name in ("n1", "n2"))
-        listing = await world.node("n0").list_cluster()
+        listing = await world.node("n0").list_cluster_tasks()
         assert {node.name for node in listing.silent} == {"n1", "n2"}
 
     run_in_cluster(test)

@@ -169,7 +169,7 @@ def test_wait_for_members_timeout_reports_live_count() -> None:
 
 def test_all_nodes_agree_on_record_replicas() -> None:
     async def test(world: SimCluster) -> None:
-        rings = [world.node(name).ring(query("report")) for name in world.running_names()]
+        rings = [world.node(name).describe_ring(query("report")) for name in world.running_names()]
         assert len({(ring.epoch, ring.owner, ring.replicas) for ring in rings}) == 1
         assert sum(share.share for share in rings[0].schedulers) == pytest.approx(1.0)
         assert len(rings[0].replicas) == 2
@@ -186,7 +186,7 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
             await world.export("n1", cid)
         await world.delete("n0", "deleted")
         task_ids = [derive_task_id(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
-        found = await world.run_on("n1", lambda node: node.look_up(task_ids))
+        found = await world.run_on("n1", lambda node: node.look_up_stored_tasks(task_ids))
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 
     run_in_cluster(test)
