@@ -51,8 +51,8 @@ from gossipcache.home.directory import (
     read_seed,
     write_private,
 )
-from gossipcache.model.ids import Address, matches_node, parse_address
-from gossipcache.model.units import format_count, parse_lifetime
+from gossipcache.model.ids import Address, parse_address, selector_matches_node
+from gossipcache.model.units import format_count, parse_duration_with_unit
 from gossipcache.requests import TaskQuery
 
 MEMBERS_TIMEOUT_S = 10.0
@@ -214,7 +214,7 @@ def invite_command(
     Any number of machines can use the same token. Expiry does not affect nodes that have already
     joined.
     """
-    ttl_s = 0.0 if ttl == "none" else parse_lifetime(ttl)
+    ttl_s = 0.0 if ttl == "none" else parse_duration_with_unit(ttl)
     client = ControlClient(options.home)
     body = {"ttl_s": ttl_s, "addresses": addresses} | ({} if role == "auto" else {"role": role})
     invite = client.call("POST", "/v1/invites", body=body)
@@ -271,7 +271,7 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
 
 
 def _matches_any_selector(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:
-    return any(matches_node(selector, node_id_hex, name) for selector in selectors)
+    return any(selector_matches_node(selector, node_id_hex, name) for selector in selectors)
 
 
 def _warn_about_sole_copies(

@@ -19,9 +19,9 @@ from heapq import nsmallest
 
 from gossipcache.model.ids import NodeId, TaskId
 
-POINTS_PER_NODE = 320
+VNODES_PER_NODE = 320
 RECORD_REPLICAS = 3
-LEASE_SCHEDULERS = 3
+LEASE_SCHEDULER_COUNT = 3
 EPOCH_BYTES = 16
 _HASH_BYTES = 8
 _DIGEST_LAYOUT = struct.Struct(">8Q")
@@ -60,17 +60,17 @@ class Ring:
 
         def distance(member: NodeId) -> int:
             # Searching each member's points is cheaper than building the full ring.
-            points = _hash_node(member)
+            points = _compute_vnode_hashes(member)
             return (points[bisect_left(points, position) % len(points)] - position) % _HASH_SPACE
 
         return tuple(
             nsmallest(
-                LEASE_SCHEDULERS, (other for other in self.members if other != node), distance
+                LEASE_SCHEDULER_COUNT, (other for other in self.members if other != node), distance
             )
         )
 
     def _find_replicas(self, position: int, count: int) -> tuple[NodeId, ...]:
-        hashes, owners = _build_points(self.members)
+        hashes, owners = _build_vnode_table(self.members)
         wanted = min(count, len(self.members))
         found: list[int] = []
         index = bisect_left(hashes, position)
@@ -84,7 +84,7 @@ class Ring:
 
     def compute_ownership(self) -> dict[NodeId, float]:
         """Return the fraction of the key space that each member owns."""
-        hashes, owners = _build_points(self.members)
+        hashes, owners = _build_vnode_table(self.members)
         arcs = Counter[NodeId]()
         for index, owner in enumerate(owners):
             arcs[self.members[owner]] += (hashes[index] - hashes[index - 1]) % _HASH_SPACE
@@ -92,7 +92,7 @@ class Ring:
 
 
 @lru_cache(maxsize=8)
-def _build_points(members: tuple[NodeId, ...]) -> tuple[array[int], array[int]]:
+def _build_vnode_table(members: tuple[NodeId, ...]) -> tuple[array[int], array[int]]:
     """Return the sorted point hashes, and for each the index of its owner in `members`.
 
     `members` must be sorted, so that hash collisions are ordered by node ID. This takes about 10 ms
@@ -101,7 +101,7 @@ def _build_points(members: tuple[NodeId, ...]) -> tuple[array[int], array[int]]:
     points = sorted(
         point << _INDEX_BITS | index
         for index, node in enumerate(members)
-        for point in _hash_node(node)
+        for point in _compute_vnode_hashes(node)
     )
     return (
         array("Q", (point >> _INDEX_BITS for point in points)),
@@ -110,10 +110,10 @@ def _build_points(members: tuple[NodeId, ...]) -> tuple[array[int], array[int]]:
 
 
 @lru_cache(maxsize=1024)
-def _hash_node(node: NodeId) -> array[int]:
+def _compute_vnode_hashes(node: NodeId) -> array[int]:
     """Return the sorted hashes of a node's points."""
     hashes: list[int] = []
-    for block in range(POINTS_PER_NODE * _HASH_BYTES // _DIGEST_LAYOUT.size):
+    for block in range(VNODES_PER_NODE * _HASH_BYTES // _DIGEST_LAYOUT.size):
         digest = hashlib.blake2b(
             node + block.to_bytes(2, "big"), digest_size=64, person=b"gossipcache/ring"
         ).digest()

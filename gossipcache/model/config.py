@@ -13,11 +13,11 @@ from typing import Literal
 from gossipcache.model.ids import Address
 from gossipcache.model.setting_types import (
     AbsolutePath,
-    Count,
     Duration,
-    Factor,
     HttpOrigin,
     Interval,
+    Multiplier,
+    PositiveCount,
     Rate,
     Size,
     SizeOrPercentage,
@@ -41,7 +41,7 @@ class SwimConfig:
     interval detects failures sooner but costs more traffic."""
     probe_timeout_s: Duration = 0.5
     """How long to wait for the response to a direct probe before probing through other members."""
-    suspicion_factor: Factor = 3.0
+    suspicion_factor: Multiplier = 3.0
     """The minimum time, in probe intervals, before a suspect member is declared dead in a cluster
     with ten schedulers. It grows by half for each tenfold increase in their number."""
     dead_member_ttl_s: Duration = 24 * 3600.0
@@ -62,7 +62,7 @@ class TransferConfig:
 
     piece_size_bytes: Size = 4 * 2**20
     """The piece size for imports below 2 GiB. Larger imports use larger pieces."""
-    max_uploads: Count = 64
+    max_uploads: PositiveCount = 64
     """The maximum number of concurrent piece uploads. More than four run only if some are slow."""
     upload_rate: Rate = None
     """The node's total upload limit, in bytes per second. Unlimited by default."""
@@ -109,7 +109,7 @@ class GatewayConfig:
     """The TLS certificate, as a PEM file. Without it, the gateway serves plain HTTP."""
     key: AbsolutePath | None = None
     """The certificate's private key, as a PEM file. Defaults to the key in `cert`."""
-    copies: Count = 2
+    copies: PositiveCount = 2
     """How many nodes store each uploaded object. With 2, it survives the loss of any one node."""
     hub_origin: HttpOrigin | None = None
     """The upstream Hugging Face Hub from which to download models that are not cached."""

@@ -38,7 +38,7 @@ def parse_node_id(text: str) -> NodeId | None:
     return NodeId(bytes.fromhex(text)) if is_id else None
 
 
-def matches_node(selector: str, node_id_hex: str, *aliases: str) -> bool:
+def selector_matches_node(selector: str, node_id_hex: str, *aliases: str) -> bool:
     """Return whether `selector`, typed by a user, refers to the node with this id and aliases.
 
     A selector in the form of an id never matches an alias, because nodes choose their own names

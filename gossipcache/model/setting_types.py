@@ -46,9 +46,9 @@ def get_parser(declared_type: Any) -> SettingParser:
         return _make_choice_parser(arguments)
     if origin is frozenset:
         return _make_set_parser(get_parser(arguments[0]))
-    if declared_type not in _PLAIN_PARSERS:
+    if declared_type not in _PARSERS_BY_TYPE:
         raise TypeError(f"unsupported type for a setting: {declared_type!r}")
-    return _PLAIN_PARSERS[declared_type]
+    return _PARSERS_BY_TYPE[declared_type]
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -180,7 +180,7 @@ def _make_set_parser(parse_item: SettingParser) -> SettingParser:
     return parse
 
 
-def _make_minimum_parser(minimum: float, parse_number: SettingParser) -> SettingParser:
+def _make_bounded_parser(minimum: float, parse_number: SettingParser) -> SettingParser:
     def parse(value: object) -> Any:
         number = parse_number(value)
         if not minimum <= number < math.inf:
@@ -190,18 +190,18 @@ def _make_minimum_parser(minimum: float, parse_number: SettingParser) -> Setting
     return parse
 
 
-_PLAIN_PARSERS: dict[type, SettingParser] = {
+_PARSERS_BY_TYPE: dict[type, SettingParser] = {
     bool: _parse_boolean,
     str: _parse_string,
     Address: _parse_address,
 }
 
-Count = Annotated[int, _make_minimum_parser(1, _parse_integer)]
-Factor = Annotated[float, _make_minimum_parser(1, _parse_float)]
-Duration = Annotated[float, _make_minimum_parser(0, _parse_seconds)]
-Interval = Annotated[float, _make_minimum_parser(0.01, _parse_seconds)]
+PositiveCount = Annotated[int, _make_bounded_parser(1, _parse_integer)]
+Multiplier = Annotated[float, _make_bounded_parser(1, _parse_float)]
+Duration = Annotated[float, _make_bounded_parser(0, _parse_seconds)]
+Interval = Annotated[float, _make_bounded_parser(0.01, _parse_seconds)]
 """The period of a loop, which would spin if it were zero."""
-Size = Annotated[int, _make_minimum_parser(1, _parse_bytes)]
+Size = Annotated[int, _make_bounded_parser(1, _parse_bytes)]
 SizeOrPercentage = Annotated[str, _parse_size_or_percentage]
 Rate = Annotated[int | None, _parse_rate]
 """Bytes per second, or None for unlimited."""

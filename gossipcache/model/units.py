@@ -7,19 +7,19 @@ from collections.abc import Mapping
 
 from gossipcache.errors import UsageError
 
-_SIZE_FACTORS = {
+_BYTES_PER_UNIT = {
     "": 1,
     "b": 1,
     **{prefix: 1000**power for power, prefix in enumerate(("kb", "mb", "gb", "tb"), start=1)},
     **{prefix: 1024**power for power, prefix in enumerate(("kib", "mib", "gib", "tib"), start=1)},
     **{prefix: 1024**power for power, prefix in enumerate(("k", "m", "g", "t"), start=1)},
 }
-_BIT_FACTORS = {
+_BYTES_PER_BIT_UNIT = {
     f"{prefix}bit": 1000**power / 8 for power, prefix in enumerate(("k", "m", "g"), start=1)
 }
-_DURATION_FACTORS = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_SECONDS_PER_UNIT = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _QUANTITY_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)")
-MIN_RATE_BYTES_S = 16 * 1024
+MIN_RATE_BYTES_PER_S = 16 * 1024
 """The lowest rate limit, in bytes per second. Peers would treat a slower sender as stalled."""
 _MAX_DURATION_S = 100 * 365 * 86400.0
 _MAX_TIMESTAMP_S = 253_402_214_400.0
@@ -31,7 +31,7 @@ def parse_size(text: str) -> int:
 
     `K` and `KiB` mean 1024, and `KB` means 1000. Raises `UsageError` for invalid input.
     """
-    value = _parse_quantity(text, _SIZE_FACTORS)
+    value = _parse_quantity(text, _BYTES_PER_UNIT)
     if value is None or value >= 2**63:
         raise UsageError(f"invalid size: {text!r}", "use a number and a unit, such as 64KiB")
     return int(value)
@@ -44,7 +44,7 @@ def parse_size_or_percentage(text: str) -> tuple[int, float]:
     input.
     """
     number, percent_sign, rest = text.strip().partition("%")
-    value = _parse_quantity(number, {"": 1} if percent_sign else _SIZE_FACTORS)
+    value = _parse_quantity(number, {"": 1} if percent_sign else _BYTES_PER_UNIT)
     if value is None or rest or value > (100 if percent_sign else 2**63):
         raise UsageError(
             f"invalid size or percentage: {text!r}", "use a size such as 10GiB, or 0% to 100%"
@@ -62,7 +62,7 @@ def parse_rate(text: str) -> int:
         return 0
     # Units are otherwise case-insensitive, but "Mb" and "Mbps" conventionally mean bits.
     quantity = re.sub(r"(?<=[KMG])b(ps)?$", "bit", text.strip().removesuffix("/s"))
-    rate = _parse_quantity(quantity, _SIZE_FACTORS | _BIT_FACTORS)
+    rate = _parse_quantity(quantity, _BYTES_PER_UNIT | _BYTES_PER_BIT_UNIT)
     if rate is None:
         hint = "use a number and a unit, such as 100MiB/s or 1Gbit/s, or 'none'"
         raise UsageError(f"invalid rate: {text!r}", hint)
@@ -72,12 +72,12 @@ def parse_rate(text: str) -> int:
 def validate_rate(rate: float) -> int:
     """Validate a rate in bytes per second and return it as an integer.
 
-    Raises `UsageError` if the rate is nonzero but below `MIN_RATE_BYTES_S`, or is too large.
+    Raises `UsageError` if the rate is nonzero but below `MIN_RATE_BYTES_PER_S`, or is too large.
     """
-    if rate and not MIN_RATE_BYTES_S <= rate < 2**63:
+    if rate and not MIN_RATE_BYTES_PER_S <= rate < 2**63:
         raise UsageError(
             f"invalid rate: {rate} bytes per second is out of range",
-            f"use at least {MIN_RATE_BYTES_S // 1024}KiB/s, or 'none' for no limit",
+            f"use at least {MIN_RATE_BYTES_PER_S // 1024}KiB/s, or 'none' for no limit",
         )
     return int(rate)
 
@@ -87,13 +87,13 @@ def parse_duration(text: str) -> float:
 
     A bare number means seconds. Raises `UsageError` for invalid input or more than 100 years.
     """
-    value = _parse_quantity(text, _DURATION_FACTORS)
+    value = _parse_quantity(text, _SECONDS_PER_UNIT)
     if value is None or value > _MAX_DURATION_S:
         raise UsageError(f"invalid duration: {text!r}", "use a number and a unit, such as 30s")
     return value
 
 
-def parse_lifetime(text: str) -> float:
+def parse_duration_with_unit(text: str) -> float:
     """Parse a duration that must have a unit, because a bare `24` could be meant as hours."""
     if text.strip().isdigit():
         number = text.strip()

@@ -13,7 +13,7 @@ from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore
 from gossipcache.dht.membership.service import MembershipService, keepalive_loop
 from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
-from gossipcache.dht.records.client import RING_BOOTSTRAP_DELAY_S, RecordClient
+from gossipcache.dht.records.client import INITIAL_SYNC_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.server import RecordDependencies
 from gossipcache.errors import TaskNotFound, UnsupportedVersion
 from gossipcache.model.config import NodeConfig
@@ -182,7 +182,7 @@ class NodeServices:
                 get_quota_invite=trust.quota_group,
                 ensure_policy=policy.ensure_policy,
                 get_holders=lambda task_id, name: self._scheduler.list_copies(task_id, name),
-                on_superseded=lambda task_id: self._scheduler.on_generation_ended(task_id),
+                on_superseded=lambda task_id: self._scheduler.on_task_superseded(task_id),
                 on_invalid_signatures=lambda node, count: rate_limiter.penalize(
                     node, count, trio.current_time()
                 ),
@@ -269,7 +269,7 @@ class NodeServices:
         self._membership.register_datagram_handler(
             DialBackDatagram, partial(handle_dial_back_datagram, self.services)
         )
-        lost_holders = self._scheduler.list_lost_holders
+        lost_holders = self._scheduler.list_offline_holders
         transport.register_handler(
             AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders)
         )
@@ -423,7 +423,7 @@ class NodeServices:
         later. A node that shares its key with a running member stores no records, because the
         schedulers cannot tell the two apart.
         """
-        with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
+        with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
             await self._membership.join_attempted.wait()
         while self._membership.has_duplicate_key:
             with trio.move_on_after(DUPLICATE_KEY_POLL_INTERVAL_S):
@@ -438,7 +438,7 @@ class NodeServices:
 
         async def activate() -> None:
             await self._records.wait_synced()
-            self._membership.set_active()
+            self._membership.mark_active()
             attempted.set()
 
         run_supervised = partial(supervise, fatal=(UnsupportedVersion,))

@@ -33,13 +33,13 @@ PROGRESS_INTERVAL_S = 1.0
 """Minimum interval between progress announcements for a partially downloaded task."""
 HEARTBEAT_GRACE_S = 1.0
 """How long a heartbeat may be overdue before the replica's last response counts as stale."""
-SWEEP_BATCH_SIZE = 2000
+REBALANCE_BATCH_SIZE = 2000
 """Tasks to process at a time after a ring change."""
-SWEEP_INTERVAL_S = 0.02
+REBALANCE_INTERVAL_S = 0.02
 INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 30.0
-INITIAL_ENTRY_BACKOFF_S = 1.0
-MAX_ENTRY_BACKOFF_S = 60.0
+INITIAL_REJECTION_BACKOFF_S = 1.0
+MAX_REJECTION_BACKOFF_S = 60.0
 _MAX_BACKOFF_EXPONENT = 10
 
 
@@ -86,9 +86,9 @@ class Announcer:
         self._local_tasks: dict[TaskId, AnnouncedTask] = {}
         self._replicas: dict[TaskId, tuple[NodeId, ...]] = {}
         self._queues: dict[NodeId, AnnounceQueue] = {}
-        self._sweep: deque[TaskId] = deque()
+        self._rebalance_queue: deque[TaskId] = deque()
         """Tasks whose replicas must be recomputed after a ring change."""
-        self._sweep_at = float("inf")
+        self._rebalance_at = float("inf")
 
     def announce(self, entry: AnnouncedTask, now: float) -> None:
         """Queue an announcement for a task.
@@ -127,16 +127,16 @@ class Announcer:
         delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
         for replica, queue in list(self._queues.items()):
             if not self._is_alive(replica):
-                self._queues[replica] = queue.copy_unannounced()
+                self._queues[replica] = queue.make_reset_copy()
             else:
                 queue.retry_at = min(queue.retry_at, now + delay)
 
     def on_ring_changed(self, now: float) -> None:
         """Schedule a sweep that recomputes the replicas of every task."""
         self.on_members_changed(now)
-        self._sweep = deque(dict.fromkeys([*self._sweep, *self._local_tasks]))
+        self._rebalance_queue = deque(dict.fromkeys([*self._rebalance_queue, *self._local_tasks]))
         delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
-        self._sweep_at = min(self._sweep_at, now + delay)
+        self._rebalance_at = min(self._rebalance_at, now + delay)
 
     def on_response(
         self, sent: SendToReplica, response: AnnounceResponse | HeartbeatResponse, now: float
@@ -145,7 +145,7 @@ class Announcer:
         queue = self._queues.get(sent.replica, AnnounceQueue())
         if not queue.finish_request(sent.message):
             return []
-        queue.record_success(now + LEASE_RENEWAL_INTERVAL_S * self._draw_jitter_factor())
+        queue.record_success(now + LEASE_RENEWAL_INTERVAL_S * self._random_jitter())
         if isinstance(sent.message, AnnounceBatch) and isinstance(response, AnnounceResponse):
             return self._on_batch_response(queue, sent.message, response, now)
         if isinstance(response, HeartbeatResponse) and response.resync:
@@ -169,7 +169,7 @@ class Announcer:
         needs_retry = {*rejected, *response.unknown}
         for held in batch.held:
             if held.task_id in needs_retry:
-                queue.schedule_retry(TaskId(held.task_id), now, self._draw_jitter_factor())
+                queue.schedule_retry(TaskId(held.task_id), now, self._random_jitter())
             else:
                 queue.rejections.pop(TaskId(held.task_id), None)
         sent_ids = {held.task_id for held in batch.held}
@@ -192,9 +192,9 @@ class Announcer:
             return
         if isinstance(sent.message, AnnounceBatch):
             queue.requeue(sent.message)
-        queue.back_off(now, self._draw_jitter_factor())
+        queue.back_off(now, self._random_jitter())
 
-    def is_flushed(self, task_id: TaskId) -> bool:
+    def is_update_delivered(self, task_id: TaskId) -> bool:
         """Return whether the task's latest announcement or withdrawal has been delivered.
 
         Replicas that rejected the entry or are unreachable are skipped, but an announcement must
@@ -223,7 +223,7 @@ class Announcer:
             queue.announced.get(task_id) == held for queue in self._queues.values()
         )
 
-    def is_confirmed(self, task_id: TaskId, now: float) -> bool:
+    def is_recently_acknowledged(self, task_id: TaskId, now: float) -> bool:
         """Return whether a replica that has the task's record has accepted our copy.
 
         The replica must have responded recently. Otherwise this node may have been suspended or
@@ -240,19 +240,19 @@ class Announcer:
     def next_timeout(self) -> float | None:
         """Return the monotonic time at which to call `handle_timeout`, which may be in the past."""
         due = [at for queue in self._queues.values() if (at := queue.next_send_at) is not None]
-        earliest = min([self._sweep_at, *due])
+        earliest = min([self._rebalance_at, *due])
         return earliest if earliest < float("inf") else None
 
     def handle_timeout(self, now: float) -> list[AnnouncerEffect]:
         """Advance the sweep and return the requests that are due."""
-        if self._sweep_at <= now:
-            self._sweep_next_batch(now)
+        if self._rebalance_at <= now:
+            self._rebalance_next_batch(now)
         effects: list[AnnouncerEffect] = []
         for replica, queue in list(self._queues.items()):
-            queue.promote_due_tasks(now)
+            queue.mark_due_tasks_ready(now)
             due = queue.next_send_at
             if due is not None and due <= now:
-                effects += self._send_next(replica, queue, now)
+                effects += self._start_next_request(replica, queue, now)
             if not (queue.assigned or queue.announced or queue.in_flight):
                 del self._queues[replica]
         return effects
@@ -279,19 +279,19 @@ class Announcer:
             queue.rejections.pop(task_id, None)
             queue.ready[task_id] = None
 
-    def _sweep_next_batch(self, now: float) -> None:
-        for _ in range(min(SWEEP_BATCH_SIZE, len(self._sweep))):
-            task_id = self._sweep.popleft()
+    def _rebalance_next_batch(self, now: float) -> None:
+        for _ in range(min(REBALANCE_BATCH_SIZE, len(self._rebalance_queue))):
+            task_id = self._rebalance_queue.popleft()
             if task_id in self._local_tasks and self._update_replicas(task_id):
                 for replica in self._replicas[task_id]:
                     self._queues[replica].rejections.pop(task_id, None)
-        self._sweep_at = now + SWEEP_INTERVAL_S if self._sweep else float("inf")
+        self._rebalance_at = now + REBALANCE_INTERVAL_S if self._rebalance_queue else float("inf")
 
-    def _send_next(
+    def _start_next_request(
         self, replica: NodeId, queue: AnnounceQueue, now: float
     ) -> list[AnnouncerEffect]:
         if not self._is_alive(replica):
-            queue.back_off(now, self._draw_jitter_factor())
+            queue.back_off(now, self._random_jitter())
             return []
         queue.in_flight = self._build_batch(queue)
         if queue.in_flight is None and queue.announced and queue.heartbeat_at <= now:
@@ -317,7 +317,7 @@ class Announcer:
         fresh, queue.needs_reset = queue.needs_reset, False
         return AnnounceBatch(fresh=fresh, held=tuple(held), withdrawn=tuple(withdrawn))
 
-    def _draw_jitter_factor(self) -> float:
+    def _random_jitter(self) -> float:
         return 0.8 + 0.4 * self._rng.random()
 
 
@@ -347,7 +347,7 @@ class AnnounceQueue:
             self.due_at[task_id] = at
             heapq.heappush(self.timers, (at, task_id))
 
-    def promote_due_tasks(self, now: float) -> None:
+    def mark_due_tasks_ready(self, now: float) -> None:
         """Move the tasks whose timers have expired to `ready`."""
         while self.timers and self.timers[0][0] <= now:
             at, task_id = heapq.heappop(self.timers)
@@ -374,7 +374,7 @@ class AnnounceQueue:
         self.announced = AnnouncedSet()
         self.ready = dict(self.assigned)
 
-    def copy_unannounced(self) -> AnnounceQueue:
+    def make_reset_copy(self) -> AnnounceQueue:
         """Return a new queue that has the same tasks, with none of them marked as announced."""
         return AnnounceQueue(assigned=self.assigned, ready=dict(self.assigned))
 
@@ -397,8 +397,8 @@ class AnnounceQueue:
         rejections = self.rejections.get(task_id, 0)
         self.rejections[task_id] = rejections + 1
         delay = min(
-            MAX_ENTRY_BACKOFF_S,
-            INITIAL_ENTRY_BACKOFF_S * 2 ** min(rejections, _MAX_BACKOFF_EXPONENT),
+            MAX_REJECTION_BACKOFF_S,
+            INITIAL_REJECTION_BACKOFF_S * 2 ** min(rejections, _MAX_BACKOFF_EXPONENT),
         )
         self.schedule_task(task_id, now + delay * jitter)
 

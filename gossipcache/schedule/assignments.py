@@ -23,13 +23,13 @@ from gossipcache.schedule.parent_selection import ParentCandidate, ParentScores,
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwarm
 from gossipcache.schedule.zone_stripes import ZoneStripes
 
-MAX_PARENTS = 5
+MAX_PARENTS_PER_CHILD = 5
 """Parents per child within its own zone."""
 MAX_CANDIDATES = 64
 """Sample size for candidate parents in one review."""
-MAX_CHILDREN = 8
+MAX_CHILDREN_PER_PARENT = 8
 """Soft limit on the children of one parent, across all tasks."""
-FREE_PARENT_WAIT_S = 2.0
+FREE_SLOT_TIMEOUT_S = 2.0
 """How long a new child waits for a free slot before it is assigned an overloaded parent."""
 
 STRAGGLER_EXTRA_PARENTS = 3
@@ -83,7 +83,7 @@ class ParentAssigner:
 
         The result is negative if the parent is overloaded.
         """
-        return MAX_CHILDREN - len(self._children_by_parent.get(parent, ()))
+        return MAX_CHILDREN_PER_PARENT - len(self._children_by_parent.get(parent, ()))
 
     def assign(self, child: ChildSession, swarm: TaskSwarm, now: float) -> AssignmentResult:
         """Recompute a child's parents and cross-zone stripes, updating `child` in place."""
@@ -94,7 +94,9 @@ class ParentAssigner:
         zone_stripes = self._zone_stripes.get((child.task_id, child.zone))
         stripes = zone_stripes.get_stripe_mask(child) if zone_stripes is not None else 0
         choose = partial(self._choose_parents, child, swarm, now)
-        chosen = choose(same_zone, MAX_PARENTS + self._count_extra_parents(child, swarm, now))
+        chosen = choose(
+            same_zone, MAX_PARENTS_PER_CHILD + self._count_extra_parents(child, swarm, now)
+        )
         chosen = tuple(dict.fromkeys((*chosen, *self._choose_fallback_publisher(child, now))))
         remote_parents = (
             self._choose_cross_zone_parents(child, swarm, stripes, other_zones, now)
@@ -111,7 +113,9 @@ class ParentAssigner:
             }
             child.cross_zone = cross_zone
             child.version += 1
-            child.depth = 1 + min((swarm.get_depth(parent) for parent in child.parents), default=0)
+            child.depth = 1 + min(
+                (swarm.get_hops_from_holder(parent) for parent in child.parents), default=0
+            )
         return AssignmentResult(changed, preempted)
 
     def remove_child(self, child: ChildSession) -> None:
@@ -120,7 +124,7 @@ class ParentAssigner:
         key = child.task_id, child.zone
         if (zone_stripes := self._zone_stripes.get(key)) is not None:
             zone_stripes.remove(child)
-            if zone_stripes.is_idle:
+            if zone_stripes.is_empty:
                 del self._zone_stripes[key]
 
     def set_parents(self, child: ChildSession, parents: tuple[NodeId, ...]) -> None:
@@ -140,7 +144,7 @@ class ParentAssigner:
 
         Stragglers get help because a broadcast is only as fast as its slowest child.
         """
-        if now < child.registered_at + FREE_PARENT_WAIT_S:
+        if now < child.registered_at + FREE_SLOT_TIMEOUT_S:
             return 0  # A child that just joined is expected to be behind.
         counts = [other.have.bit_count() for other in self._sample(list(swarm.uploaders.values()))]
         is_straggler = child.have.bit_count() < compute_straggler_threshold(counts)
@@ -201,7 +205,7 @@ class ParentAssigner:
 
         If `has_parents` is true, the child has other parents and never gets an overloaded one.
         """
-        has_waited = now >= child.registered_at + FREE_PARENT_WAIT_S
+        has_waited = now >= child.registered_at + FREE_SLOT_TIMEOUT_S
         return choose_parents(
             [
                 self._build_candidate(child, swarm, parent, coverage, now)
@@ -209,7 +213,7 @@ class ParentAssigner:
             ],
             child=child.node_id,
             max_parents=limit,
-            max_children=MAX_CHILDREN,
+            max_children=MAX_CHILDREN_PER_PARENT,
             allow_overload=not has_parents and (has_waited or not swarm.has_assignments),
         )
 
@@ -256,7 +260,7 @@ class ParentAssigner:
         self, child: ChildSession, swarm: TaskSwarm, now: float
     ) -> dict[NodeId, float]:
         """Sample the nodes that have pieces the child needs, and return the coverage of each."""
-        missing = child.missing
+        missing = child.missing_pieces
         missing_count = missing.bit_count()
         if not missing_count:
             return {}
@@ -336,7 +340,7 @@ class ParentAssigner:
             child_count=len(self._children_by_parent.get(parent, ())) - is_parent,
             rate_bytes_s=self.scores.get_rate_bytes_s(parent),
             failure_reports=self.scores.count_failure_reports(parent, now),
-            depth=swarm.get_depth(parent),
+            depth=swarm.get_hops_from_holder(parent),
             is_parent=is_parent,
         )
 
@@ -349,7 +353,7 @@ def _compute_stripe_coverage(
     The child gets all other pieces from its own zone. Parents without a session keep their
     estimate, because we do not know which pieces they have.
     """
-    missing = child.missing & stripes_to_bitmap(stripes, child.piece_count)
+    missing = child.missing_pieces & stripes_to_bitmap(stripes, child.piece_count)
     coverage = dict(other_zones)
     for parent, fraction in other_zones.items():
         uploader = swarm.uploaders.get(parent)

@@ -45,15 +45,15 @@ from gossipcache.system.metrics import Metrics
 
 REQUEST_TIMEOUT_S = 5.0
 LEAVE_TIMEOUT_S = 2.0
-STRAGGLER_WAIT_S = 0.3
+SLOW_REPLICA_WAIT_S = 0.3
 """How long a lookup waits for the remaining replicas after the first response."""
-FLUSH_STRAGGLER_WAIT_S = 0.1
+SLOW_REPLICA_FLUSH_WAIT_S = 0.1
 """How long a flush waits for the remaining replicas once one has accepted the announcement."""
-QUORUM_STRAGGLER_WAIT_S = 0.05
+SLOW_REPLICA_QUORUM_WAIT_S = 0.05
 """The shorter wait that applies once a majority has responded and every piece has a holder."""
 MAX_REPLICAS_PER_LOOKUP = 9
 MAX_CONCURRENT_RESTORES = 4
-MAX_CONCURRENT_DROPS = 16
+MAX_CONCURRENT_DELETIONS = 16
 DeletionHandler = Callable[[Signed, Signed], Awaitable[None]]
 """Called with an unverified tombstone and its manifest.
 
@@ -119,12 +119,12 @@ class SchedulerClient:
         self._request_finished = trio.Event()
 
         self._restore_queue = WorkQueue(MAX_CONCURRENT_RESTORES, metrics)
-        self._drop_queue = WorkQueue(MAX_CONCURRENT_DROPS, metrics)
+        self._drop_queue = WorkQueue(MAX_CONCURRENT_DELETIONS, metrics)
         self._sessions: dict[int, SchedulerSession] = {}
         self._last_session_id = 0
         self._epoch: bytes | None = None
         self._nursery: trio.Nursery | None = None
-        transport.register_handler(AssignParents, self._on_assign)
+        transport.register_handler(AssignParents, self._on_assign_parents)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send announcements and heartbeats, and run sessions, until cancelled."""
@@ -169,7 +169,7 @@ class SchedulerClient:
 
         Until then, the task may have been deleted while this node was offline.
         """
-        return self._announcer.is_confirmed(task_id, trio.current_time())
+        return self._announcer.is_recently_acknowledged(task_id, trio.current_time())
 
     async def flush(self, task_id: TaskId, timeout_s: float) -> None:
         """Wait until the task's announcement or withdrawal has reached its replicas.
@@ -178,7 +178,7 @@ class SchedulerClient:
         short grace period. Raises `TimedOut` if none accepts it in time.
         """
         if await self.flush_all((task_id,), timeout_s):
-            raise announce_timeout_error()
+            raise make_announce_timeout_error()
 
     async def flush_all(self, task_ids: Collection[TaskId], timeout_s: float) -> frozenset[TaskId]:
         """Flush several tasks and return those that no replica accepted in time."""
@@ -186,10 +186,10 @@ class SchedulerClient:
         pending = dict.fromkeys(task_ids)
         with trio.move_on_after(timeout_s) as scope:
             while pending := {
-                task_id: None for task_id in pending if not announcer.is_flushed(task_id)
+                task_id: None for task_id in pending if not announcer.is_update_delivered(task_id)
             }:
                 if all(announcer.is_announced(task_id) for task_id in pending):
-                    straggler_deadline = trio.current_time() + FLUSH_STRAGGLER_WAIT_S
+                    straggler_deadline = trio.current_time() + SLOW_REPLICA_FLUSH_WAIT_S
                     scope.deadline = min(scope.deadline, straggler_deadline)
                 await self._request_finished.wait()
         return frozenset(task_id for task_id in pending if not announcer.is_announced(task_id))
@@ -221,7 +221,7 @@ class SchedulerClient:
                 if known is None or known.pieces < info.pieces:
                     found[info.node_id] = info
             has_quorum = covered and response_count > len(replicas) // 2
-            wait_s = QUORUM_STRAGGLER_WAIT_S if has_quorum else STRAGGLER_WAIT_S
+            wait_s = SLOW_REPLICA_QUORUM_WAIT_S if has_quorum else SLOW_REPLICA_WAIT_S
             scope = nursery.cancel_scope
             scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
 
@@ -306,7 +306,7 @@ class SchedulerClient:
     def _get_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
         return self._ring().replicas(task_id)
 
-    async def _on_assign(self, peer: Peer, message: AssignParents) -> None:
+    async def _on_assign_parents(self, peer: Peer, message: AssignParents) -> None:
         session = self._sessions.get(message.session)
         if session is not None and session.task_id == message.task_id:
             session.on_assignment(message, peer.node_id)
@@ -315,7 +315,7 @@ class SchedulerClient:
         for effect in effects:
             match effect:
                 case SendToReplica():
-                    nursery.start_soon(self._send, nursery, effect)
+                    nursery.start_soon(self._send_and_handle_response, nursery, effect)
                 case RestoreRecord(task_id):
                     self._restore_queue.add(
                         nursery, task_id, partial(self._restore_record, task_id)
@@ -324,7 +324,7 @@ class SchedulerClient:
                     drop = partial(self._drop_deleted_task, proof)
                     self._drop_queue.add(nursery, TaskId(proof.task_id), drop)
 
-    async def _send(self, nursery: trio.Nursery, sent: SendToReplica) -> None:
+    async def _send_and_handle_response(self, nursery: trio.Nursery, sent: SendToReplica) -> None:
         with log_errors(self._metrics, "announcement"), suppress(GossipcacheError):
             response = await self._send_request(sent)
             self._apply_effects(
@@ -354,7 +354,7 @@ class SchedulerClient:
             self._metrics.count("deletions_failed")
 
 
-def announce_timeout_error() -> TimedOut:
+def make_announce_timeout_error() -> TimedOut:
     """Build the error raised when no replica accepts a task's announcement in time."""
     return TimedOut(
         "no scheduler has acknowledged the file yet",
@@ -435,9 +435,9 @@ class SchedulerSession:
     async def run(self) -> None:
         """Register and send reports until cancelled or until the task is deleted."""
         while self.deletion_proof is None:
-            query_replica = self._state.next_request(trio.current_time())
-            if query_replica is not None:
-                await self._send_request(query_replica)
+            request = self._state.next_request(trio.current_time())
+            if request is not None:
+                await self._send_request(request)
             else:
                 await self._wakeup.wait_until(self._state.next_timeout())
 
@@ -451,13 +451,13 @@ class SchedulerSession:
         except GossipcacheError:
             pass  # the replica drops the session when its lease expires
 
-    async def _send_request(self, query_replica: SendSessionRequest) -> None:
+    async def _send_request(self, request: SendSessionRequest) -> None:
         try:
             response = await self._transport.request(
-                query_replica.replica,
-                query_replica.message,
+                request.replica,
+                request.message,
                 SessionResponse,
-                query_replica.timeout_s,
+                request.timeout_s,
             )
         except GossipcacheError:
             self._state.on_request_failed(trio.current_time())

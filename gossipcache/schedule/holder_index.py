@@ -27,11 +27,11 @@ MAX_TOTAL_ENTRIES = 4_000_000
 """Soft limit on entries from all nodes. Above it, each node is limited to an equal quota."""
 EVICTION_GRANT_TTL_S = 30.0
 """How long a holder's permission to evict its copy remains valid."""
-MAX_LOST_TASKS = 100_000
+MAX_TASKS_WITH_OFFLINE_HOLDERS = 100_000
 """Number of tasks for which we remember the holders that went offline."""
-MAX_LOST_HOLDERS = 8
+MAX_OFFLINE_HOLDERS_PER_TASK = 8
 """Offline holders to remember per task, so that a member with many keys cannot exhaust memory."""
-MAX_TOMBSTONE_BYTES = 24 * 1024
+MAX_DELETION_PROOFS_BYTES = 24 * 1024
 """Total size of the tombstones in one response, leaving space for its lists of task IDs."""
 
 
@@ -63,12 +63,12 @@ class HolderIndex:
         """Total number of (node, task) entries."""
         self._eviction_grants: OrderedDict[tuple[TaskId, NodeId], float] = OrderedDict()
         """The expiry time of each eviction grant, in ascending order."""
-        self._lost_holders: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
+        self._offline_holders: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
         """For each task, the nodes that had a complete copy when they went offline."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Apply a batch of announcements. Raises `NotReady` if `sender` is not a live member."""
-        self._cluster.check_member(sender)
+        self._cluster.require_live_member(sender)
         if batch.fresh:
             self._remove_node(sender)
         lease = self._renew_lease(sender, now)
@@ -83,7 +83,7 @@ class HolderIndex:
 
         Raises `NotReady` if `sender` is not a live member.
         """
-        self._cluster.check_member(sender)
+        self._cluster.require_live_member(sender)
         lease = self._leases.get(sender)
         if lease is None or not _matches_heartbeat(lease.announced, heartbeat):
             return HeartbeatResponse(resync=True)
@@ -92,7 +92,7 @@ class HolderIndex:
 
     def iter_holders(self, task_id: TaskId) -> Iterator[tuple[NodeId, AnnouncedTask]]:
         """Yield the live nodes that have announced the task's current manifest."""
-        current = self._cluster.get_current_version(task_id)
+        current = self._cluster.get_manifest_hash_and_piece_count(task_id)
         if current is None and self._cluster.get_deletion_proof(task_id) is not None:
             return
         for node_id, held in self._holders.get(task_id, {}).items():
@@ -137,12 +137,12 @@ class HolderIndex:
     def mark_offline(self, node_id: NodeId) -> None:
         """Remove a node's entries, and remember which complete copies it had."""
         for task_id in self._remove_node(node_id):
-            lost = self._lost_holders.setdefault(task_id, {})
-            if len(lost) < MAX_LOST_HOLDERS:
+            lost = self._offline_holders.setdefault(task_id, {})
+            if len(lost) < MAX_OFFLINE_HOLDERS_PER_TASK:
                 lost[node_id] = None
-            self._lost_holders.move_to_end(task_id)
-        while len(self._lost_holders) > MAX_LOST_TASKS:
-            self._lost_holders.popitem(last=False)
+            self._offline_holders.move_to_end(task_id)
+        while len(self._offline_holders) > MAX_TASKS_WITH_OFFLINE_HOLDERS:
+            self._offline_holders.popitem(last=False)
 
     def _remove_node(self, node_id: NodeId) -> list[TaskId]:
         """Remove a node's entries, and return the tasks for which it had a complete copy."""
@@ -155,16 +155,16 @@ class HolderIndex:
             self._remove_holder(task_id, node_id)
         return complete
 
-    def list_lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
+    def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a complete copy of the task when they went offline."""
-        return tuple(self._lost_holders.get(task_id, ()))
+        return tuple(self._offline_holders.get(task_id, ()))
 
     def on_task_deleted(self, task_id: TaskId) -> None:
         """Flag the task's entries, so that each holder is notified on its next heartbeat.
 
         Offline holders are forgotten, because their copies would not match a later import.
         """
-        self._lost_holders.pop(task_id, None)
+        self._offline_holders.pop(task_id, None)
         for node_id in self._holders.get(task_id, {}):
             self._leases[node_id].deleted_tasks[task_id] = None
 
@@ -174,8 +174,8 @@ class HolderIndex:
         On its next heartbeat, each affected holder sees a digest mismatch, resyncs, and learns that
         its manifest is out of date.
         """
-        self._lost_holders.pop(task_id, None)
-        current = self._cluster.get_current_version(task_id)
+        self._offline_holders.pop(task_id, None)
+        current = self._cluster.get_manifest_hash_and_piece_count(task_id)
         for node_id, held in list(self._holders.get(task_id, {}).items()):
             if current != (held.manifest_name, held.piece_count):
                 self._withdraw_entry(node_id, self._leases[node_id], task_id)
@@ -208,8 +208,8 @@ class HolderIndex:
         deleted_tasks: dict[TaskId, None] = {}
         for held in batch.held:
             task_id = TaskId(held.task_id)
-            current = self._cluster.get_current_version(task_id)
-            if held.pieces > held.piece_count or not self._can_accept(lease, task_id):
+            current = self._cluster.get_manifest_hash_and_piece_count(task_id)
+            if held.pieces > held.piece_count or not self._can_add_entry(lease, task_id):
                 refused.append(task_id)
             elif current is None and self._cluster.get_deletion_proof(task_id) is not None:
                 deleted_tasks[task_id] = None
@@ -222,7 +222,7 @@ class HolderIndex:
                 holders = self._holders.setdefault(task_id, {})
                 self._entry_count += sender not in holders
                 holders[sender] = held
-                self._unmark_lost(task_id, sender)
+                self._forget_offline_holder(task_id, sender)
                 continue
             self._withdraw_entry(sender, lease, task_id)
         deleted = self._collect_deletion_proofs(deleted_tasks)
@@ -235,7 +235,7 @@ class HolderIndex:
             deleted=deleted,
         )
 
-    def _can_accept(self, lease: _HolderLease, task_id: TaskId) -> bool:
+    def _can_add_entry(self, lease: _HolderLease, task_id: TaskId) -> bool:
         if self._node_id not in self._cluster.replicas_of(task_id):
             return False
         limit = MAX_TASKS_PER_PEER
@@ -246,16 +246,16 @@ class HolderIndex:
     def _withdraw_entry(self, sender: NodeId, lease: _HolderLease, task_id: TaskId) -> None:
         lease.announced.remove(task_id)
         lease.deleted_tasks.pop(task_id, None)
-        self._unmark_lost(task_id, sender)
+        self._forget_offline_holder(task_id, sender)
         self._remove_holder(task_id, sender)
 
-    def _unmark_lost(self, task_id: TaskId, node_id: NodeId) -> None:
+    def _forget_offline_holder(self, task_id: TaskId, node_id: NodeId) -> None:
         """Stop listing `node_id` as an offline holder of the task."""
-        lost = self._lost_holders.get(task_id)
+        lost = self._offline_holders.get(task_id)
         if lost is not None:
             lost.pop(node_id, None)
             if not lost:
-                del self._lost_holders[task_id]
+                del self._offline_holders[task_id]
 
     def _remove_holder(self, task_id: TaskId, node_id: NodeId) -> None:
         holders = self._holders.get(task_id, {})
@@ -271,7 +271,7 @@ class HolderIndex:
             if proof is None:
                 continue
             size += len(encode_unchecked(proof))
-            if len(proofs) == MAX_TOMBSTONES_PER_MESSAGE or size > MAX_TOMBSTONE_BYTES:
+            if len(proofs) == MAX_TOMBSTONES_PER_MESSAGE or size > MAX_DELETION_PROOFS_BYTES:
                 break
             proofs.append(proof)
         return tuple(proofs)

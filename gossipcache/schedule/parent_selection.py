@@ -26,7 +26,7 @@ DEPTH_WEIGHT = 0.10
 CURRENT_PARENT_BONUS = 0.10
 """Hysteresis that keeps a child from flapping between parents with similar scores."""
 UNKNOWN_RATE_SCORE = 0.5
-SCORE_DIGITS = 2
+SCORE_DECIMAL_PLACES = 2
 MAX_RATE_TO_MEDIAN_RATIO = 8.0
 """Cap on the best rate, so that one inflated report cannot make all other parents look slow."""
 
@@ -73,7 +73,7 @@ def score_candidate(
         + DEPTH_WEIGHT / (1 + candidate.depth)
         + (CURRENT_PARENT_BONUS if candidate.is_parent else 0.0)
     )
-    return round(total, SCORE_DIGITS)
+    return round(total, SCORE_DECIMAL_PLACES)
 
 
 def choose_parents(

@@ -37,14 +37,14 @@ from gossipcache.protocol.messages.schedule import (
     ReportPiecesRequest,
     SessionResponse,
 )
-from gossipcache.schedule.assignments import MAX_PARENTS, ParentAssigner
+from gossipcache.schedule.assignments import MAX_PARENTS_PER_CHILD, ParentAssigner
 from gossipcache.schedule.holder_index import LEASE_TTL_S, HolderIndex
 from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwarm
 
-REVIEW_INTERVAL_S = 1.0
-INITIAL_BAN_S = 5.0
-MAX_BAN_S = 300.0
+REASSIGN_INTERVAL_S = 1.0
+INITIAL_PARENT_BAN_S = 5.0
+MAX_PARENT_BAN_S = 300.0
 STALL_TIMEOUT_S = 300.0
 """The longest that a piece should take, even on the slowest supported link."""
 PARENTS_KEPT_ON_STALL = 2
@@ -94,7 +94,7 @@ class Scheduler:
         self._holder_index = HolderIndex(node_id, cluster)
         self._assigner = ParentAssigner(cluster, self._holder_index, rng)
         self._sessions = SessionTable()
-        self._reviews: list[tuple[float, NodeId, TaskId]] = []
+        self._reassignments: list[tuple[float, NodeId, TaskId]] = []
         """A heap of scheduled reviews. Entries that disagree with `review_at` are stale."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
@@ -125,13 +125,13 @@ class Scheduler:
             node_id: HolderEntry(node_id, held.pieces, held.complete)
             for node_id, held in self._holder_index.iter_holders(task_id)
         }
-        current = self._cluster.get_current_version(task_id)
+        current = self._cluster.get_manifest_hash_and_piece_count(task_id)
         for child in self._sessions.get_swarm(task_id).uploaders.values():
             is_current = current in (None, (child.manifest_name, child.piece_count))
             if not is_current or not self._cluster.is_alive(child.node_id):
                 continue
             known = found.get(child.node_id)
-            missing_everywhere &= child.missing
+            missing_everywhere &= child.missing_pieces
             pieces = child.have.bit_count()
             if known is None or known.pieces < pieces:
                 complete = pieces == child.piece_count
@@ -181,15 +181,15 @@ class Scheduler:
         holders = self.find_holders(task_id).holders
         return [NodeId(entry.node_id) for entry in holders if entry.complete]
 
-    def list_lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        return self._holder_index.list_lost_holders(task_id)
+    def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
+        return self._holder_index.list_offline_holders(task_id)
 
     def grant_eviction(self, message: EvictRequest, sender: NodeId, now: float) -> bool:
         """Return whether `sender` may evict its copy; see `HolderIndex.grant_eviction`.
 
         Raises `NotReady` if `sender` is not a live member.
         """
-        self._cluster.check_member(sender)
+        self._cluster.require_live_member(sender)
         task_id = TaskId(message.task_id)
         if not self._is_replica(task_id):
             return False
@@ -206,12 +206,12 @@ class Scheduler:
             NotReady: The peer is not a live member.
             ProtocolError: The piece count does not match the manifest.
         """
-        self._cluster.check_member(sender)
+        self._cluster.require_live_member(sender)
         task_id = TaskId(message.task_id)
-        refusal = self._check_task(task_id)
+        refusal = self._build_refusal(task_id)
         if refusal is not None:
             return refusal
-        match self._cluster.get_current_version(task_id):
+        match self._cluster.get_manifest_hash_and_piece_count(task_id):
             case (message.manifest_name, pieces) if pieces != message.piece_count:
                 raise ProtocolError(
                     f"invalid piece count: expected {pieces}, got {message.piece_count}"
@@ -219,7 +219,9 @@ class Scheduler:
         previous = self._sessions.get_child(sender, task_id)
         if previous is not None:
             self._close_session(previous)
-        while (victim := self._sessions.choose_victim(sender, message.piece_count)) is not None:
+        while (
+            victim := self._sessions.choose_session_to_evict(sender, message.piece_count)
+        ) is not None:
             self._close_session(victim)
         child = ChildSession(
             node_id=sender,
@@ -249,7 +251,7 @@ class Scheduler:
         """Record a child's progress and parent failures, and renew its lease."""
         task_id = TaskId(message.task_id)
         child = self._find_session(task_id, sender, message.session)
-        refusal = self._check_task(task_id)
+        refusal = self._build_refusal(task_id)
         if refusal is not None:
             if child is not None:
                 self._close_session(child)
@@ -298,7 +300,7 @@ class Scheduler:
         child.depth = 0
         child.lease_until = now + LEASE_TTL_S
         self._assigner.remove_child(child)
-        self._schedule_review(child, child.lease_until)
+        self._schedule_reassignment(child, child.lease_until)
         self._on_new_uploader(child.task_id, child.node_id, now)
 
     def on_member_down(self, node_id: NodeId, now: float) -> list[SchedulerEffect]:
@@ -309,7 +311,7 @@ class Scheduler:
             self._close_session(child)
         return self._reassign_children(self._assigner.get_children(node_id), now)
 
-    def on_generation_ended(self, task_id: TaskId) -> list[SchedulerEffect]:
+    def on_task_superseded(self, task_id: TaskId) -> list[SchedulerEffect]:
         """Handle the deletion or replacement of a task.
 
         A deletion closes all sessions and notifies their children. A replacement drops the
@@ -336,9 +338,9 @@ class Scheduler:
 
     def next_timeout(self) -> float | None:
         """Return the monotonic time at which to call `handle_timeout`, if any."""
-        while self._reviews and self._get_review_child(self._reviews[0]) is None:
-            heapq.heappop(self._reviews)
-        review = self._reviews[0][0] if self._reviews else None
+        while self._reassignments and self._get_scheduled_child(self._reassignments[0]) is None:
+            heapq.heappop(self._reassignments)
+        review = self._reassignments[0][0] if self._reassignments else None
         lease = self._holder_index.next_timeout()
         return min((at for at in (review, lease) if at is not None), default=None)
 
@@ -348,22 +350,22 @@ class Scheduler:
         for node_id in self._holder_index.list_expired(now):
             self._holder_index.mark_offline(node_id)
             effects += self._reassign_children(self._assigner.get_children(node_id), now)
-        while self._reviews and self._reviews[0][0] <= now:
-            child = self._get_review_child(heapq.heappop(self._reviews))
+        while self._reassignments and self._reassignments[0][0] <= now:
+            child = self._get_scheduled_child(heapq.heappop(self._reassignments))
             if child is None:
                 continue
             if child.lease_until <= now:
                 self._close_session(child)
             elif self._cluster.get_deletion_proof(child.task_id) is not None:
-                effects += self.on_generation_ended(child.task_id)
+                effects += self.on_task_superseded(child.task_id)
             elif not child.is_complete:
-                effects += self._review_assignment(child, now)
+                effects += self._reassign_child(child, now)
         return effects
 
     def _is_replica(self, task_id: TaskId) -> bool:
         return self._node_id in self._cluster.replicas_of(task_id)
 
-    def _check_task(self, task_id: TaskId) -> SessionResponse | None:
+    def _build_refusal(self, task_id: TaskId) -> SessionResponse | None:
         if not self._is_replica(task_id):
             replicas = self._cluster.replicas_of(task_id)
             return SessionResponse(status="not_replica", replicas=replicas)
@@ -380,13 +382,15 @@ class Scheduler:
 
     def _close_session(self, child: ChildSession) -> None:
         self._assigner.remove_child(child)
-        child.review_at = float("inf")
+        child.reassign_at = float("inf")
         self._sessions.remove(child)
 
     def _ban_failed_parent(self, child: ChildSession, parent: NodeId, now: float) -> None:
         self._assigner.scores.record_failure(parent, child.node_id, now)
         ban = child.banned.get(parent)
-        duration_s = INITIAL_BAN_S if ban is None else min(MAX_BAN_S, 2 * ban.duration_s)
+        duration_s = (
+            INITIAL_PARENT_BAN_S if ban is None else min(MAX_PARENT_BAN_S, 2 * ban.duration_s)
+        )
         child.ban(parent, now, duration_s)
 
     def _ban_stalled_parents(self, child: ChildSession, now: float) -> None:
@@ -416,24 +420,24 @@ class Scheduler:
             self._cluster.zone_of(uploader),
         )
         for child in self._sessions.get_swarm(task_id).children.values():
-            if child.is_complete or len(child.parents) >= MAX_PARENTS:
+            if child.is_complete or len(child.parents) >= MAX_PARENTS_PER_CHILD:
                 continue
-            earliest = child.reviewed_at + MIN_REPORT_INTERVAL_S
+            earliest = child.last_assigned_at + MIN_REPORT_INTERVAL_S
             is_same_zone = child.zone == zone and child.node_id != uploader
             if free_slots > 0 and not child.parents and is_same_zone:
                 free_slots -= 1
                 earliest = now
-            self._schedule_review(child, min(child.review_at, max(now, earliest)))
+            self._schedule_reassignment(child, min(child.reassign_at, max(now, earliest)))
 
-    def _schedule_review(self, child: ChildSession, at: float) -> None:
-        if at != child.review_at:
-            child.review_at = at
-            heapq.heappush(self._reviews, (at, child.node_id, child.task_id))
+    def _schedule_reassignment(self, child: ChildSession, at: float) -> None:
+        if at != child.reassign_at:
+            child.reassign_at = at
+            heapq.heappush(self._reassignments, (at, child.node_id, child.task_id))
 
-    def _get_review_child(self, entry: tuple[float, NodeId, TaskId]) -> ChildSession | None:
+    def _get_scheduled_child(self, entry: tuple[float, NodeId, TaskId]) -> ChildSession | None:
         at, node_id, task_id = entry
         child = self._sessions.get_child(node_id, task_id)
-        return child if child is not None and child.review_at == at else None
+        return child if child is not None and child.reassign_at == at else None
 
     def _reassign_children(
         self, children: Iterable[tuple[NodeId, TaskId]], now: float
@@ -441,10 +445,10 @@ class Scheduler:
         effects: list[SchedulerEffect] = []
         for node_id, task_id in children:
             child = self._sessions.get_child(node_id, task_id)
-            effects += self._review_assignment(child, now) if child is not None else []
+            effects += self._reassign_child(child, now) if child is not None else []
         return effects
 
-    def _review_assignment(self, child: ChildSession, now: float) -> list[SchedulerEffect]:
+    def _reassign_child(self, child: ChildSession, now: float) -> list[SchedulerEffect]:
         if not self._assign_parents(child, now):
             return []
         message = _build_assignment(
@@ -454,16 +458,16 @@ class Scheduler:
 
     def _assign_parents(self, child: ChildSession, now: float) -> bool:
         """Recompute the child's parents and return whether they changed."""
-        child.reviewed_at = now
+        child.last_assigned_at = now
         self._ban_stalled_parents(child, now)
-        self._schedule_review(child, now + REVIEW_INTERVAL_S)
-        current = self._cluster.get_current_version(child.task_id)
+        self._schedule_reassignment(child, now + REASSIGN_INTERVAL_S)
+        current = self._cluster.get_manifest_hash_and_piece_count(child.task_id)
         is_replaced = current is not None and current[0] != child.manifest_name
         if is_replaced and any(map(self._cluster.is_alive, child.parents)):
             return False  # Keep them, because few other nodes have the superseded version.
         result = self._assigner.assign(child, self._sessions.get_swarm(child.task_id), now)
         for other in result.preempted:
-            self._schedule_review(other, now)
+            self._schedule_reassignment(other, now)
         return result.changed
 
 
@@ -502,7 +506,7 @@ class SessionTable:
     def get_child(self, node_id: NodeId, task_id: TaskId) -> ChildSession | None:
         return self._by_peer.get(node_id, {}).get(task_id)
 
-    def choose_victim(self, node_id: NodeId, piece_count: int) -> ChildSession | None:
+    def choose_session_to_evict(self, node_id: NodeId, piece_count: int) -> ChildSession | None:
         """Choose a session to evict to make room for a new one, or return None if there is room.
 
         The victim is the oldest session of the peer with the most pieces. Raises `Busy` if the

@@ -101,14 +101,14 @@ class SchedulerServer:
         self._outbox += self._scheduler.on_member_down(node_id, trio.current_time())
         self._wakeup.notify()
 
-    def on_generation_ended(self, task_id: TaskId) -> None:
+    def on_task_superseded(self, task_id: TaskId) -> None:
         """Notify the children and holders of a task that was deleted or replaced."""
-        self._outbox += self._scheduler.on_generation_ended(task_id)
+        self._outbox += self._scheduler.on_task_superseded(task_id)
         self._wakeup.notify()
 
-    def list_lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
+    def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a complete copy of the task when they went offline."""
-        return self._scheduler.list_lost_holders(task_id)
+        return self._scheduler.list_offline_holders(task_id)
 
     def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
         """Return the live nodes that have announced a complete copy of the given manifest."""

@@ -44,9 +44,9 @@ FIRST_ATTEMPT_TIMEOUT_S = 0.5
 INITIAL_BACKOFF_S = 0.25
 """Delay before retrying a replica that failed. It doubles with each failure."""
 MAX_BACKOFF_S = 10.0
-INVALID_PROOF_BACKOFF_S = 60.0
+INVALID_DELETION_PROOF_BACKOFF_S = 60.0
 MAX_REDIRECTS = 2
-MAX_REASON_LENGTH = 200
+MAX_FAILURE_REASON_LENGTH = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +129,7 @@ class SessionState:
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
         """Queue an immediate report that `parent` failed, to request a replacement."""
-        self._failed_parents[parent] = ParentFailure(parent, reason[:MAX_REASON_LENGTH])
+        self._failed_parents[parent] = ParentFailure(parent, reason[:MAX_FAILURE_REASON_LENGTH])
         self._has_updates = self._is_urgent = True
 
     def on_ring_changed(self) -> None:
@@ -169,7 +169,7 @@ class SessionState:
                     del self._failed_parents[NodeId(failure.parent)]
         if self._unreported_pieces or self._failed_parents:
             self._has_updates = True
-        self._handle_status(request.replica, response, now)
+        self._handle_response_status(request.replica, response, now)
 
     def on_request_failed(self, now: float) -> None:
         """Back off from the replica whose request failed or timed out."""
@@ -237,9 +237,9 @@ class SessionState:
         delay_s = max(min_delay_s, doubled_s)
         until = now + delay_s * (0.75 + 0.5 * self._rng.random())
         self._backoffs[replica] = _Backoff(until, delay_s)
-        self._drop_replica()
+        self._clear_current_replica()
 
-    def _drop_replica(self) -> None:
+    def _clear_current_replica(self) -> None:
         self._replica = None
         self._select_replica_at = float("-inf")
 
@@ -282,7 +282,9 @@ class SessionState:
         self._has_updates = self._is_urgent = False
         return SendSessionRequest(replica, message, RPC_TIMEOUT_S)
 
-    def _handle_status(self, replica: NodeId, response: SessionResponse, now: float) -> None:
+    def _handle_response_status(
+        self, replica: NodeId, response: SessionResponse, now: float
+    ) -> None:
         match response.status:
             case "assigned":
                 self._backoffs.pop(replica, None)
@@ -290,7 +292,7 @@ class SessionState:
                 self._apply_assignment(response)
             case "deleted":
                 if response.deleted is None or not self._accept_deletion_proof(response.deleted):
-                    self._back_off(replica, now, INVALID_PROOF_BACKOFF_S)
+                    self._back_off(replica, now, INVALID_DELETION_PROOF_BACKOFF_S)
             case "not_replica":
                 self._back_off(replica, now)
                 self._redirect_count += 1
@@ -300,7 +302,7 @@ class SessionState:
                 else:
                     self._redirect_count = 0
             case "unregistered":
-                self._drop_replica()
+                self._clear_current_replica()
 
     def _apply_assignment(self, assignment: SessionResponse | AssignParents) -> None:
         """Adopt an assignment, unless we already have a newer one."""

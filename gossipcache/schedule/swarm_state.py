@@ -56,7 +56,7 @@ class ClusterState:
     zone_of: Callable[[NodeId], str] = lambda _node: ""
     """Returns a node's zone. Nodes without a configured zone all belong to the zone `""`."""
 
-    def check_member(self, node_id: NodeId) -> None:
+    def require_live_member(self, node_id: NodeId) -> None:
         """Raise `NotReady` unless the node is a live member.
 
         This bounds our memory use: the number of members is limited, but anyone with the cluster
@@ -65,7 +65,7 @@ class ClusterState:
         if not self.is_alive(node_id):
             raise NotReady("the scheduler has not seen this node join the cluster yet")
 
-    def get_current_version(self, task_id: TaskId) -> tuple[bytes, int] | None:
+    def get_manifest_hash_and_piece_count(self, task_id: TaskId) -> tuple[bytes, int] | None:
         """Return the current manifest's hash and piece count, if we have the task's record."""
         record = self.record_of(task_id)
         if record is None or record.manifest is None:
@@ -131,12 +131,12 @@ class ChildSession:
     """Distance in hops from a complete holder."""
     is_complete: bool = False
     """Whether the child has finished downloading and we are waiting for its announcement."""
-    reviewed_at: float = float("-inf")
-    review_at: float = float("inf")
+    last_assigned_at: float = float("-inf")
+    reassign_at: float = float("inf")
     banned: dict[NodeId, ParentBan] = field(default_factory=dict)
 
     @property
-    def missing(self) -> int:
+    def missing_pieces(self) -> int:
         """Bitmap of the pieces that the child still needs."""
         return ~self.have & full_bitmap(self.piece_count)
 
@@ -183,7 +183,7 @@ class TaskSwarm:
             if not in_zone:
                 del self.uploaders_by_zone[child.zone]
 
-    def get_depth(self, node_id: NodeId) -> int:
+    def get_hops_from_holder(self, node_id: NodeId) -> int:
         """Return the node's distance in hops from a complete holder."""
         child = self.children.get(node_id)
         return child.depth if child is not None else 0

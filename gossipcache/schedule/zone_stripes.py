@@ -21,7 +21,7 @@ from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 
 RELAY_STALL_TIMEOUT_S = 10.0
 """How long a relay may go without a new piece before its stripes are reassigned."""
-MIN_STRIPE_TENURE_S = 2.0
+STRIPE_GRACE_PERIOD_S = 2.0
 """How long a relay keeps a new stripe before it can be replaced for lagging."""
 
 
@@ -53,7 +53,7 @@ class ZoneStripes:
             self._relays[stripe] = None
 
     @property
-    def is_idle(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether no stripe has a relay."""
         return all(relay is None for relay in self._relays)
 
@@ -62,7 +62,7 @@ class ZoneStripes:
 
         Returns the relays that lost a stripe, which the caller must notify.
         """
-        self._release_stalled(now)
+        self._release_stalled_stripes(now)
         preempted: dict[ChildSession, None] = {}
         while (stripe := self._find_available_stripe(child)) is not None:
             preempted |= self._assign_stripe(stripe, child, now)
@@ -79,7 +79,7 @@ class ZoneStripes:
             child, [_StripeProgress(-1, now) for _ in range(STRIPE_COUNT)]
         )
         for stripe, previous in enumerate(progress):
-            pieces = self._count_received(stripe, child)
+            pieces = self._count_pieces_in_stripe(stripe, child)
             if pieces != previous.pieces:
                 progress[stripe] = _StripeProgress(pieces, now)
 
@@ -93,7 +93,7 @@ class ZoneStripes:
             return None
         for stripe, relay in enumerate(self._relays):
             last_progress_at = max(self._progress[child][stripe].at, self._assigned_at[stripe])
-            missing = stripes_to_bitmap(1 << stripe, child.piece_count) & child.missing
+            missing = stripes_to_bitmap(1 << stripe, child.piece_count) & child.missing_pieces
             if relay is not child and missing and now >= last_progress_at + STARVATION_TIMEOUT_S:
                 return stripe
         return None
@@ -110,7 +110,7 @@ class ZoneStripes:
     def _list_stripes(self, child: ChildSession) -> list[int]:
         return [stripe for stripe, relay in enumerate(self._relays) if relay is child]
 
-    def _release_stalled(self, now: float) -> None:
+    def _release_stalled_stripes(self, now: float) -> None:
         """Release the stripes of relays that have finished or stalled."""
         for stripe, relay in enumerate(self._relays):
             if relay is None:
@@ -139,7 +139,7 @@ class ZoneStripes:
         No stripe is returned if `child` is itself the relay for a lagging stripe.
         """
         received = {
-            stripe: self._count_received(stripe, relay)
+            stripe: self._count_pieces_in_stripe(stripe, relay)
             for stripe, relay in enumerate(self._relays)
             if relay is not None
         }
@@ -148,11 +148,11 @@ class ZoneStripes:
         if any(self._relays[stripe] is child for stripe in lagging):
             return None
         eligible = (
-            stripe for stripe in lagging if now >= self._assigned_at[stripe] + MIN_STRIPE_TENURE_S
+            stripe for stripe in lagging if now >= self._assigned_at[stripe] + STRIPE_GRACE_PERIOD_S
         )
         return next(eligible, None)
 
     @staticmethod
-    def _count_received(stripe: int, relay: ChildSession) -> int:
+    def _count_pieces_in_stripe(stripe: int, relay: ChildSession) -> int:
         pieces = stripes_to_bitmap(1 << stripe, relay.piece_count)
         return (relay.have & pieces).bit_count()

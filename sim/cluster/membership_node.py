@@ -20,4 +20,4 @@ class MembershipOnlyServices(NodeServices):
             await self.start_networking(nursery, port, address)
             task_status.started()
             await self._membership.join_attempted.wait()
-            self._membership.set_active()
+            self._membership.mark_active()

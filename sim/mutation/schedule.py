@@ -33,8 +33,8 @@ SCHEDULER_MUTANTS = (
         name="not-announced-to-new-replicas",
         breaks="a task has no known holders after its replicas die",
         module="gossipcache.schedule.announcer",
-        old="        self._sweep = deque(dict.fromkeys([*self._sweep, *self._local_tasks]))\n",
-        new="",
+        old="deque(dict.fromkeys([*self._rebalance_queue, *self._local_tasks]))",
+        new="self._rebalance_queue",
         scenarios=("replicas-die",),
     ),
     Mutant(

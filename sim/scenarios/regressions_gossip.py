@@ -66,7 +66,7 @@ async def gossip_storm(ctx: ScenarioContext) -> None:
 
     In Consul (issues 5928, 5567, 8343), nodes rebroadcast leave messages to each other forever.
     Here a known record is not rebroadcast (`MembershipState.apply_record`), and an update is
-    dropped after `retransmit_limit` transmissions (`BroadcastQueue.get_broadcasts`).
+    dropped after `retransmit_limit` transmissions (`BroadcastQueue.take_updates`).
     """
     cluster = ctx.cluster
     await cluster.add_converged_nodes(ctx.nodes)

@@ -97,7 +97,7 @@ async def rejoin_after_leave(ctx: ScenarioContext) -> None:
     """Restart two nodes after a graceful leave, one of which had a fast clock earlier.
 
     In memberlist (issues 140, 217), a node that had left could not rejoin until the others forgot
-    it. Here a new boot has a higher incarnation than the leave record (`boot_incarnation`). If the
+    it. Here a new boot has a higher incarnation than the leave record (`compute_boot_incarnation`). If the
     clock went backwards, the node refutes that record (`MembershipState.refute`).
     """
     cluster = ctx.cluster
@@ -182,7 +182,7 @@ async def phantom_members(ctx: ScenarioContext) -> None:
     In foca (issues 30, 31), 400 nodes that restarted with new identities were listed as 6,000,
     because stale gossip resurrected forgotten members. Here dead members are retained and override
     a record with the same incarnation (`MembershipState.apply_record`), and they are not sent to
-    joining nodes (`diff_range`).
+    joining nodes (`build_range_response`).
     """
     cluster = ctx.cluster
     await cluster.add_converged_nodes(ctx.nodes)

@@ -72,7 +72,7 @@ def test_replicas_are_distinct_and_capped_by_member_count(members: set[int], cou
 
 
 def test_hash_collisions_are_ordered_by_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossipcache.dht.ring._hash_node", lambda _node: [7, 2**63])
+    monkeypatch.setattr("gossipcache.dht.ring._compute_vnode_hashes", lambda _node: [7, 2**63])
     ids = sorted(node(number) for number in range(20))
     assert Ring(ids).replicas(TaskId(bytes(32)), 20) == tuple(ids)
 

@@ -13,7 +13,7 @@ from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.home import settings as settings_module
 from gossipcache.home.settings import Settings, check_exposure, load_settings, to_toml_value
 from gossipcache.model.ids import Address
-from gossipcache.model.setting_types import Count, Duration, Size, get_parser
+from gossipcache.model.setting_types import Duration, PositiveCount, Size, get_parser
 from gossipcache.model.units import format_size, parse_duration, parse_size
 
 
@@ -29,7 +29,7 @@ class ExampleSection:
     greeting_s: str = "hello"
     limit: Size | None = None
     delay_bytes: Duration = 1.0
-    retry_rate: Count = 1
+    retry_rate: PositiveCount = 1
 
 
 def test_setting_is_parsed_by_declared_type(monkeypatch: pytest.MonkeyPatch) -> None:

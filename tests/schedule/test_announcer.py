@@ -22,9 +22,9 @@ from gossipcache.schedule.announcer import (
     INITIAL_BACKOFF_S,
     LEASE_RENEWAL_INTERVAL_S,
     MAX_BACKOFF_S,
-    MAX_ENTRY_BACKOFF_S,
     MAX_REANNOUNCE_DELAY_S,
-    SWEEP_BATCH_SIZE,
+    MAX_REJECTION_BACKOFF_S,
+    REBALANCE_BATCH_SIZE,
     AnnounceQueue,
     Announcer,
     AnnouncerEffect,
@@ -217,12 +217,12 @@ def test_ring_change_announces_to_new_replica_and_withdraws_from_old(
     assert REPLICA_2 not in batches
 
 
-def test_ring_change_sweep_covers_more_than_one_batch() -> None:
+def test_rebalance_after_ring_change_covers_more_than_one_batch() -> None:
     holder = AnnouncerHarness()
     holder.default_replicas = (REPLICA_1,)
     entries = [
         make_entry(make_signed_manifest(f"task {number}", pieces=1))
-        for number in range(SWEEP_BATCH_SIZE + 1)
+        for number in range(REBALANCE_BATCH_SIZE + 1)
     ]
     for held in entries:
         holder.announcer.announce(held, 0.0)
@@ -238,7 +238,7 @@ def test_ring_change_sweep_covers_more_than_one_batch() -> None:
 
 def test_repeated_ring_changes_do_not_starve_tasks() -> None:
     holder = AnnouncerHarness()
-    for number in range(2 * SWEEP_BATCH_SIZE):
+    for number in range(2 * REBALANCE_BATCH_SIZE):
         holder.announcer.announce(make_entry(make_signed_manifest(f"task {number}", pieces=1)), 0.0)
     holder.advance(0.0)
     holder.default_replicas = (REPLICA_3,)
@@ -250,7 +250,7 @@ def test_repeated_ring_changes_do_not_starve_tasks() -> None:
             batch for replica, batch in extract_batches(holder.advance(0.0)) if replica == REPLICA_3
         ]
         announced |= {held.task_id for batch in sent for held in batch.held}
-    assert len(announced) == 2 * SWEEP_BATCH_SIZE
+    assert len(announced) == 2 * REBALANCE_BATCH_SIZE
 
 
 def test_replica_that_rejoins_ring_gets_full_announcement(holder: AnnouncerHarness) -> None:
@@ -333,9 +333,9 @@ def test_task_is_confirmed_after_record_is_restored(holder: AnnouncerHarness) ->
     holder.default_replicas = (REPLICA_1,)
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     holder.respond(get_single_batch(holder.poll()), AnnounceResponse(unknown=(OTHER_TASK.task_id,)))
-    assert not holder.announcer.is_confirmed(OTHER_TASK.task_id, holder.now)
+    assert not holder.announcer.is_recently_acknowledged(OTHER_TASK.task_id, holder.now)
     holder.advance(2.0)
-    assert holder.announcer.is_confirmed(OTHER_TASK.task_id, holder.now)
+    assert holder.announcer.is_recently_acknowledged(OTHER_TASK.task_id, holder.now)
 
 
 def test_deletion_proof_drops_task_without_withdrawal(holder: AnnouncerHarness) -> None:
@@ -363,13 +363,13 @@ def test_deletion_proof_for_task_outside_batch_is_ignored(holder: AnnouncerHarne
 
 def test_is_flushed_skips_unreachable_replica(holder: AnnouncerHarness) -> None:
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
-    assert not holder.announcer.is_flushed(OTHER_TASK.task_id)
+    assert not holder.announcer.is_update_delivered(OTHER_TASK.task_id)
     effects = holder.poll()
     first, second = get_single_batch(effects, REPLICA_1), get_single_batch(effects, REPLICA_2)
     holder.acknowledge(first)
-    assert not holder.announcer.is_flushed(OTHER_TASK.task_id)
+    assert not holder.announcer.is_update_delivered(OTHER_TASK.task_id)
     holder.announcer.on_failure(second, holder.now)
-    assert holder.announcer.is_flushed(OTHER_TASK.task_id)
+    assert holder.announcer.is_update_delivered(OTHER_TASK.task_id)
 
 
 def test_is_flushed_ignores_rejection_of_earlier_announcement(holder: AnnouncerHarness) -> None:
@@ -379,25 +379,25 @@ def test_is_flushed_ignores_rejection_of_earlier_announcement(holder: AnnouncerH
     holder.respond(
         get_single_batch(effects, REPLICA_2), AnnounceResponse(refused=(OTHER_TASK.task_id,))
     )
-    assert holder.announcer.is_flushed(OTHER_TASK.task_id)
+    assert holder.announcer.is_update_delivered(OTHER_TASK.task_id)
     holder.announcer.withdraw(OTHER_TASK.task_id)
     holder.advance(0.0)
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     holder.acknowledge(get_single_batch(holder.poll(), REPLICA_1))
-    assert not holder.announcer.is_flushed(OTHER_TASK.task_id)
+    assert not holder.announcer.is_update_delivered(OTHER_TASK.task_id)
 
 
 def test_is_flushed_is_false_without_replicas() -> None:
     holder = AnnouncerHarness()
     holder.default_replicas = ()
     holder.announcer.announce(make_entry(TASK), 0.0)
-    assert not holder.announcer.is_flushed(TASK.task_id)
+    assert not holder.announcer.is_update_delivered(TASK.task_id)
 
 
 def test_is_confirmed_expires_without_responses(holder: AnnouncerHarness) -> None:
-    assert holder.announcer.is_confirmed(TASK.task_id, holder.now)
+    assert holder.announcer.is_recently_acknowledged(TASK.task_id, holder.now)
     later = holder.now + 2 * LEASE_RENEWAL_INTERVAL_S
-    assert not holder.announcer.is_confirmed(TASK.task_id, later), (
+    assert not holder.announcer.is_recently_acknowledged(TASK.task_id, later), (
         "a stale response should not count"
     )
 
@@ -409,8 +409,10 @@ def test_is_confirmed_allows_grace_period_for_heartbeat() -> None:
     holder.advance(0.0)
     due = holder.announcer.next_timeout()
     assert due is not None
-    assert holder.announcer.is_confirmed(TASK.task_id, due + HEARTBEAT_GRACE_S)
-    assert not holder.announcer.is_confirmed(TASK.task_id, due + 1.1 * HEARTBEAT_GRACE_S)
+    assert holder.announcer.is_recently_acknowledged(TASK.task_id, due + HEARTBEAT_GRACE_S)
+    assert not holder.announcer.is_recently_acknowledged(
+        TASK.task_id, due + 1.1 * HEARTBEAT_GRACE_S
+    )
 
 
 def test_failed_heartbeats_do_not_renew_confirmation(holder: AnnouncerHarness) -> None:
@@ -420,17 +422,17 @@ def test_failed_heartbeats_do_not_renew_confirmation(holder: AnnouncerHarness) -
         for heartbeat in holder.poll():
             assert isinstance(heartbeat, SendToReplica)
             holder.announcer.on_failure(heartbeat, due + 5.0)
-            assert not holder.announcer.is_confirmed(TASK.task_id, due + 5.0)
+            assert not holder.announcer.is_recently_acknowledged(TASK.task_id, due + 5.0)
 
 
 def test_withdrawal_is_flushed_once_reachable_replicas_respond(holder: AnnouncerHarness) -> None:
     holder.announcer.withdraw(TASK.task_id)
     effects = holder.poll()
-    assert not holder.announcer.is_flushed(TASK.task_id)
+    assert not holder.announcer.is_update_delivered(TASK.task_id)
     holder.acknowledge(get_single_batch(effects, REPLICA_1))
-    assert not holder.announcer.is_flushed(TASK.task_id)
+    assert not holder.announcer.is_update_delivered(TASK.task_id)
     holder.announcer.on_failure(get_single_batch(effects, REPLICA_2), holder.now)
-    assert holder.announcer.is_flushed(TASK.task_id)
+    assert holder.announcer.is_update_delivered(TASK.task_id)
 
 
 def test_entry_backoff_doubles_with_each_rejection() -> None:
@@ -440,8 +442,8 @@ def test_entry_backoff_doubles_with_each_rejection() -> None:
         queue.schedule_retry(TASK.task_id, now, jitter=1.0)
         delays.append(queue.due_at[TASK.task_id] - now)
         now = queue.due_at[TASK.task_id]
-        queue.promote_due_tasks(now)
-    assert delays == [1, 2, 4, 8, 16, 32, *[MAX_ENTRY_BACKOFF_S] * 6]
+        queue.mark_due_tasks_ready(now)
+    assert delays == [1, 2, 4, 8, 16, 32, *[MAX_REJECTION_BACKOFF_S] * 6]
 
 
 def test_success_resets_backoff() -> None:

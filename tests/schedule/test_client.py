@@ -20,8 +20,8 @@ from gossipcache.protocol.messages.schedule import (
 )
 from gossipcache.protocol.swarm import PieceReport
 from gossipcache.schedule.client import (
-    QUORUM_STRAGGLER_WAIT_S,
-    STRAGGLER_WAIT_S,
+    SLOW_REPLICA_QUORUM_WAIT_S,
+    SLOW_REPLICA_WAIT_S,
     HolderInfo,
     HolderLookup,
     SchedulerClient,
@@ -100,7 +100,7 @@ async def test_unreachable_replicas_do_not_block_flush_or_lookup(
 
 
 @pytest.mark.parametrize(
-    ("silent", "wait_s"), [(1, QUORUM_STRAGGLER_WAIT_S), (2, STRAGGLER_WAIT_S)]
+    ("silent", "wait_s"), [(1, SLOW_REPLICA_QUORUM_WAIT_S), (2, SLOW_REPLICA_WAIT_S)]
 )
 async def test_lookup_waits_longer_without_majority(
     nursery: trio.Nursery, autojump_clock: MockClock, silent: int, wait_s: float
@@ -179,7 +179,7 @@ async def test_holder_of_replaced_task_loses_confirmation(
     scenario = await start_scenario(nursery)
     scenario.cluster.publish(make_signed_manifest("a", generation=2))
     for scheduler in scenario.cluster.schedulers.values():
-        scheduler.on_generation_ended(TASK.task_id)
+        scheduler.on_task_superseded(TASK.task_id)
     await trio.sleep(10)
     assert not scenario.seed.is_confirmed(TASK.task_id)
     assert (SEED, TASK.task_id) in scenario.cluster.restored
@@ -256,7 +256,7 @@ async def test_returning_holder_drops_deleted_task(
         scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
             tombstone=make_signed_tombstone(TASK)
         )
-        scheduler.on_generation_ended(TASK.task_id)
+        scheduler.on_task_superseded(TASK.task_id)
     await trio.sleep(60)
     scenario.cluster.board.revive(SEED)
     await trio.sleep(60)
@@ -439,7 +439,7 @@ async def test_deletion_ends_session_and_drops_pieces(
             scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
                 tombstone=make_signed_tombstone(TASK)
             )
-            scheduler.on_generation_ended(TASK.task_id)
+            scheduler.on_task_superseded(TASK.task_id)
         with trio.fail_after(1.0), pytest.raises(TaskNotFound, match="was deleted"):
             await swarm.next_parents()
     assert (CHILD, TASK.task_id) in scenario.cluster.dropped, "local pieces should be dropped"

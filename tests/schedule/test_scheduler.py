@@ -29,26 +29,26 @@ from gossipcache.schedule import holder_index
 from gossipcache.schedule import scheduler as scheduler_module
 from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.assignments import (
-    FREE_PARENT_WAIT_S,
+    FREE_SLOT_TIMEOUT_S,
     MAX_CANDIDATES,
-    MAX_CHILDREN,
+    MAX_CHILDREN_PER_PARENT,
     MAX_CROSS_ZONE_PARENTS,
-    MAX_PARENTS,
+    MAX_PARENTS_PER_CHILD,
     PUBLISHER_FALLBACK_DELAY_S,
     STRAGGLER_EXTRA_PARENTS,
 )
 from gossipcache.schedule.holder_index import (
     EVICTION_GRANT_TTL_S,
     LEASE_TTL_S,
-    MAX_LOST_HOLDERS,
-    MAX_TOMBSTONE_BYTES,
+    MAX_DELETION_PROOFS_BYTES,
+    MAX_OFFLINE_HOLDERS_PER_TASK,
 )
 from gossipcache.schedule.scheduler import (
-    MAX_BAN_S,
+    MAX_PARENT_BAN_S,
     MAX_PIECES_PER_PEER,
     MAX_TOTAL_PIECES,
     PARENTS_KEPT_ON_STALL,
-    REVIEW_INTERVAL_S,
+    REASSIGN_INTERVAL_S,
     SESSION_OVERHEAD_PIECES,
     STALL_TIMEOUT_S,
     PushAssignment,
@@ -222,25 +222,25 @@ class TestAnnouncements:
             replica.records[task.task_id] = FakeRecord(tombstone=make_signed_tombstone(task))
         response = replica.announce(SEED, *map(make_entry, tasks))
         sizes = [len(encode(proof)) for proof in response.deleted]
-        assert MAX_TOMBSTONE_BYTES - max(sizes) < sum(sizes) <= MAX_TOMBSTONE_BYTES
+        assert MAX_DELETION_PROOFS_BYTES - max(sizes) < sum(sizes) <= MAX_DELETION_PROOFS_BYTES
 
     def test_fresh_batch_replaces_previous_entries(self, replica: SchedulerHarness) -> None:
         other = make_signed_manifest("b")
         replica.announce(SEED, make_entry(other), fresh=True)
         assert (list_holders(replica), list_holders(replica, other)) == ([], [(SEED.node_id, 8)])
-        assert replica.scheduler.list_lost_holders(TASK.task_id) == (), "the node is online"
+        assert replica.scheduler.list_offline_holders(TASK.task_id) == (), "the node is online"
 
     @pytest.mark.parametrize("has_copy", [True, False])
     def test_returning_holder_is_no_longer_lost(
         self, replica: SchedulerHarness, has_copy: bool
     ) -> None:
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
-        assert replica.scheduler.list_lost_holders(TASK.task_id) == (SEED.node_id,)
+        assert replica.scheduler.list_offline_holders(TASK.task_id) == (SEED.node_id,)
         if has_copy:
             replica.announce(SEED, make_entry(TASK))
         else:
             replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert replica.scheduler.list_lost_holders(TASK.task_id) == ()
+        assert replica.scheduler.list_offline_holders(TASK.task_id) == ()
 
     @pytest.mark.parametrize(
         "later",
@@ -254,8 +254,8 @@ class TestAnnouncements:
     ) -> None:
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         replica.records[TASK.task_id] = later
-        replica.scheduler.on_generation_ended(TASK.task_id)
-        assert replica.scheduler.list_lost_holders(TASK.task_id) == ()
+        replica.scheduler.on_task_superseded(TASK.task_id)
+        assert replica.scheduler.list_offline_holders(TASK.task_id) == ()
 
     def test_full_index_enforces_equal_quota_but_accepts_updates(
         self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
@@ -275,17 +275,17 @@ class TestAnnouncements:
     def test_only_complete_copies_of_live_tasks_are_recorded_as_lost(
         self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(holder_index, "MAX_LOST_TASKS", 2)
+        monkeypatch.setattr(holder_index, "MAX_TASKS_WITH_OFFLINE_HOLDERS", 2)
         partial, deleted, *complete = (make_signed_manifest(name) for name in "bcdef")
         replica.add_records(deleted)
         replica.announce(SEED, *map(make_entry, (*complete, deleted)), make_entry(partial, 3))
         replica.records[deleted.task_id] = FakeRecord(tombstone=make_signed_tombstone(deleted))
-        replica.scheduler.on_generation_ended(deleted.task_id)
+        replica.scheduler.on_task_superseded(deleted.task_id)
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         lost = [
             task
             for task in (TASK, partial, deleted, *complete)
-            if replica.scheduler.list_lost_holders(task.task_id)
+            if replica.scheduler.list_offline_holders(task.task_id)
         ]
         assert lost == complete[1:], "only the most recent tasks are remembered"
 
@@ -365,7 +365,7 @@ class TestLeases:
 
     def test_heartbeat_delivers_missed_deletion(self, replica: SchedulerHarness) -> None:
         replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
-        replica.scheduler.on_generation_ended(TASK.task_id)
+        replica.scheduler.on_task_superseded(TASK.task_id)
         (proof,) = send_heartbeat(replica, SEED, make_entry(TASK)).deleted
         assert proof.task_id == TASK.task_id
         replica.announce(SEED, withdrawn=(TASK.task_id,))
@@ -526,7 +526,7 @@ class TestZones:
         assert get_last_stripes(advance(zoned, 2.0), CHILDREN[1]) == 0b1111_1111
 
     def test_other_zones_are_used_when_local_holder_is_full(self, zoned: SchedulerHarness) -> None:
-        crowd = [identity(number) for number in range(40, 41 + MAX_CHILDREN)]
+        crowd = [identity(number) for number in range(40, 41 + MAX_CHILDREN_PER_PARENT)]
         zoned.zones |= {child.node_id: "a" for child in crowd}
         for child in crowd[:-1]:
             zoned.register(child, TASK)
@@ -661,10 +661,10 @@ class TestSessions:
     def test_new_holder_is_assigned_immediately_up_to_its_free_slots(self) -> None:
         replica = SchedulerHarness()
         replica.add_records(TASK)
-        for number in range(2 * MAX_CHILDREN):
+        for number in range(2 * MAX_CHILDREN_PER_PARENT):
             replica.register(identity(200 + number), TASK)
         replica.announce(SEED, make_entry(TASK))
-        assert len(advance(replica, 0.0)) == MAX_CHILDREN
+        assert len(advance(replica, 0.0)) == MAX_CHILDREN_PER_PARENT
 
     def test_child_registering_with_pieces_becomes_parent_immediately(self) -> None:
         replica = SchedulerHarness()
@@ -716,8 +716,8 @@ class TestSessions:
         siblings = {child.node_id for child in CHILDREN}
         for child in CHILDREN:
             mine = parents[child.node_id]
-            assert len(mine) == MAX_PARENTS
-            assert len(mine & siblings) >= MAX_PARENTS - 1
+            assert len(mine) == MAX_PARENTS_PER_CHILD
+            assert len(mine & siblings) >= MAX_PARENTS_PER_CHILD - 1
             assert child.node_id not in mine
         loads = [sum(child in mine for mine in parents.values()) for child in sorted(siblings)]
         assert max(loads) <= 6
@@ -770,9 +770,9 @@ class TestSessions:
             durations.append(0)
             while not send_report(replica, CHILDREN[0]).parents:
                 replica.announce(SEED, make_entry(TASK))
-                advance(replica, REVIEW_INTERVAL_S)
+                advance(replica, REASSIGN_INTERVAL_S)
                 durations[-1] += 1
-        assert durations == [5, 10, 20, 40, 80, 160, MAX_BAN_S, MAX_BAN_S]
+        assert durations == [5, 10, 20, 40, 80, 160, MAX_PARENT_BAN_S, MAX_PARENT_BAN_S]
 
     @pytest.mark.parametrize("failing", [SEED, identity(3)])
     def test_parent_with_failure_report_is_ranked_last(
@@ -800,12 +800,12 @@ class TestSessions:
         for number in range(3 * MAX_CANDIDATES):
             replica.announce(identity(400 + number), make_entry(TASK))
         parents = replica.register(CHILDREN[0], TASK).parents
-        assert len(parents) == MAX_PARENTS
-        assert advance(replica, 10 * REVIEW_INTERVAL_S) == []
+        assert len(parents) == MAX_PARENTS_PER_CHILD
+        assert advance(replica, 10 * REASSIGN_INTERVAL_S) == []
         assert send_report(replica, CHILDREN[0]).parents == parents
 
     def test_child_with_slow_link_keeps_its_parents(self, replica: SchedulerHarness) -> None:
-        for number in range(2 * MAX_PARENTS):
+        for number in range(2 * MAX_PARENTS_PER_CHILD):
             replica.announce(identity(400 + number), make_entry(TASK))
         quick, slow = CHILDREN[:2]
         for child, rate in ((quick, 90_000), (slow, 1000)):
@@ -813,51 +813,51 @@ class TestSessions:
             measured = tuple(ParentReport(parent, rate, 1000, 0) for parent in parents)
             for piece in range(4):
                 send_report(replica, child, piece, reports=measured)
-                advance(replica, REVIEW_INTERVAL_S)
+                advance(replica, REASSIGN_INTERVAL_S)
         assert send_report(replica, slow).parents == parents
 
     def test_full_seed_is_skipped_when_other_parents_exist(self, replica: SchedulerHarness) -> None:
-        first = [identity(200 + number) for number in range(MAX_CHILDREN)]
+        first = [identity(200 + number) for number in range(MAX_CHILDREN_PER_PARENT)]
         for number, child in enumerate(first):
             replica.register(child, TASK, number % 7)
         late = replica.register(identity(300), TASK)
         assert SEED.node_id not in late.parents
-        assert len(late.parents) == MAX_PARENTS
+        assert len(late.parents) == MAX_PARENTS_PER_CHILD
 
     def test_straggler_gets_extra_parents(self, replica: SchedulerHarness) -> None:
         last = identity(300)
         replica.register(last, TASK, 0)
-        for number in range(MAX_CHILDREN):
+        for number in range(MAX_CHILDREN_PER_PARENT):
             replica.register(identity(200 + number), TASK, *range(6))
-        advance(replica, FREE_PARENT_WAIT_S + REVIEW_INTERVAL_S)
+        advance(replica, FREE_SLOT_TIMEOUT_S + REASSIGN_INTERVAL_S)
         response = send_report(replica, last)
-        assert len(response.parents) == MAX_PARENTS + STRAGGLER_EXTRA_PARENTS
+        assert len(response.parents) == MAX_PARENTS_PER_CHILD + STRAGGLER_EXTRA_PARENTS
 
     def test_full_parent_keeps_its_children(self, replica: SchedulerHarness) -> None:
-        for child in CHILDREN[:MAX_CHILDREN]:
+        for child in CHILDREN[:MAX_CHILDREN_PER_PARENT]:
             assert replica.register(child, TASK).parents == (SEED.node_id,)
         replica.announce(identity(3), make_entry(TASK, 1))
-        advance(replica, 2 * REVIEW_INTERVAL_S)
+        advance(replica, 2 * REASSIGN_INTERVAL_S)
         assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == 0
 
     def test_child_waits_for_free_slot_before_overloading_parent(
         self, replica: SchedulerHarness
     ) -> None:
-        for number in range(MAX_CHILDREN):
+        for number in range(MAX_CHILDREN_PER_PARENT):
             assert replica.register(identity(200 + number), TASK).parents == (SEED.node_id,)
         late = identity(300)
         assert replica.register(late, TASK).parents == ()
         replica.now = 0.5
         assert replica.scheduler.handle_timeout(replica.now) == []
-        replica.now = FREE_PARENT_WAIT_S
+        replica.now = FREE_SLOT_TIMEOUT_S
         (push,) = replica.scheduler.handle_timeout(replica.now)
         assert (push.child_id, push.message.parents) == (late.node_id, (SEED.node_id,))
 
     def test_reregistration_keeps_wait_time_and_version(self, replica: SchedulerHarness) -> None:
-        for number in range(MAX_CHILDREN):
+        for number in range(MAX_CHILDREN_PER_PARENT):
             replica.register(identity(200 + number), TASK)
         first = replica.register(CHILDREN[0], TASK)
-        replica.now = FREE_PARENT_WAIT_S
+        replica.now = FREE_SLOT_TIMEOUT_S
         again = replica.register(CHILDREN[0], TASK)
         assert (first.parents, again.parents) == ((), (SEED.node_id,))
         assert again.version > first.version, "it must supersede any push in flight"
@@ -880,7 +880,7 @@ class TestSessions:
             SEED.node_id,
             CHILDREN[0].node_id,
         ]
-        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
+        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN_PER_PARENT
         assert CHILDREN[0].node_id in replica.register(CHILDREN[1], TASK).parents
         replica.announce(CHILDREN[0], make_entry(TASK))
         replica.announce(CHILDREN[0], withdrawn=(TASK.task_id,))
@@ -940,18 +940,21 @@ class TestSessions:
             lambda: leave(2, complete=False),
             lambda: leave(1, complete=True),
             lambda: replica.scheduler.on_member_down(child.node_id, replica.now),
-            lambda: replica.scheduler.on_generation_ended(TASK.task_id),
+            lambda: replica.scheduler.on_task_superseded(TASK.task_id),
         ):
             assert replica.register(child, TASK).parents == (SEED.node_id,)
             end()
-        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN - 1
+        assert (
+            replica.scheduler._assigner.count_free_slots(SEED.node_id)
+            == MAX_CHILDREN_PER_PARENT - 1
+        )
         replica.scheduler.on_member_down(child.node_id, replica.now)
-        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
+        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN_PER_PARENT
 
     def test_deletion_closes_sessions_and_pushes_proof(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
         replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
-        (push,) = replica.scheduler.on_generation_ended(TASK.task_id)
+        (push,) = replica.scheduler.on_task_superseded(TASK.task_id)
         assert push.message.deleted is not None
         assert replica.register(CHILDREN[1], TASK).status == "deleted"
         assert send_report(replica, CHILDREN[0]).status == "deleted"
@@ -961,7 +964,7 @@ class TestSessions:
         done = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
         replica.scheduler.on_leave(done, CHILDREN[0].node_id, replica.now)
         replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
-        assert replica.scheduler.on_generation_ended(TASK.task_id) == []
+        assert replica.scheduler.on_task_superseded(TASK.task_id) == []
 
     def test_failure_reports_are_cleared_when_parent_restarts(
         self, replica: SchedulerHarness
@@ -982,8 +985,8 @@ class TestSessions:
     def test_child_keeps_its_parents_when_task_is_replaced(self, replica: SchedulerHarness) -> None:
         parents = replica.register(CHILDREN[0], TASK).parents
         replica.add_records(make_signed_manifest("a", generation=2))
-        replica.scheduler.on_generation_ended(TASK.task_id)
-        assert advance(replica, 10 * REVIEW_INTERVAL_S) == []
+        replica.scheduler.on_task_superseded(TASK.task_id)
+        assert advance(replica, 10 * REASSIGN_INTERVAL_S) == []
         assert send_report(replica, CHILDREN[0]).parents == parents
 
     def test_children_of_replaced_task_pair_up_when_holder_dies(
@@ -992,7 +995,7 @@ class TestSessions:
         for child in CHILDREN[:2]:
             replica.register(child, TASK)
         replica.add_records(make_signed_manifest("a", generation=2))
-        replica.scheduler.on_generation_ended(TASK.task_id)
+        replica.scheduler.on_task_superseded(TASK.task_id)
         send_report(replica, CHILDREN[0], 0)
         send_report(replica, CHILDREN[1], 1)
         replica.dead.add(SEED.node_id)
@@ -1065,5 +1068,5 @@ def test_lost_holders_per_task_are_bounded() -> None:
     for holder in holders:
         replica.announce(holder, make_entry(TASK))
         replica.scheduler.on_member_down(holder.node_id, replica.now)
-    lost = replica.scheduler.list_lost_holders(TASK.task_id)
-    assert lost == tuple(one.node_id for one in holders[:MAX_LOST_HOLDERS])
+    lost = replica.scheduler.list_offline_holders(TASK.task_id)
+    assert lost == tuple(one.node_id for one in holders[:MAX_OFFLINE_HOLDERS_PER_TASK])

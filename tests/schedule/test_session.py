@@ -23,7 +23,7 @@ from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
 from gossipcache.schedule.session import (
     FIRST_ATTEMPT_TIMEOUT_S,
     INITIAL_BACKOFF_S,
-    INVALID_PROOF_BACKOFF_S,
+    INVALID_DELETION_PROOF_BACKOFF_S,
     MAX_BACKOFF_S,
     MIN_REPORT_INTERVAL_S,
     SendSessionRequest,
@@ -268,7 +268,7 @@ def test_forged_deletion_proof_causes_long_backoff() -> None:
     proof = DeletionProof(task_id=TASK.task_id, tombstone=forged, manifest=TASK.signed)
     harness.state.on_response(SessionResponse(status="deleted", deleted=proof), 0.0)
     assert harness.state.deletion is None
-    assert harness.expect_request(INVALID_PROOF_BACKOFF_S / 2).replica == SECOND
+    assert harness.expect_request(INVALID_DELETION_PROOF_BACKOFF_S / 2).replica == SECOND
 
 
 def test_leave_message_reports_completeness() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
-from gossipcache.schedule.zone_stripes import MIN_STRIPE_TENURE_S, ZoneStripes
+from gossipcache.schedule.zone_stripes import STRIPE_GRACE_PERIOD_S, ZoneStripes
 
 PIECES = 256
 
@@ -66,13 +66,13 @@ def test_lagging_stripe_is_reassigned_without_flapping() -> None:
     stripes, children = make_balanced_zone(STRIPE_COUNT)
     slow, helper = children[0], make_child(100)
     for child in children:
-        child.last_progress_at = MIN_STRIPE_TENURE_S
+        child.last_progress_at = STRIPE_GRACE_PERIOD_S
         child.have = (1 << PIECES) - 1 if child is not slow else 0
     mask = stripes.get_stripe_mask(slow)
-    assert stripes.rebalance(helper, MIN_STRIPE_TENURE_S / 2) == ()
-    assert stripes.rebalance(helper, MIN_STRIPE_TENURE_S) == (slow,)
+    assert stripes.rebalance(helper, STRIPE_GRACE_PERIOD_S / 2) == ()
+    assert stripes.rebalance(helper, STRIPE_GRACE_PERIOD_S) == (slow,)
     assert stripes.get_stripe_mask(helper) == mask
-    assert stripes.rebalance(slow, MIN_STRIPE_TENURE_S) == (), "stripes must not flap"
+    assert stripes.rebalance(slow, STRIPE_GRACE_PERIOD_S) == (), "stripes must not flap"
 
 
 def test_returning_child_is_not_considered_starved() -> None:

@@ -14,7 +14,7 @@ import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.dht.membership.member import MemberProfile, boot_incarnation
+from gossipcache.dht.membership.member import MemberProfile, compute_boot_incarnation
 from gossipcache.model.ids import Address, NodeId, parse_address
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.pool import ConnectionManager
@@ -106,7 +106,7 @@ def member_record(
 ) -> Signed:
     """Return a self-signed member record."""
     profile = MemberProfile(cluster_id, name, address, frozenset(("peer",)))
-    return profile.sign_record(identity, boot_incarnation(time.time()), "active").record
+    return profile.sign_record(identity, compute_boot_incarnation(time.time()), "active").record
 
 
 def make_cipher(identity: Identity) -> DatagramCipher:

@@ -29,7 +29,7 @@ _RESYNC_COOLDOWN_INTERVALS = 1
 """The minimum time between push/pulls triggered by a digest mismatch, in probe intervals."""
 _RECONNECT_FANOUT = 4
 """The expected number of members that retry a given dead member per reconnect interval."""
-_CATCH_UP_THRESHOLD = 4
+_CATCH_UP_THRESHOLD_RECORDS = 4
 """Pulling more records than this suggests that we are still behind, so we sync again soon."""
 
 
@@ -66,8 +66,8 @@ class AntiEntropy:
         self._emit = emit
         self._seeds = seeds
         self._seed_nodes: dict[Address, NodeId] = {}
-        self._missing_members = {member.node_id: member for member in saved_members}
-        self._missing_members_expire_at = now + config.dead_member_ttl_s
+        self._saved_members = {member.node_id: member for member in saved_members}
+        self._saved_members_expire_at = now + config.dead_member_ttl_s
         self._is_authenticated = is_authenticated
         self._has_tried_seeds = not seeds
         self._has_digest_matched = False
@@ -83,18 +83,18 @@ class AntiEntropy:
         if not self._is_authenticated and node != self._table.me.node_id:
             # Loopback clusters are unauthenticated, and this seed may belong to a different one
             # than last time. Contacting our saved members would merge the two.
-            self._missing_members.clear()
+            self._saved_members.clear()
 
     @property
-    def missing_members(self) -> tuple[SavedMember, ...]:
+    def unseen_saved_members(self) -> tuple[SavedMember, ...]:
         """The members saved by the previous run that we have not heard from yet."""
         return tuple(
-            saved for node, saved in self._missing_members.items() if self._table.get(node) is None
+            saved for node, saved in self._saved_members.items() if self._table.get(node) is None
         )
 
     def get_saved_address(self, node: NodeId) -> Address | None:
         """Return the address saved for `node` by the previous run, if any."""
-        member = self._missing_members.get(node)
+        member = self._saved_members.get(node)
         return None if member is None else member.address
 
     @property
@@ -118,17 +118,17 @@ class AntiEntropy:
 
     def on_records_pulled(self, record_count: int, now: float) -> None:
         """Schedule a follow-up sync if a push/pull returned many records."""
-        if record_count > _CATCH_UP_THRESHOLD and "catch-up" not in self._timers:
+        if record_count > _CATCH_UP_THRESHOLD_RECORDS and "catch-up" not in self._timers:
             wait_s = self._config.probe_interval_s * (0.25 + self._rng.random() / 2)
             self._timers.set("catch-up", now + wait_s)
 
-    def catch_up(self) -> None:
+    def start_catch_up_sync(self) -> None:
         """Sync with either a seed or a random member.
 
         Seeds see every join first. Choosing them only half of the time spreads the load of a mass
         join.
         """
-        seeds = [node for node in self._seed_nodes.values() if self._is_live_remote(node)]
+        seeds = [node for node in self._seed_nodes.values() if self._is_other_live_member(node)]
         if seeds and self._rng.random() < 0.5:
             self._emit(StartPushPull(self._rng.choice(seeds)))
         else:
@@ -176,12 +176,12 @@ class AntiEntropy:
         If this node is alone, it contacts all of them. Otherwise it occasionally contacts one at
         random, until the saved list expires.
         """
-        self._missing_members = {member.node_id: member for member in self.missing_members}
-        if not is_alone and now > self._missing_members_expire_at:
-            self._missing_members.clear()
+        self._saved_members = {member.node_id: member for member in self.unseen_saved_members}
+        if not is_alone and now > self._saved_members_expire_at:
+            self._saved_members.clear()
         targets = [
             saved
-            for saved in self._missing_members.values()
+            for saved in self._saved_members.values()
             if saved.address != self._table.me.address
         ]
         if targets and not is_alone:
@@ -211,7 +211,7 @@ class AntiEntropy:
         for member in self._table.sample_schedulers(1):
             self._emit(StartPushPull(member.node_id))
 
-    def _is_live_remote(self, node: NodeId) -> bool:
+    def _is_other_live_member(self, node: NodeId) -> bool:
         member = self._table.get(node)
         return member is not None and member.is_live and node != self._table.me.node_id
 

@@ -13,7 +13,7 @@ from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.messages.membership import Accusation, Datagram
 from gossipcache.protocol.signing import Signed
 
-GOSSIP_PERIODS = 0.2
+GOSSIP_PERIOD_INTERVALS = 0.2
 """The time between gossip rounds, in probe intervals."""
 MAX_DATAGRAM_BYTES = 1400
 """Small enough to avoid IP fragmentation on most networks."""
@@ -24,9 +24,9 @@ MAX_HEADER_BYTES = 112
 RECORD_OVERHEAD_BYTES = 1 + 3 + 34 + 66
 """The CBOR array header, payload length, key and signature of a signed record."""
 ACCUSATION_BYTES = 1 + 17 + 9 + 8 + 17 + 66
-_MAX_OVERSIZED_SKIPS = 8
+_MAX_OVERSIZED_UPDATES_SKIPPED = 8
 _RETRANSMIT_FACTOR = 4
-_TRANSMITS_PER_ECHO = 2
+_MIN_TRANSMITS_PER_DUPLICATE = 2
 """We send an update at least this often per echo counted, so echoes cannot suppress it."""
 
 
@@ -42,7 +42,7 @@ def max_encoded_size(item: Signed | Accusation) -> int:
     return ACCUSATION_BYTES
 
 
-class _Broadcast:
+class _QueuedUpdate:
     __slots__ = ("echoes", "item", "order", "replaced", "size", "slot", "subject", "transmits")
 
     def __init__(
@@ -68,9 +68,9 @@ class BroadcastQueue:
     """
 
     def __init__(self) -> None:
-        self._heap: list[tuple[int, int, _Broadcast]] = []
-        self._entries: dict[Signed | Accusation, _Broadcast] = {}
-        self._by_subject: dict[NodeId, dict[bytes, _Broadcast]] = {}
+        self._heap: list[tuple[int, int, _QueuedUpdate]] = []
+        self._entries: dict[Signed | Accusation, _QueuedUpdate] = {}
+        self._by_subject: dict[NodeId, dict[bytes, _QueuedUpdate]] = {}
         self.count = 0
         """The number of queued updates."""
         self._order = 0
@@ -85,11 +85,11 @@ class BroadcastQueue:
     def add_record(self, subject: NodeId, record: Signed) -> None:
         """Queue a record, superseding all queued updates about the same member."""
         self.discard(subject)
-        self._add_item(subject, b"", record)
+        self._enqueue_update(subject, b"", record)
 
     def add_accusation(self, accusation: Accusation) -> None:
         """Queue an accusation, superseding an earlier one by the same accuser."""
-        self._add_item(NodeId(accusation.subject), accusation.accuser, accusation)
+        self._enqueue_update(NodeId(accusation.subject), accusation.accuser, accusation)
 
     def discard(self, subject: NodeId) -> None:
         """Remove all queued updates about `subject`."""
@@ -104,30 +104,30 @@ class BroadcastQueue:
         """Remove the "suspect" accusations against `subject`, keeping the "dead" ones."""
         for entry in list(self._by_subject.get(subject, {}).values()):
             if isinstance(entry.item, Accusation) and entry.item.verdict != "dead":
-                self._remove(entry)
+                self._remove_entry(entry)
 
-    def count_echo(self, item: Signed | Accusation) -> bool:
+    def record_duplicate(self, item: Signed | Accusation) -> bool:
         """Record that another node sent us `item`, and return whether it is already queued."""
         entry = self._entries.get(item)
         if entry is None:
             return False
-        if (entry.echoes + 1) * (_TRANSMITS_PER_ECHO + 1) <= entry.transmits + 1:
+        if (entry.echoes + 1) * (_MIN_TRANSMITS_PER_DUPLICATE + 1) <= entry.transmits + 1:
             entry.echoes += 1
             entry.transmits += 1
         return True
 
-    def get_broadcasts(
+    def take_updates(
         self, available_bytes: int, max_transmits: int
     ) -> tuple[list[Signed], list[Accusation]]:
         """Select updates that fit in `available_bytes`, and count them as transmitted."""
         records: list[Signed] = []
         accusations: list[Accusation] = []
-        selected: list[_Broadcast] = []
-        skipped: list[_Broadcast] = []
+        selected: list[_QueuedUpdate] = []
+        skipped: list[_QueuedUpdate] = []
         while (
             self._heap
             and available_bytes >= ACCUSATION_BYTES
-            and len(skipped) < _MAX_OVERSIZED_SKIPS
+            and len(skipped) < _MAX_OVERSIZED_UPDATES_SKIPPED
         ):
             entry = heapq.heappop(self._heap)[2]
             if entry.replaced:
@@ -142,36 +142,36 @@ class BroadcastQueue:
             else:
                 accusations.append(entry.item)
         for entry in skipped:
-            self._push_entry(entry)
+            self._push_to_heap(entry)
         for entry in selected:
             entry.transmits += 1
             if entry.transmits < max_transmits:
-                self._push_entry(entry)
+                self._push_to_heap(entry)
             else:
-                self._remove(entry)
+                self._remove_entry(entry)
         return records, accusations
 
-    def _add_item(self, subject: NodeId, slot: bytes, item: Signed | Accusation) -> None:
+    def _enqueue_update(self, subject: NodeId, slot: bytes, item: Signed | Accusation) -> None:
         slots = self._by_subject.setdefault(subject, {})
         if (old := slots.get(slot)) is not None:
             self._invalidate_entry(old)
         self._order += 1
-        entry = _Broadcast(subject, slot, item, max_encoded_size(item), self._order)
+        entry = _QueuedUpdate(subject, slot, item, max_encoded_size(item), self._order)
         slots[slot] = self._entries[item] = entry
         self.count += 1
-        self._push_entry(entry)
+        self._push_to_heap(entry)
 
-    def _push_entry(self, entry: _Broadcast) -> None:
+    def _push_to_heap(self, entry: _QueuedUpdate) -> None:
         heapq.heappush(self._heap, (entry.transmits, -entry.order, entry))
 
-    def _remove(self, entry: _Broadcast) -> None:
+    def _remove_entry(self, entry: _QueuedUpdate) -> None:
         slots = self._by_subject[entry.subject]
         del slots[entry.slot]
         if not slots:
             del self._by_subject[entry.subject]
         self._invalidate_entry(entry)
 
-    def _invalidate_entry(self, entry: _Broadcast) -> None:
+    def _invalidate_entry(self, entry: _QueuedUpdate) -> None:
         entry.replaced = True
         del self._entries[entry.item]
         self.count -= 1
@@ -219,7 +219,7 @@ class DatagramWriter:
         if recipient is not None and self._queue.count:
             available_bytes = self._gossip_capacity_bytes - ACCUSATION_BYTES * len(accusations)
             available_bytes -= sum(max_encoded_size(record) for record in records)
-            broadcasts = self._queue.get_broadcasts(
+            broadcasts = self._queue.take_updates(
                 available_bytes, retransmit_limit(self._table.live_count)
             )
             records += tuple(broadcasts[0])

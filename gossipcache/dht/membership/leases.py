@@ -37,7 +37,7 @@ class LeaseTable:
         if peer in self._renewed_at:
             self._renewed_at[peer] = now
 
-    def is_valid(self, peer: NodeId, now: float) -> bool:
+    def has_valid_lease(self, peer: NodeId, now: float) -> bool:
         """Return whether `peer` holds an unexpired lease."""
         renewed_at = self._renewed_at.get(peer)
         return (
@@ -58,9 +58,9 @@ class LeaseTable:
                 if me in self._table.get_lease_schedulers(peer)
             ]
             self._renewed_at = {peer: self._renewed_at.get(peer, now) for peer in peers}
-        return [peer for peer in self._renewed_at if not self.is_valid(peer, now)]
+        return [peer for peer in self._renewed_at if not self.has_valid_lease(peer, now)]
 
-    def record_change(self, node: NodeId, now: float) -> None:
+    def record_member_change(self, node: NodeId, now: float) -> None:
         self._changed_at[node] = now
         self._changed_at.move_to_end(node)
         self._prune_changes(now)

@@ -41,21 +41,21 @@ Raises `NotPermitted` if the node is not allowed in the cluster.
 """
 
 INCARNATION_COUNTER_BITS = 32
-EPOCH_ORIGIN_S = 1_704_067_200
+INCARNATION_EPOCH_S = 1_704_067_200
 """Boot epochs count seconds from 2024-01-01, so that 31 bits last until 2092."""
 MAX_INCARNATION = 2**63 - 1
 MAX_NAME_BYTES = 64
 MAX_SAVED_MEMBERS = 32
-MAX_PAYLOAD_BYTES = 384
+MAX_MEMBER_RECORD_BYTES = 384
 """The payload limit for a member record, chosen so that two records fit in one datagram."""
 
 
-def boot_incarnation(wall_time: float) -> int:
+def compute_boot_incarnation(wall_time: float) -> int:
     """Return the initial incarnation of a node started at Unix time `wall_time`.
 
     The low bits hold the fraction of a second, so even a quick restart yields a higher number.
     """
-    since_origin_s = min(max(wall_time - EPOCH_ORIGIN_S, 1.0), float(2**31 - 2))
+    since_origin_s = min(max(wall_time - INCARNATION_EPOCH_S, 1.0), float(2**31 - 2))
     return int(since_origin_s * (1 << INCARNATION_COUNTER_BITS))
 
 
@@ -156,12 +156,12 @@ class MemberProfile:
 
 
 def select_members_to_save(
-    me: NodeId, members: Iterable[Member], missing_members: Iterable[SavedMember]
+    me: NodeId, members: Iterable[Member], unseen_saved_members: Iterable[SavedMember]
 ) -> tuple[SavedMember, ...]:
     """Choose up to `MAX_SAVED_MEMBERS` members for the snapshot.
 
     Live members come first, schedulers before peers. Dead and departed members are kept too,
-    because during a power failure everyone appears dead. `missing_members` fill any remaining
+    because during a power failure everyone appears dead. `unseen_saved_members` fill any remaining
     slots. Ties go to the IDs that follow our own, so that in a large cluster every member is saved
     by some node.
     """
@@ -175,7 +175,7 @@ def select_members_to_save(
         SavedMember(member.node_id, member.address, member.is_live)
         for member in nsmallest(MAX_SAVED_MEMBERS, others, key=rank)
     ]
-    return (*known, *missing_members)[:MAX_SAVED_MEMBERS]
+    return (*known, *unseen_saved_members)[:MAX_SAVED_MEMBERS]
 
 
 class GossipVerifier:
@@ -215,12 +215,12 @@ class GossipVerifier:
         member = self._verified_members.get(signed)
         if member is None:
             member = self._parse_record(signed)
-            _put_bounded(self._verified_members, signed, member, self._cache_size)
+            _insert_with_eviction(self._verified_members, signed, member, self._cache_size)
         return self.authorize(member)
 
     def _parse_record(self, signed: Signed) -> Member:
         self.verify(signed, MEMBER_DOMAIN)
-        payload = decode(signed.payload, MemberRecord, MAX_PAYLOAD_BYTES)
+        payload = decode(signed.payload, MemberRecord, MAX_MEMBER_RECORD_BYTES)
         if payload.cluster_id != self.cluster_id:
             raise IntegrityError("member record belongs to another cluster")
         if not payload.port or not is_unicast(payload.host):
@@ -251,10 +251,10 @@ class GossipVerifier:
                 self.cluster_id, accusation.subject, accusation.incarnation, accusation.verdict
             )
             self.verify(Signed(payload, accuser_key, accusation.signature), ACCUSATION_DOMAIN)
-            _put_bounded(self._verified_accusations, cache_key, None, self._cache_size)
+            _insert_with_eviction(self._verified_accusations, cache_key, None, self._cache_size)
 
 
-def _put_bounded(cache: dict[K, T], key: K, value: T, limit: int) -> None:
+def _insert_with_eviction(cache: dict[K, T], key: K, value: T, limit: int) -> None:
     if len(cache) >= limit:
         del cache[next(iter(cache))]
     cache[key] = value
@@ -278,7 +278,7 @@ def _encode_accusation(
 
 def parse_unverified_address(record: Signed) -> Address:
     """Return the address in a member record without verifying its signature."""
-    payload = decode(record.payload, MemberRecord, MAX_PAYLOAD_BYTES)
+    payload = decode(record.payload, MemberRecord, MAX_MEMBER_RECORD_BYTES)
     return Address(payload.host, payload.port)
 
 
@@ -299,12 +299,12 @@ def _build_member(signed: Signed, payload: MemberRecord) -> Member:
         record=signed,
         admission=payload.admission,
         invite=b"" if admission is None else admission.invite,
-        digest_term=_compute_digest_term(signed.signer, payload.incarnation),
+        digest_term=_hash_incarnation(signed.signer, payload.incarnation),
         state="left" if payload.phase == "left" else "alive",
     )
 
 
-def _compute_digest_term(node: NodeId, incarnation: int) -> int:
+def _hash_incarnation(node: NodeId, incarnation: int) -> int:
     hasher = hashlib.blake2b(node, digest_size=DIGEST_BYTES, person=b"gossipcache/view")
     hasher.update(incarnation.to_bytes(8, "big"))
     return int.from_bytes(hasher.digest(), "big")

@@ -19,7 +19,7 @@ from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Ping
 
-INDIRECT_PROBES = 3
+INDIRECT_PROBE_COUNT = 3
 """How many members are asked to probe a target that missed a direct probe."""
 MAX_RELAYED_PINGS = 256
 _NACK_TIMEOUT_FRACTION = 0.8
@@ -132,7 +132,7 @@ class Prober:
         self._timers.set(probe.timer, max(probe.deadline, now + probe.indirect_timeout_s))
         if self._table.get(probe.target) is None:
             return
-        count = 0 if tcp_only else INDIRECT_PROBES
+        count = 0 if tcp_only else INDIRECT_PROBE_COUNT
         relays = self._table.sample_schedulers(count, exclude=(probe.target,))
         probe.relays = tuple(relay.node_id for relay in relays)
         for relay in relays:

@@ -48,7 +48,7 @@ SYNC_TOTAL_TIMEOUT_S = 60.0
 JOIN_GRACE_PERIOD_S = 3.0
 """How long a starting node retries before it reports a join failure. Nodes are often started
 together, and one of them has to come up first."""
-KEY_CHECK_TIMEOUT_S = 1.5
+DUPLICATE_KEY_CHECK_TIMEOUT_S = 1.5
 """How long to wait for a response from a member's previous address."""
 KEY_CONFLICT_TTL_S = 60.0
 """How long a duplicate key is reported after it was last observed."""
@@ -56,7 +56,7 @@ FAILED_KEY_CHECKS_PER_S, FAILED_KEY_CHECKS_BURST = 10.0, 100.0
 """Limits failed dials, because a malicious member could advertise a third party's address."""
 MAX_KEY_CONFLICTS = 16
 _MAX_REPORTED_ADDRESSES = 3
-_PERMANENT_ERRORS = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
+_PERMANENT_JOIN_ERRORS = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
 """Join errors that retrying will not fix."""
 
 _log = logging.getLogger(__name__)
@@ -99,9 +99,9 @@ class PushPull:
         """Set after the first successful push/pull, or immediately if there is nobody to join."""
         self.join_attempted = trio.Event()
         """Set once this node has joined, or the initial attempts have all failed."""
-        rpc.register_handler(SyncOpenRequest, self._handle_open)
-        rpc.register_handler(SyncRangeRequest, self._handle_range)
-        rpc.register_handler(SyncPush, self._handle_push)
+        rpc.register_handler(SyncOpenRequest, self._handle_sync_open)
+        rpc.register_handler(SyncRangeRequest, self._handle_sync_range)
+        rpc.register_handler(SyncPush, self._handle_sync_push)
 
     def start(
         self,
@@ -122,17 +122,17 @@ class PushPull:
         if not self._join_targets:
             self._mark_joined()
 
-    async def sync(self, node: NodeId) -> None:
+    async def sync_with_member(self, node: NodeId) -> None:
         """Run a push/pull with a member. A failure is left for a later sync to repair."""
         if len(self._in_flight) < MAX_CONCURRENT_SYNCS:
-            await self._push_pull(node)
+            await self._run_push_pull(node)
 
     async def join(self, seed: Address) -> None:
         """Run a push/pull with the node or nodes at a seed address."""
         if seed.is_dns:
             await self._join_dns_seed(seed)
         else:
-            await self._push_pull(seed)
+            await self._run_push_pull(seed)
 
     async def _join_dns_seed(self, seed: Address) -> None:
         """Resolve a DNS seed and join every address that is not already a live member.
@@ -146,17 +146,17 @@ class PushPull:
             )
         except OSError as error:
             message = f"cannot resolve {seed}: {error.strerror or error}"
-            self._record_failure(seed, NodeUnreachable(message))
+            self._record_join_failure(seed, NodeUnreachable(message))
             return
         others = [address for address in addresses if address != core.me.address]
         for address in others:
             member = core.table.get_by_address(address)
             if member is None or not member.is_live:
-                await self._push_pull(address, seed)
+                await self._run_push_pull(address, seed)
         if not others:
             self._remove_join_target(seed)  # We are the first node behind this name.
 
-    async def _push_pull(self, target: NodeId | Address, seed: Address | None = None) -> None:
+    async def _run_push_pull(self, target: NodeId | Address, seed: Address | None = None) -> None:
         """Run a push/pull with `target`.
 
         If the target was resolved from a DNS `seed`, failures are reported against that seed.
@@ -182,20 +182,20 @@ class PushPull:
                 )
             if node != core.me.node_id:
                 self.rejection = None
-                await self._exchange_ranges(core, node, opened, rebroadcast=rebroadcast)
+                await self._exchange_member_lists(core, node, opened, rebroadcast=rebroadcast)
             if node != core.me.node_id or len(self._seeds) == 1:
                 self._mark_joined()
         except SelfConnection:
             if isinstance(target, Address):
-                self._mark_own_address(target)
+                self._drop_own_address_from_seeds(target)
         except GossipcacheError as error:
             if not isinstance(target, Address):
                 self._metrics.count("member_sync_failures")
-            self._record_failure(seed or target, error)
+            self._record_join_failure(seed or target, error)
         finally:
             self._in_flight.discard(target)
 
-    async def _exchange_ranges(
+    async def _exchange_member_lists(
         self, core: SwimCore, node: NodeId, opened: SyncOpenResponse, *, rebroadcast: bool
     ) -> None:
         """Exchange the differences between the two member lists, one ID range at a time."""
@@ -219,7 +219,7 @@ class PushPull:
                     node, request, SyncRangeResponse, SYNC_REQUEST_TIMEOUT_S
                 )
                 merge(response.records, response.accusations)
-                for push in push_pull_codec.iter_pushes(core.state, response.wanted):
+                for push in push_pull_codec.iter_push_messages(core.state, response.wanted):
                     await self._rpc.notify(node, push)
                 if response.until and response.until <= start:
                     raise ProtocolError("push/pull range cursor did not advance")
@@ -266,7 +266,7 @@ class PushPull:
         self.joined.set()
         self.join_attempted.set()
 
-    def _mark_own_address(self, seed: Address) -> None:
+    def _drop_own_address_from_seeds(self, seed: Address) -> None:
         """Stop trying to join a seed address that turned out to be our own."""
         if self._core is not None:
             self._core.record_seed_node(seed, self._core.me.node_id)
@@ -277,7 +277,7 @@ class PushPull:
         if not self._join_targets:
             self._mark_joined()
 
-    def _record_failure(self, target: NodeId | Address, error: GossipcacheError) -> None:
+    def _record_join_failure(self, target: NodeId | Address, error: GossipcacheError) -> None:
         if self._core is None:
             return
         if isinstance(error, NotPermitted):
@@ -293,7 +293,7 @@ class PushPull:
         if self.join_attempted.is_set() or self._join_targets.keys() - self._join_errors.keys():
             return
         is_permanent = all(
-            isinstance(failure, _PERMANENT_ERRORS) for failure in self._join_errors.values()
+            isinstance(failure, _PERMANENT_JOIN_ERRORS) for failure in self._join_errors.values()
         )
         if is_permanent or trio.current_time() >= self._grace_deadline:
             self.join_attempted.set()
@@ -312,7 +312,7 @@ class PushPull:
         summary = ", ".join(reasons[:_MAX_REPORTED_ADDRESSES])
         if len(reasons) > _MAX_REPORTED_ADDRESSES:
             summary += f", and {len(reasons) - _MAX_REPORTED_ADDRESSES} more"
-        permanent = [error for error in errors if isinstance(error, _PERMANENT_ERRORS)]
+        permanent = [error for error in errors if isinstance(error, _PERMANENT_JOIN_ERRORS)]
         if len(permanent) == len(errors):
             message = f"cannot join the cluster, running standalone: {summary}"
             return type(permanent[0])(message, permanent[0].hint)
@@ -336,7 +336,7 @@ class PushPull:
             _log.warning("%s; hint: %s", conflict.message, conflict.hint)
         self._key_conflicts[conflict.message] = now + KEY_CONFLICT_TTL_S
 
-    def _check_conflict_report(self, peer: Peer, record: Signed) -> None:
+    def _handle_key_conflict_report(self, peer: Peer, record: Signed) -> None:
         """Record a key conflict if the record that `peer` forwarded proves that there is one.
 
         The record must have a different address and a higher incarnation than the one we know.
@@ -371,7 +371,7 @@ class PushPull:
                 member.address,
                 self._build_open_request(core, record),
                 SyncOpenResponse,
-                KEY_CHECK_TIMEOUT_S,
+                DUPLICATE_KEY_CHECK_TIMEOUT_S,
             )
             if parse_unverified_address(opened.record) != member.address:
                 return
@@ -401,21 +401,21 @@ class PushPull:
         )
         return core
 
-    async def _handle_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
+    async def _handle_sync_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
         if message.cluster_id != self._trust.cluster.cluster_id:
             raise NotPermitted("nodes belong to different clusters")
         if message.record.signer != peer.node_id:
             raise ProtocolError("member record was not signed by its sender")
         if message.copy is not None:
-            self._check_conflict_report(peer, message.copy)
+            self._handle_key_conflict_report(peer, message.copy)
         await self._check_duplicate_key(peer, message.record)
         membership = self.merge_remote_state(peer.node_id, [message.record], ()).state
         return push_pull_codec.build_open_response(membership, message, self._trust.version)
 
-    async def _handle_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
-        return push_pull_codec.diff_range(self._running_core.state, message)
+    async def _handle_sync_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
+        return push_pull_codec.build_range_response(self._running_core.state, message)
 
-    async def _handle_push(self, peer: Peer, message: SyncPush) -> None:
+    async def _handle_sync_push(self, peer: Peer, message: SyncPush) -> None:
         self.merge_remote_state(peer.node_id, message.records, message.accusations)
 
 
@@ -427,7 +427,7 @@ def _describe_join_failure(address: Address, error: GossipcacheError | None) -> 
         message = f"it is not a gossipcache node ({message})"
     if str(address) in message:
         return message
-    if isinstance(error, _PERMANENT_ERRORS):
+    if isinstance(error, _PERMANENT_JOIN_ERRORS):
         return f"{address} rejected this node ({message})"
     return f"{address} is reachable, but {message}"
 

@@ -95,7 +95,9 @@ def build_range_request(membership: MembershipState, start: bytes) -> SyncRangeR
     )
 
 
-def diff_range(membership: MembershipState, request: SyncRangeRequest) -> SyncRangeResponse:
+def build_range_response(
+    membership: MembershipState, request: SyncRangeRequest
+) -> SyncRangeResponse:
     """Return the updates that the initiator is missing, and the IDs that we want from it."""
     remote_entries = {NodeId(entry.node_id): entry for entry in request.entries}
     batch = _RecordBatch(membership)
@@ -132,7 +134,7 @@ def diff_range(membership: MembershipState, request: SyncRangeRequest) -> SyncRa
     )
 
 
-def iter_pushes(membership: MembershipState, wanted: Iterable[bytes]) -> Iterator[SyncPush]:
+def iter_push_messages(membership: MembershipState, wanted: Iterable[bytes]) -> Iterator[SyncPush]:
     """Yield the requested records, split into messages of bounded size."""
     batch = _RecordBatch(membership)
     for node in wanted:

@@ -28,7 +28,7 @@ from gossipcache.dht.membership.member import (
     Member,
     MemberProfile,
     SavedMember,
-    boot_incarnation,
+    compute_boot_incarnation,
     select_members_to_save,
 )
 from gossipcache.dht.membership.push_pull import PushPull
@@ -71,7 +71,7 @@ announcement yet, a closed port would look like a crash."""
 KEEPALIVE_INTERVAL_S = 20.0
 """Short enough that firewalls and NATs do not drop the connection as idle."""
 KEEPALIVE_TIMEOUT_S = 5.0
-ISOLATED_PROBLEM = JoinFailure(
+NO_SCHEDULER_REACHABLE = JoinFailure(
     NodeUnreachable.code,
     "cannot reach any scheduler, so the member list may be out of date",
     "check this machine's network connection and that the schedulers are running",
@@ -82,7 +82,7 @@ _log = logging.getLogger(__name__)
 
 _MAX_INCOMING_DATAGRAM_BYTES = 2048
 _RECEIVE_RETRY_DELAY_S = 0.01
-_FLUSH_POLL_INTERVAL_S = 0.02
+_LEAVE_POLL_INTERVAL_S = 0.02
 _MAX_CACHED_SENDER_KEYS = 1024
 
 
@@ -260,7 +260,7 @@ class MembershipService:
             metrics=self._metrics,
             rng=self._env.rng,
             now=trio.current_time(),
-            incarnation=boot_incarnation(self._env.wall_time()),
+            incarnation=compute_boot_incarnation(self._env.wall_time()),
             seeds=seeds,
             saved_members=saved_members,
             is_authenticated=self._trust.cluster.requires_admission,
@@ -282,7 +282,7 @@ class MembershipService:
         finally:
             self._nursery = self._transport.datagrams = None
 
-    def set_active(self) -> None:
+    def mark_active(self) -> None:
         """Announce that this node is ready, which puts a scheduler on the ring."""
         self._set_phase("active")
 
@@ -315,11 +315,11 @@ class MembershipService:
         """Announce a graceful leave, and wait up to `LEAVE_TIMEOUT_S` for it to propagate."""
         self._set_phase("left")
         core = self._core
-        if self._nursery is None or core is None or core.is_own_record_flushed:
+        if self._nursery is None or core is None or core.is_own_record_disseminated:
             return
         with trio.move_on_after(LEAVE_TIMEOUT_S):
-            while not core.is_own_record_flushed:  # noqa: ASYNC110
-                await trio.sleep(_FLUSH_POLL_INTERVAL_S)
+            while not core.is_own_record_disseminated:  # noqa: ASYNC110
+                await trio.sleep(_LEAVE_POLL_INTERVAL_S)
             await trio.sleep(LEAVE_LINGER_S)
 
     def members(self) -> tuple[Member, ...]:
@@ -400,7 +400,7 @@ class MembershipService:
             reason = rejection.message.removeprefix(REFUSAL_PREFIX)
             message = f"the cluster no longer admits this node: {reason}"
             return (JoinFailure(rejection.code, message, rejection.hint),)
-        return (*problems, ISOLATED_PROBLEM) if is_isolated else problems
+        return (*problems, NO_SCHEDULER_REACHABLE) if is_isolated else problems
 
     @property
     def has_duplicate_key(self) -> bool:
@@ -412,7 +412,7 @@ class MembershipService:
         if self._core is None:
             return ()
         return select_members_to_save(
-            self._identity.node_id, self._core.table, self._core.missing_members
+            self._identity.node_id, self._core.table, self._core.unseen_saved_members
         )
 
     def on_connection_refused(self, node_id: NodeId) -> None:
@@ -447,17 +447,19 @@ class MembershipService:
                     self._down_since.pop(node, None)
                     self._notify_changed()
                 case SendTcpPing(node, sequence):
-                    self._spawn(self._send_tcp_ping, node, sequence)
+                    self._start_background_task(self._send_tcp_ping, node, sequence)
                 case StartPushPull(node):
-                    self._spawn(self._push_pull.sync, node)
+                    self._start_background_task(self._push_pull.sync_with_member, node)
                 case StartJoin(address):
-                    self._spawn(self._push_pull.join, address)
+                    self._start_background_task(self._push_pull.join, address)
                 case RenewLease(node):
-                    self._spawn(self._renew_lease, node)
+                    self._start_background_task(self._renew_lease, node)
         if self._core is not None:
             self._reschedule_timer(_get_next_deadline(self._core))
 
-    def _spawn(self, async_fn: Callable[..., Awaitable[None]], *args: object) -> None:
+    def _start_background_task(
+        self, async_fn: Callable[..., Awaitable[None]], *args: object
+    ) -> None:
         if self._nursery is not None:
             self._nursery.start_soon(
                 run_and_log_errors, self._metrics, "membership request", async_fn, *args

@@ -20,7 +20,7 @@ from gossipcache.system.env import Env
 from gossipcache.system.filesystem import write_file_atomically
 
 SNAPSHOT_FILE_NAME = "members.json"
-DEBOUNCE_S = 0.2
+WRITE_DEBOUNCE_S = 0.2
 """The delay between a change and the write, because changes tend to arrive in bursts."""
 MIN_WRITE_INTERVAL_S = 2.0
 WRITE_RETRY_INTERVAL_S = 30.0
@@ -65,7 +65,7 @@ class MemberSnapshot:
         has_failed = False
         while True:
             version = membership.version
-            await trio.sleep(DEBOUNCE_S)
+            await trio.sleep(WRITE_DEBOUNCE_S)
             members = membership.take_snapshot()
             if members == self._written:
                 await membership.wait_for_change(version)

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, BroadcastQueue
+from gossipcache.dht.membership.broadcast import GOSSIP_PERIOD_INTERVALS, BroadcastQueue
 from gossipcache.dht.membership.effects import (
     MemberChanged,
     MemberReaped,
@@ -40,11 +40,11 @@ from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
 
 MAX_MEMBERS = 20_000
-_KEY_CHECK_INTERVAL_S = 10.0
-_MAX_SUPERSEDING_RECORDS = 2
-_MAX_FRACTION_PER_INVITE = 0.75
+_DUPLICATE_KEY_CHECK_INTERVAL_S = 10.0
+_MAX_REFUTATIONS_PER_REPLY = 2
+_MAX_MEMBER_FRACTION_PER_INVITE = 0.75
 """Caps the share of the table that one invite can fill, because it can admit unlimited keys."""
-_HEAL_FANOUT = 12
+_PARTITION_HEAL_FANOUT = 12
 """The expected number of members that push/pull with a dead member when it comes back."""
 
 
@@ -124,7 +124,7 @@ class MembershipState:
         if current is None:
             self._add_member(member, now, rebroadcast)
         elif node == self.me.node_id:
-            self._check_duplicate_key(member, now)
+            self._probe_for_duplicate_key(member, now)
             if member.incarnation >= self.me.incarnation:
                 self._max_foreign_incarnation = max(
                     self._max_foreign_incarnation, member.incarnation
@@ -133,14 +133,14 @@ class MembershipState:
         elif member.incarnation > current.incarnation:
             self._update_member(current, member, now, rebroadcast)
 
-    def _check_duplicate_key(self, member: Member, now: float) -> None:
+    def _probe_for_duplicate_key(self, member: Member, now: float) -> None:
         """Dial the address in a record that another process signed with our key.
 
         If a node responds, the key was copied. Otherwise the record is from an earlier run.
         """
         is_later = member.incarnation >= self.me.incarnation
         if is_later and member.address != self.me.address and now >= self._next_key_check_at:
-            self._next_key_check_at = now + _KEY_CHECK_INTERVAL_S
+            self._next_key_check_at = now + _DUPLICATE_KEY_CHECK_INTERVAL_S
             self._emit(StartJoin(member.address))
 
     def apply_accusation(self, accusation: Accusation, now: float) -> None:
@@ -159,7 +159,7 @@ class MembershipState:
             return
         # Most accusations are duplicates, so filter them before verifying the signature.
         suspicion = self._suspicions.get(subject)
-        if suspicion is not None and not suspicion.is_informative(accusation):
+        if suspicion is not None and not suspicion.needs_accusation(accusation):
             return
         accuser_member = self.table.get(accuser)
         if accuser_member is None or accuser in (subject, self.me.node_id):
@@ -193,11 +193,11 @@ class MembershipState:
         if incarnation > MAX_INCARNATION:
             self._metrics.count("gossip_incarnations_exhausted")
             return
-        self._next_refutation_at = now + GOSSIP_PERIODS * self._config.probe_interval_s
+        self._next_refutation_at = now + GOSSIP_PERIOD_INTERVALS * self._config.probe_interval_s
         self._metrics.count("gossip_refutations")
         self._publish_own_record(incarnation, me.phase)
 
-    def find_superseding_records(self, accusations: Iterable[Accusation]) -> tuple[Signed, ...]:
+    def find_refuting_records(self, accusations: Iterable[Accusation]) -> tuple[Signed, ...]:
         """Return a few records that refute stale `accusations`, to send back to their source."""
         records: dict[NodeId, Signed] = {}
         for accusation in accusations:
@@ -208,7 +208,7 @@ class MembershipState:
                 and current.incarnation > accusation.incarnation
             ):
                 records[current.node_id] = current.record
-        return tuple(records.values())[:_MAX_SUPERSEDING_RECORDS]
+        return tuple(records.values())[:_MAX_REFUTATIONS_PER_REPLY]
 
     def mark_suspect(self, node: NodeId, now: float, *, refused: bool = False) -> None:
         """Mark `node` as suspect because our probe failed.
@@ -221,11 +221,11 @@ class MembershipState:
         suspicion = self._suspicions.get(node)
         accusation = self._sign_accusation(current, "suspect")
         if suspicion is None or (
-            self.me.node_id not in suspicion and (refused or suspicion.is_informative(accusation))
+            self.me.node_id not in suspicion and (refused or suspicion.needs_accusation(accusation))
         ):
             self._add_accusation(current, accusation, now)
         if refused:
-            self._suspicions[node].record_refusal(now)
+            self._suspicions[node].record_connection_refused(now)
             self._set_suspicion_timer(node, self._suspicions[node])
 
     def extend_suspicion(self, node: NodeId, now: float) -> None:
@@ -256,7 +256,7 @@ class MembershipState:
         if current is None or suspicion is None or not current.is_live:
             return
         accusation = self._sign_accusation(current, "dead")
-        if suspicion.is_informative(accusation):
+        if suspicion.needs_accusation(accusation):
             suspicion.add(accusation)
             self.queue.add_accusation(accusation)
         if suspicion.has_death_quorum(self.me.node_id):
@@ -265,7 +265,7 @@ class MembershipState:
         self._store_member(current.with_state("dead"))
         self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
 
-    def reap(self, node: NodeId) -> None:
+    def reap_member(self, node: NodeId) -> None:
         """Remove a dead or departed member from the table."""
         self._suspicions.pop(node, None)
         current = self.table.get(node)
@@ -296,7 +296,7 @@ class MembershipState:
         self.queue.discard(node)
         if current.is_live:
             self._store_member(current.with_state("left"))
-        self.reap(node)
+        self.reap_member(node)
 
     def update_admission(self, admission: bytes) -> None:
         """Publish a new record with a renewed admission."""
@@ -318,7 +318,8 @@ class MembershipState:
         max_members = MAX_MEMBERS
         is_invite_full = (
             member.invite
-            and self._members_per_invite[member.invite] >= _MAX_FRACTION_PER_INVITE * max_members
+            and self._members_per_invite[member.invite]
+            >= _MAX_MEMBER_FRACTION_PER_INVITE * max_members
         )
         if is_invite_full or len(self.table) >= max_members:
             self._metrics.count("members_over_limit")
@@ -345,9 +346,9 @@ class MembershipState:
         self._timers.cancel(("forget", node))
         if not current.is_live:
             self.table.add_probe_target(node)
-            self._heal_partition(current, now)
+            self._sync_with_revived_member(current, now)
 
-    def _heal_partition(self, current: Member, now: float) -> None:
+    def _sync_with_revived_member(self, current: Member, now: float) -> None:
         """Push/pull with a member that has come back from the dead, as a partition may have healed.
 
         The probability grows with the number of dead members. After a single failure a few syncs
@@ -355,7 +356,7 @@ class MembershipState:
         """
         if current.state != "dead" or "heal" in self._timers or not self.me.is_scheduler:
             return
-        probability = _HEAL_FANOUT * (1 + self.table.dead_count) / self.table.live_count
+        probability = _PARTITION_HEAL_FANOUT * (1 + self.table.dead_count) / self.table.live_count
         if probability >= 1 or self._rng.random() < probability:
             self._timers.set("heal", now + self._config.probe_interval_s)
             self._emit(StartPushPull(current.node_id))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from gossipcache.dht.membership.prober import INDIRECT_PROBES
+from gossipcache.dht.membership.prober import INDIRECT_PROBE_COUNT
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.membership import Accusation
@@ -35,7 +35,7 @@ class Suspicion:
         self._max_timeout_s = self._min_timeout_s * UNCONFIRMED_SUSPICION_FACTOR
         self._probe_interval_s = config.probe_interval_s
         # Neither the first accuser nor the suspect can confirm.
-        self._expected_confirmations = max(0, min(INDIRECT_PROBES, live_count - 2))
+        self._expected_confirmations = max(0, min(INDIRECT_PROBE_COUNT, live_count - 2))
         self._accusations: dict[NodeId, Accusation] = {}
         self._refused_at: float | None = None
         self._final_probe_at: float | None = None
@@ -50,7 +50,7 @@ class Suspicion:
             sorted(self._accusations.values(), key=lambda accusation: accusation.verdict != "dead")
         )
 
-    def is_informative(self, accusation: Accusation) -> bool:
+    def needs_accusation(self, accusation: Accusation) -> bool:
         """Return whether `accusation` adds a confirmation or "dead" verdict that we still need."""
         known = self._accusations.get(NodeId(accusation.accuser))
         if accusation.verdict != "dead":
@@ -63,7 +63,7 @@ class Suspicion:
         """Add an accusation whose signature has been verified."""
         self._accusations[NodeId(accusation.accuser)] = accusation
 
-    def record_refusal(self, now: float) -> None:
+    def record_connection_refused(self, now: float) -> None:
         """Record that the suspect refused our connection."""
         if self._refused_at is None:
             self._refused_at = now
@@ -83,7 +83,7 @@ class Suspicion:
         node that only heard about the failure waits until the deadline, so that the others probe
         first.
         """
-        deadline = self.deadline()
+        deadline = self.compute_deadline()
         if self._refused_at is not None:
             return deadline
         if self._final_probe_at is not None:
@@ -95,7 +95,7 @@ class Suspicion:
         """Whether the final probe has been sent, or made unnecessary by a refused connection."""
         return self._final_probe_at is not None or self._refused_at is not None
 
-    def deadline(self) -> float:
+    def compute_deadline(self) -> float:
         """Return the time by which the suspect must refute."""
         confirmations = max(0, len(self._accusations) - 1)
         if self._expected_confirmations == 0:

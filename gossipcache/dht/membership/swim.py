@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.anti_entropy import MAX_GOSSIP_BACKLOG, AntiEntropy
-from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, DatagramWriter
+from gossipcache.dht.membership.broadcast import GOSSIP_PERIOD_INTERVALS, DatagramWriter
 from gossipcache.dht.membership.effects import MemberChanged, RenewLease, StartPushPull, SwimEffect
 from gossipcache.dht.membership.leases import MAX_DIGEST_MISMATCHES, LeaseTable
 from gossipcache.dht.membership.member import GossipVerifier, Member, MemberProfile, SavedMember
@@ -54,7 +54,7 @@ MAX_LOCAL_HEALTH_SCORE = 8
 """Lifeguard's saturation limit: a slow node multiplies its timeouts by at most this plus one."""
 T = TypeVar("T", bound=Signed | Accusation)
 
-_CONFIRMATION_FANOUT = 4
+_SUSPICION_PROBE_FANOUT = 4
 """The expected number of random schedulers that probe a suspect, besides its three successors."""
 PEER_ISOLATION_INTERVALS = 10
 """A peer is isolated after this many probe intervals without a lease renewal."""
@@ -68,7 +68,7 @@ class SwimCore:
     """The membership state machine of one node.
 
     Args:
-        incarnation: The initial incarnation, from `boot_incarnation`.
+        incarnation: The initial incarnation, from `compute_boot_incarnation`.
         seeds: Addresses to join.
         saved_members: Members from the previous run, also used for joining.
         is_authenticated: Whether the transport only lets members of this cluster through.
@@ -123,7 +123,7 @@ class SwimCore:
             rng,
             emit,
         )
-        self.state.on_remote_suspicion = self._confirm_suspicion
+        self.state.on_remote_suspicion = self._maybe_probe_suspect
         self.state.on_final_probe = lambda member, at: self._start_probe(member.node_id, at)
         self._timers.set("probe-tick", now + rng.random() * config.probe_interval_s)
         self._leases = LeaseTable(self.table, config.probe_interval_s)
@@ -160,11 +160,11 @@ class SwimCore:
         is_trusted = self._is_authenticated or self.table.get(sender) is not None
         if is_trusted and (message.records or message.accusations):
             records, accusations = (
-                self._exclude_queued_updates(message.records),
-                self._exclude_queued_updates(message.accusations),
+                self._drop_duplicate_updates(message.records),
+                self._drop_duplicate_updates(message.accusations),
             )
             self._apply_updates(records, accusations, now, source)
-            newer = self.state.find_superseding_records(accusations)
+            newer = self.state.find_refuting_records(accusations)
         sender_member = self.table.get(sender)
         if sender_member is not None:
             self._last_received_at = now
@@ -173,7 +173,7 @@ class SwimCore:
             case Ping():
                 self._handle_ping(message, sender_member, source, newer)
             case IndirectPing():
-                if self._leases.is_valid(NodeId(message.target), now):
+                if self._leases.has_valid_lease(NodeId(message.target), now):
                     self._writer.send(Ack, source, sender_member, sequence=message.sequence)
                 else:
                     self._prober.relay_ping(message, sender, source, now)
@@ -196,7 +196,7 @@ class SwimCore:
             and not isinstance(message, Ack)
         ):
             self._start_probe(sender, now)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def merge_remote_state(
         self,
@@ -218,7 +218,7 @@ class SwimCore:
         self._anti_entropy.on_records_pulled(len(records), now)
         if sender is not None:
             self._on_own_record_delivered(sender)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def handle_timeout(self, now: float) -> list[SwimEffect]:
         """Fire all timers that are due.
@@ -234,10 +234,10 @@ class SwimCore:
             self._timers.postpone_all(lag_s + MAX_TIMER_LAG_S)
             self._last_received_at += lag_s
             self._health.record_failure()
-            return self._flush_effects(now)
+            return self._drain_effects(now)
         while (key := self._timers.pop_due(now)) is not None:
             self._dispatch_timer(key, now)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def on_connection_refused(self, node: NodeId, now: float) -> list[SwimEffect]:
         """Suspect `node` immediately, because nothing is listening on its TCP port."""
@@ -250,7 +250,7 @@ class SwimCore:
         self._start_probe(node, now, urgent=True)
         # Gossip the result without waiting for the next round.
         self._timers.set("gossip-tick", now)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def on_port_unreachable(self, address: Address, now: float) -> list[SwimEffect]:
         """Probe the member at `address` after an ICMP port unreachable error.
@@ -264,14 +264,14 @@ class SwimCore:
             and ("refused", member.node_id) not in self._timers
         ):
             self._prober.on_port_unreachable(member, now)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def handle_tcp_ack(self, sequence: int, now: float) -> list[SwimEffect]:
         """Handle the response to a `SendTcpPing`."""
         self._last_received_at = now
         if (reached := self._prober.handle_tcp_ack(sequence)) is not None:
             self.state.extend_suspicion(reached, now)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     # Leases
 
@@ -287,7 +287,7 @@ class SwimCore:
         response = push_pull_codec.build_lease_response(
             self.state, peer, message, self._leases.list_recent_changes(now)
         )
-        return response, self._flush_effects(now)
+        return response, self._drain_effects(now)
 
     def handle_lease_response(
         self, node: NodeId, response: LeaseRenewalResponse, now: float
@@ -305,18 +305,18 @@ class SwimCore:
         if not response.is_known or self._digest_mismatches >= MAX_DIGEST_MISMATCHES:
             self._digest_mismatches = 0
             self._emit(StartPushPull(node))
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def on_lease_failure(self, node: NodeId, now: float) -> list[SwimEffect]:
         """Handle a failed lease renewal by trying another scheduler.
 
         This lets the peer recover even if all of its lease schedulers fail at once.
         """
-        contacts = self.table.get_lease_schedulers(self.me.node_id)
-        if node in contacts:
-            for other in self.table.sample_schedulers(1, exclude=tuple(contacts)):
+        lease_schedulers = self.table.get_lease_schedulers(self.me.node_id)
+        if node in lease_schedulers:
+            for other in self.table.sample_schedulers(1, exclude=tuple(lease_schedulers)):
                 self._emit(RenewLease(other.node_id))
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def is_isolated(self, now: float) -> bool:
         """Return whether this is a peer whose lease renewals have been failing for a while."""
@@ -338,9 +338,9 @@ class SwimCore:
                 self._start_probe(peer, now)
 
     @property
-    def missing_members(self) -> tuple[SavedMember, ...]:
+    def unseen_saved_members(self) -> tuple[SavedMember, ...]:
         """The members saved by the previous run that we have not heard from yet."""
-        return self._anti_entropy.missing_members
+        return self._anti_entropy.unseen_saved_members
 
     def get_saved_address(self, node: NodeId) -> Address | None:
         """Return the address saved for `node` by the previous run, if any."""
@@ -357,28 +357,28 @@ class SwimCore:
             if phase == "left":
                 self._timers.set("gossip-tick", now)
                 if not self.me.is_scheduler:
-                    for contact in self.table.get_lease_schedulers(self.me.node_id):
-                        self._emit(StartPushPull(contact))
-        return self._flush_effects(now)
+                    for scheduler in self.table.get_lease_schedulers(self.me.node_id):
+                        self._emit(StartPushPull(scheduler))
+        return self._drain_effects(now)
 
     def reauthorize_members(self, now: float) -> list[SwimEffect]:
         """Recheck every member's roles after a policy change."""
         self.state.reauthorize_members()
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def update_admission(self, admission: bytes, now: float) -> list[SwimEffect]:
         """Announce this node's renewed admission."""
         self.state.update_admission(admission)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     def update_address(self, address: Address, now: float) -> list[SwimEffect]:
         """Announce this node's new address."""
         self.state.update_address(address)
         self._timers.set("gossip-tick", now)
-        return self._flush_effects(now)
+        return self._drain_effects(now)
 
     @property
-    def is_own_record_flushed(self) -> bool:
+    def is_own_record_disseminated(self) -> bool:
         """Whether our latest record has been fully gossiped, or has no possible recipients."""
         is_alone = self.table.live_count == 1
         return is_alone or not self._queue.has_record(self.me.node_id)
@@ -386,11 +386,11 @@ class SwimCore:
     def _emit(self, effect: SwimEffect) -> None:
         self._effects.append(effect)
 
-    def _flush_effects(self, now: float) -> list[SwimEffect]:
+    def _drain_effects(self, now: float) -> list[SwimEffect]:
         if self.me.is_scheduler:
             for effect in self._effects:
                 if isinstance(effect, MemberChanged):
-                    self._leases.record_change(effect.member.node_id, now)
+                    self._leases.record_member_change(effect.member.node_id, now)
         else:
             self._queue.discard_all_except(self.me.node_id)
         if (
@@ -399,13 +399,15 @@ class SwimCore:
             and self.table.live_count > 1
             and "gossip-tick" not in self._timers
         ):
-            self._timers.set("gossip-tick", now + GOSSIP_PERIODS * self._config.probe_interval_s)
+            self._timers.set(
+                "gossip-tick", now + GOSSIP_PERIOD_INTERVALS * self._config.probe_interval_s
+            )
         effects, self._effects = self._effects, []
         return effects
 
-    def _exclude_queued_updates(self, items: Iterable[T]) -> list[T]:
+    def _drop_duplicate_updates(self, items: Iterable[T]) -> list[T]:
         """Return the updates that are not already in our broadcast queue."""
-        return [item for item in items if not self._queue.count_echo(item)]
+        return [item for item in items if not self._queue.record_duplicate(item)]
 
     def _apply_updates(
         self,
@@ -496,10 +498,10 @@ class SwimCore:
         if target is not None and target.node_id != self.me.node_id:
             self._prober.start_probe(target, now, urgent=urgent)
 
-    def _confirm_suspicion(self, member: Member, now: float) -> None:
+    def _maybe_probe_suspect(self, member: Member, now: float) -> None:
         # The suspect's successors always probe, so that confirmations are guaranteed to arrive.
         is_successor = self.me.node_id in self.table.get_lease_schedulers(member.node_id)
-        if is_successor or self._rng.random() * self.table.live_count < _CONFIRMATION_FANOUT:
+        if is_successor or self._rng.random() * self.table.live_count < _SUSPICION_PROBE_FANOUT:
             self._start_probe(member.node_id, now)
 
     def _dispatch_timer(self, key: TimerKey, now: float) -> None:
@@ -516,13 +518,13 @@ class SwimCore:
             case "suspicion", bytes(node):
                 self.state.on_suspicion_timeout(NodeId(node), now)
             case "forget", bytes(node):
-                self.state.reap(NodeId(node))
+                self.state.reap_member(NodeId(node))
             case "refute":
                 self.state.refute(now)
             case "gossip-tick":
                 self._on_gossip_tick()
             case "catch-up":
-                self._anti_entropy.catch_up()
+                self._anti_entropy.start_catch_up_sync()
             case "sync-tick":
                 self._anti_entropy.on_sync_tick(now)
             case "reconnect-tick":
@@ -531,9 +533,9 @@ class SwimCore:
     def _on_probe_tick(self, now: float) -> None:
         if not self.me.is_scheduler:
             self._timers.set("probe-tick", now + self._config.probe_interval_s)
-            if contacts := self.table.get_lease_schedulers(self.me.node_id):
+            if schedulers := self.table.get_lease_schedulers(self.me.node_id):
                 self._renewal_count += 1
-                self._emit(RenewLease(contacts[self._renewal_count % len(contacts)]))
+                self._emit(RenewLease(schedulers[self._renewal_count % len(schedulers)]))
             return
         interval_s = self._config.probe_interval_s * self._health.multiplier
         self._timers.set("probe-tick", now + interval_s)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
 from gossipcache.dht.membership.member import DIGEST_BYTES, Member
-from gossipcache.dht.ring import LEASE_SCHEDULERS
+from gossipcache.dht.ring import LEASE_SCHEDULER_COUNT
 from gossipcache.model.ids import Address, NodeId
 
 
@@ -67,14 +67,14 @@ class MemberTable:
         """Return the three live schedulers whose IDs follow that of `node`."""
         index = bisect_left(self._live_schedulers, node)
         candidates = {
-            *self._live_schedulers[index : index + LEASE_SCHEDULERS + 1],
-            *self._live_schedulers[: LEASE_SCHEDULERS + 1],
+            *self._live_schedulers[index : index + LEASE_SCHEDULER_COUNT + 1],
+            *self._live_schedulers[: LEASE_SCHEDULER_COUNT + 1],
         }
         if self.me.is_live and self.me.is_scheduler:
             candidates.add(self._own_id)
         candidates.discard(node)
         ordered = sorted(candidates, key=lambda candidate: (candidate < node, candidate))
-        return ordered[:LEASE_SCHEDULERS]
+        return ordered[:LEASE_SCHEDULER_COUNT]
 
     def get_by_address(self, address: Address) -> Member | None:
         """Return the member that most recently advertised `address`."""
@@ -90,7 +90,7 @@ class MemberTable:
         elif old.is_live:
             self._digest -= old.digest_term
         if old is not None and old.address != member.address:
-            self._release_address(old)
+            self._unindex_address(old)
         self._members[node] = member
         self._short_digest = None
         if member.is_live:
@@ -106,7 +106,7 @@ class MemberTable:
             self.me = member
             self.topology_version += 1
         else:
-            self._reindex(node, old, member)
+            self._move_between_id_lists(node, old, member)
 
     def bulk_add(self, members: Sequence[Member]) -> None:
         """Add previously unknown live members, skipping this node.
@@ -129,9 +129,9 @@ class MemberTable:
     def remove(self, node: NodeId) -> None:
         """Remove a member. The member must not be live."""
         member = self._members.pop(node)
-        self._release_address(member)
+        self._unindex_address(member)
         del self._sorted_ids[bisect_left(self._sorted_ids, node)]
-        self._reindex(node, member, None)
+        self._move_between_id_lists(node, member, None)
 
     def digest(self) -> bytes:
         """Return an order-independent 16-byte hash of the live members and their incarnations."""
@@ -199,8 +199,8 @@ class MemberTable:
         index = bisect_left(self._sorted_ids, start)
         return (self._members[node] for node in islice(self._sorted_ids, index, None))
 
-    def _reindex(self, node: NodeId, old: Member | None, new: Member | None) -> None:
-        before, after = self._select_index(old), self._select_index(new)
+    def _move_between_id_lists(self, node: NodeId, old: Member | None, new: Member | None) -> None:
+        before, after = self._get_id_list_for(old), self._get_id_list_for(new)
         if before is after:
             return
         if before is not None:
@@ -209,7 +209,7 @@ class MemberTable:
             insort(after, node)
         self.topology_version += 1
 
-    def _select_index(self, member: Member | None) -> list[NodeId] | None:
+    def _get_id_list_for(self, member: Member | None) -> list[NodeId] | None:
         """Return the sorted list that `member` belongs in, if any."""
         if member is None:
             return None
@@ -217,6 +217,6 @@ class MemberTable:
             return self._live_schedulers if member.is_scheduler else self.live_peers
         return self._dead_schedulers if member.is_dead and member.is_scheduler else None
 
-    def _release_address(self, member: Member) -> None:
+    def _unindex_address(self, member: Member) -> None:
         if self._by_address.get(member.address) == member.node_id:
             del self._by_address[member.address]

@@ -81,12 +81,12 @@ def quorum_size(group: Collection[object]) -> int:
     return len(group) // 2 + 1
 
 
-def pick_newest(registers: Iterable[Register]) -> Register:
+def pick_newest_register(registers: Iterable[Register]) -> Register:
     """Return the register whose value supersedes all the others."""
-    return rank_by_lineage(registers)[0]
+    return list_newest_per_lineage(registers)[0]
 
 
-def rank_by_lineage(registers: Iterable[Register]) -> list[Register]:
+def list_newest_per_lineage(registers: Iterable[Register]) -> list[Register]:
     """Return the latest register of each ring lineage, newest first.
 
     Within a lineage the highest ballot wins, as in Paxos. Ballots from different lineages, which
@@ -170,14 +170,14 @@ class Acceptor:
 
     # Persistence
 
-    def load(self, key: bytes, value: bytes) -> None:
+    def load_journal_entry(self, key: bytes, value: bytes) -> None:
         """Restore one journal entry at startup."""
         if key == _STATE_KEY:
             self.state = decode(value, AcceptorState, _MAX_STATE_BYTES)
         else:
             register = decode(value, Register)
             self.max_loaded_version = max(self.max_loaded_version, register.version)
-            self._put_in_memory(TaskId(key), register)
+            self._set_in_memory(TaskId(key), register)
 
     def pop_pending_writes(self) -> list[PendingWrite]:
         """Return and clear the changes that have yet to be persisted."""
@@ -192,7 +192,7 @@ class Acceptor:
             elif before is None:
                 self._remove_from_memory(TaskId(key))
             else:
-                self._put_in_memory(TaskId(key), before)
+                self._set_in_memory(TaskId(key), before)
 
     def _update_state(self, **fields: Any) -> None:
         before, self.state = self.state, replace(self.state, **fields)
@@ -205,13 +205,13 @@ class Acceptor:
         self._pending_writes.append(
             PendingWrite(key, encode_unchecked(register), self.registers.get(key))
         )
-        self._put_in_memory(key, register)
+        self._set_in_memory(key, register)
 
-    def _delete(self, key: TaskId) -> None:
+    def _delete_register(self, key: TaskId) -> None:
         if (before := self._remove_from_memory(key)) is not None:
             self._pending_writes.append(PendingWrite(key, None, before))
 
-    def _put_in_memory(self, key: TaskId, register: Register) -> None:
+    def _set_in_memory(self, key: TaskId, register: Register) -> None:
         if register.value:
             self.unindexed_keys[key] = None
         if key not in self.registers:
@@ -233,19 +233,19 @@ class Acceptor:
             case StateTransferRequest():
                 return self._handle_state_transfer(message, sender)
         assert isinstance(message, PaxosReadRequest | PaxosPrepareRequest | PaxosAcceptRequest)
-        if not self._reconcile_ring(message.ring):
+        if not self._adopt_and_match_ring(message.ring):
             return PaxosResponse(ring=self.ring)
         results: Iterable[RegisterResult]
         match message:
             case PaxosReadRequest(keys=keys):
-                results = map(self._read, keys)
+                results = map(self._read_register, keys)
             case PaxosPrepareRequest(keys=keys, ballot=ballot):
                 results = (self._prepare_register(key, ballot) for key in keys)
             case PaxosAcceptRequest(proposals=proposals, ballot=ballot):
-                results = (self._accept(proposal, ballot) for proposal in proposals)
+                results = (self._accept_proposal(proposal, ballot) for proposal in proposals)
         return PaxosResponse(answers=take_page(results, _estimate_row_size))
 
-    def _reconcile_ring(self, ring: VersionedRing) -> bool:
+    def _adopt_and_match_ring(self, ring: VersionedRing) -> bool:
         """Adopt `ring` if it is newer, and return whether `ring` is now our current ring."""
         self.adopt_ring(ring)
         return ring.ring_id == self.ring.ring_id
@@ -256,21 +256,21 @@ class Acceptor:
             return self.state.next_ring
         return self.registers.get(TaskId(key)) or Register(promised=self.state.ballot_floor)
 
-    def _read(self, key: bytes) -> RegisterResult:
-        return RegisterResult(self.is_ready(key), self.get_register(key))
+    def _read_register(self, key: bytes) -> RegisterResult:
+        return RegisterResult(self.can_vote_on(key), self.get_register(key))
 
     def _prepare_register(self, key: bytes, ballot: Ballot) -> RegisterResult:
         known = self.get_register(key)
-        if not self.is_ready(key) or ballot <= known.promised:
+        if not self.can_vote_on(key) or ballot <= known.promised:
             return RegisterResult(False, Register(promised=known.promised))
         promised = Register(ballot, known.accepted, known.version, known.value)
         self._store_register(TaskId(key), promised)
         return RegisterResult(True, promised)
 
-    def _accept(self, proposal: Proposal, ballot: Ballot) -> RegisterResult:
+    def _accept_proposal(self, proposal: Proposal, ballot: Ballot) -> RegisterResult:
         key = TaskId(proposal.key)
         known = self.get_register(key)
-        if not self.is_ready(key) or ballot < known.promised:
+        if not self.can_vote_on(key) or ballot < known.promised:
             return RegisterResult(False, Register(promised=known.promised))
         if proposal.value:
             self._store_register(key, Register(ballot, ballot, proposal.version, proposal.value))
@@ -280,19 +280,19 @@ class Acceptor:
                 ballot_floor=max(self.state.ballot_floor, ballot),
                 max_purged_version=max_purged_version,
             )
-            self._delete(key)
+            self._delete_register(key)
         return RegisterResult(True, Register(ballot, ballot))
 
     # Ring changes and state transfer
 
-    def is_ready(self, key: bytes) -> bool:
+    def can_vote_on(self, key: bytes) -> bool:
         """Return whether we are a replica of `key` and may vote on it."""
         if key == NEXT_RING_KEY:
             return True
         members = self.ring.members
         if self.state.is_ready:
             return self.me in get_replicas(members, key)
-        return is_continuous_replica(self.me, key, self.state.rings_since_ready, members)
+        return has_remained_replica(self.me, key, self.state.rings_since_ready, members)
 
     def adopt_ring(self, ring: VersionedRing) -> bool:
         """Switch to `ring` if it succeeds ours, and return whether we did.
@@ -332,7 +332,7 @@ class Acceptor:
         )
         self.wiped_members.clear()
         if len(ring.earlier) < 2:
-            self._delete_foreign_records()
+            self._delete_unassigned_records()
         return True
 
     def observe_ring(self, other: NodeId, ring: VersionedRing) -> None:
@@ -351,17 +351,17 @@ class Acceptor:
         """Create the first ring of a cluster, with this scheduler as its only member."""
         self._update_state(ring=VersionedRing(1, lineage, (self.me,)), first_ring_number=1)
 
-    def _delete_foreign_records(self) -> None:
+    def _delete_unassigned_records(self) -> None:
         """Delete the records that we neither replicate nor have to hand off."""
         groups = [self.ring.members, *(ring.members for ring in self.ring.earlier)]
         for key in list(self.registers):
             if not any(self.me in get_replicas(members, key) for members in groups):
-                self._delete(key)
+                self._delete_register(key)
 
     def _handle_state_transfer(
         self, message: StateTransferRequest, requester: NodeId
     ) -> StateTransferResponse:
-        if not self._reconcile_ring(message.ring):
+        if not self._adopt_and_match_ring(message.ring):
             return StateTransferResponse(ring=self.ring)
         members, earlier = self.ring.members, self.ring.earlier
         if not message.after and not self._is_sorted:
@@ -374,7 +374,7 @@ class Acceptor:
         for index, key in enumerate(scanned):
             if (
                 requester in get_replicas(members, key)
-                and not is_continuous_replica(requester, key, message.since, members)
+                and not has_remained_replica(requester, key, message.since, members)
                 and any(self.me in get_replicas(ring.members, key) for ring in earlier)
                 and (register := self.registers.get(key)) is not None
                 and register.version >= message.newer_than
@@ -401,7 +401,7 @@ class Acceptor:
             born=self.state.first_ring_number,
         )
 
-    def install_copies(self, pages: Iterable[StateTransferResponse]) -> None:
+    def install_transferred_records(self, pages: Iterable[StateTransferResponse]) -> None:
         """Install the transferred copies of records that are not ready yet, and mark them ready."""
         candidates: dict[TaskId, list[Register]] = {}
         floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
@@ -411,11 +411,11 @@ class Acceptor:
             for row in page.rows:
                 register = Register(row.accepted, row.accepted, row.version, row.value)
                 candidates.setdefault(TaskId(row.key), []).append(register)
-        for key in [key for key in self.registers if not self.is_ready(key)]:
+        for key in [key for key in self.registers if not self.can_vote_on(key)]:
             if self.me in get_replicas(self.ring.members, key) and key not in candidates:
-                self._delete(key)
+                self._delete_register(key)
         for key, registers in candidates.items():
-            if not self.is_ready(key):
+            if not self.can_vote_on(key):
                 best = _merge_registers(registers)
                 promised = max(self.get_register(key).promised, best.accepted)
                 self._store_register(key, replace(best, promised=promised))
@@ -427,7 +427,7 @@ class Acceptor:
         )
 
 
-def is_continuous_replica(
+def has_remained_replica(
     node: NodeId, key: bytes, since: tuple[RingMembers, ...] | None, members: tuple[bytes, ...]
 ) -> bool:
     """Return whether `node` is a replica of `key` on `members` and on every ring in `since`.
@@ -449,7 +449,7 @@ def _merge_registers(registers: Sequence[Register]) -> Register:
 
     Such writes occur when both sides of a partition change the same record.
     """
-    best, *losers = rank_by_lineage(registers)
+    best, *losers = list_newest_per_lineage(registers)
     if (
         len({candidate.value for candidate in registers}) == 1
         or (value := decode_value(best)) is None

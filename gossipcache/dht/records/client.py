@@ -19,9 +19,9 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import quorum_size
-from gossipcache.dht.records.clock import SchedulerClock
+from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.dht.records.mutations import TaskRecord, decode_record
-from gossipcache.dht.records.proposer import quorum_timeout_error
+from gossipcache.dht.records.proposer import make_quorum_timeout_error
 from gossipcache.dht.records.server import (
     RecordDependencies,
     RecordServer,
@@ -69,12 +69,12 @@ READ_HEDGE_DELAY_S = 0.2
 """How long a read waits for one replica before it also tries the next."""
 WRITE_HEDGE_DELAY_S = 0.5
 """How long a write waits for one replica before it also tries the next."""
-RING_BOOTSTRAP_DELAY_S = 8.0
+INITIAL_SYNC_TIMEOUT_S = 8.0
 """How long a starting scheduler waits for other members before it creates a new ring."""
 BATCH_TIMEOUT_S = 10.0
 RESTORE_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 0.1
-VERSION_HEADROOM_MS = 10
+RETRY_VERSION_INCREMENT_MS = 10
 WRITE_BATCH_SIZE = 48
 """The number of manifests per request, chosen to keep messages below 64 KiB."""
 RECORD_CACHE_SIZE = 1000
@@ -151,7 +151,7 @@ class RecordClient:
         """Set when schedulers join or leave, which may give a record a new owner."""
         self._cache: dict[TaskId, TaskRecord] = {}
         """Recently read records, oldest first."""
-        self.clock = SchedulerClock(env.wall_time, trio.lowlevel.current_clock().current_time)
+        self.clock = ClusterClock(env.wall_time, trio.lowlevel.current_clock().current_time)
         """The cluster time, updated by every read."""
         self._watch_count = 0
 
@@ -183,7 +183,7 @@ class RecordClient:
         self._ring_changed.set()
         self._ring_changed = trio.Event()
         if self._server is not None:
-            self._server.wake()
+            self._server.trigger_reconfiguration()
 
     # The local replica (schedulers only)
 
@@ -224,7 +224,7 @@ class RecordClient:
         """
         found = await self.read_many((task_id,), timeout_s)
         if task_id not in found:
-            raise quorum_timeout_error()
+            raise make_quorum_timeout_error()
         return found[task_id]
 
     async def read_manifest(self, task_id: TaskId, *, timeout_s: float) -> SignedManifest | None:
@@ -253,7 +253,9 @@ class RecordClient:
                 )
                 for task_id, value in zip(batch, response.values, strict=False):
                     if value is not None:
-                        found[task_id] = record = _decode_unexpired(value, response.wall_s)
+                        found[task_id] = record = _decode_record_unless_expired(
+                            value, response.wall_s
+                        )
                         self._update_cache(task_id, record)
                 if batch[0] not in found:
                     await self._sleep_before_retry(deadline)
@@ -293,11 +295,11 @@ class RecordClient:
             return
         self._watch_count += 1
         try:
-            await self._watch_at_owner(WatchRecordRequest(task_id=task_id, version=version))
+            await self._long_poll_owner(WatchRecordRequest(task_id=task_id, version=version))
         finally:
             self._watch_count -= 1
 
-    async def _watch_at_owner(self, message: WatchRecordRequest) -> None:
+    async def _long_poll_owner(self, message: WatchRecordRequest) -> None:
         timeout_s = LONG_POLL_TIMEOUT_S + self._config.request_timeout_s
 
         async def long_poll() -> None:
@@ -326,10 +328,10 @@ class RecordClient:
         """
         if after is None:
             # We may be the only scheduler and still be loading our records.
-            with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
+            with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
                 await self.wait_synced()
         schedulers = self._dependencies.ring().members or tuple(self._dependencies.schedulers())
-        responses = await self._gather_pages(
+        responses = await self._fetch_pages_from_schedulers(
             schedulers, ListTasksRequest(prefix=prefix, after=after)
         )
         if not responses:
@@ -362,7 +364,7 @@ class RecordClient:
                     del found[unconfirmed[task_id]]
         return TaskListPage(tuple(found.values()), until, unresponsive)
 
-    async def _gather_pages(
+    async def _fetch_pages_from_schedulers(
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
     ) -> dict[NodeId, ListTasksResponse]:
         """Request a page from every scheduler.
@@ -435,11 +437,11 @@ class RecordClient:
         )
         for attempt in count(1):
             try:
-                result = await self._write(change, deadline)
+                result = await self._write_with_retries(change, deadline)
             except StaleVersion as error:
                 # Increase the headroom exponentially, so that contention cannot starve us.
                 manifest = sign_for_version(
-                    self.next_version(error.version) + VERSION_HEADROOM_MS * 2**attempt
+                    self.next_version(error.version) + RETRY_VERSION_INCREMENT_MS * 2**attempt
                 )
                 change = replace(change, manifest=manifest.signed)
             else:
@@ -474,13 +476,15 @@ class RecordClient:
         deadline = trio.current_time() + BATCH_TIMEOUT_S
         found: dict[TaskId, PublishResult] = {}
 
-        async def write_batch(at: int) -> None:
-            request = WriteRecordsRequest(changes=tuple(changes[at : at + WRITE_BATCH_SIZE]))
+        async def write_batch(offset: int) -> None:
+            request = WriteRecordsRequest(
+                changes=tuple(changes[offset : offset + WRITE_BATCH_SIZE])
+            )
             try:
                 response = await self._send_hedged(request, WriteRecordsResponse, deadline)
             except GossipcacheError:
                 return
-            for submitted, result in zip(manifests[at:], response.results, strict=False):
+            for submitted, result in zip(manifests[offset:], response.results, strict=False):
                 if not result.code and not result.value:
                     found[submitted.task_id] = PublishResult(
                         submitted, self.write_quorum, adopted=False
@@ -498,7 +502,7 @@ class RecordClient:
             Conflict: The task was deleted or replaced, or this would undo part of another renewal.
         """
         change = self._build_change(renewed.task_id, renewal=renewed.renewal)
-        await self._write(change, trio.current_time() + timeout_s)
+        await self._write_with_retries(change, trio.current_time() + timeout_s)
         return PublishResult(renewed, self.write_quorum, adopted=True)
 
     async def delete(
@@ -515,7 +519,7 @@ class RecordClient:
         change = self._build_change(
             tombstone.task_id, tombstone=tombstone.signed, condition=condition
         )
-        await self._write(change, trio.current_time() + timeout_s)
+        await self._write_with_retries(change, trio.current_time() + timeout_s)
         return self.write_quorum
 
     async def restore(
@@ -541,14 +545,14 @@ class RecordClient:
             disproves=None if disproves is None else disproves.hash,
         )
         try:
-            result = await self._write(change, trio.current_time() + timeout_s)
+            result = await self._write_with_retries(change, trio.current_time() + timeout_s)
         except Conflict:
             return False
         record = decode_record(result.value)
         current = None if record is None else record.manifest
         return not result.value or (current is not None and current.hash == manifest.hash)
 
-    async def _write(self, change: RecordChange, deadline: float) -> WriteResult:
+    async def _write_with_retries(self, change: RecordChange, deadline: float) -> WriteResult:
         """Commit one change, retrying transient errors and raising any others."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
@@ -571,7 +575,7 @@ class RecordClient:
 
     async def _sleep_before_retry(self, deadline: float) -> None:
         if trio.current_time() + RETRY_INTERVAL_S >= deadline:
-            raise quorum_timeout_error()
+            raise make_quorum_timeout_error()
         await trio.sleep(RETRY_INTERVAL_S)
 
     async def _send_hedged(
@@ -621,7 +625,7 @@ class RecordClient:
                     hedge_delay_s = min(2 * hedge_delay_s, config.request_timeout_s)
             nursery.cancel_scope.cancel()
         if not outcomes:
-            raise quorum_timeout_error()
+            raise make_quorum_timeout_error()
         if isinstance(outcomes[0], GossipcacheError):
             raise outcomes[0]
         return outcomes[0]
@@ -637,7 +641,7 @@ class RecordClient:
         return list(dict.fromkeys(order)) or list(self._dependencies.schedulers())[:RECORD_REPLICAS]
 
 
-def _decode_unexpired(value: bytes, now_s: float) -> TaskRecord | None:
+def _decode_record_unless_expired(value: bytes, now_s: float) -> TaskRecord | None:
     """Decode a register value, treating an expired record as absent."""
     record = decode_record(value)
     task = None if record is None else record.manifest

@@ -10,7 +10,7 @@ CLOCK_CONFIRMATION_TIMEOUT_S = 24 * 3600.0
 expire in a cluster that has permanently lost its other schedulers."""
 
 
-class SchedulerClock:
+class ClusterClock:
     """A clock that extrapolates from the time that a scheduler last reported.
 
     All times are Unix timestamps. Reading them from worker threads is safe.
@@ -34,7 +34,7 @@ class SchedulerClock:
             self._confirmed_offset_s = self._offset_s
 
     @property
-    def is_known(self) -> bool:
+    def is_synced(self) -> bool:
         """Whether any scheduler has reported its time."""
         return self._offset_s is not None
 
@@ -49,7 +49,7 @@ class SchedulerClock:
         """
         return self._monotonic() + self._confirmed_offset_s
 
-    def latest_time(self) -> float:
+    def upper_bound(self) -> float:
         """Return an upper bound on the cluster time, for use as the start of new TTLs."""
         offset_s = max(self._latest_offset_s, self._confirmed_offset_s)
         return max(self.now(), self._monotonic() + offset_s)

@@ -141,7 +141,7 @@ class RecordMutation:
             change = self.change = replace(change, seen=register.version)
         elif len(history) == MAX_HISTORY_ENTRIES and change.seen < history[0].version:
             raise TimedOut("outcome of the write is unknown: the record changed too often")
-        changed = self._compute_value(value)
+        changed = self._compute_new_value(value)
         self.is_redundant = changed is None
         if changed is None:
             return None
@@ -156,7 +156,7 @@ class RecordMutation:
         changed = replace(changed, history=(*history, revision)[-MAX_HISTORY_ENTRIES:])
         return Register(version=changed.version, value=encode_value(changed))
 
-    def _compute_value(self, value: RecordValue | None) -> RecordValue | None:
+    def _compute_new_value(self, value: RecordValue | None) -> RecordValue | None:
         """Return the record after the change, without its new history entry."""
         change, last = self.change, self.last_version
         version = max(last + 1, int(self.now_s * 1000))
@@ -168,9 +168,9 @@ class RecordMutation:
             raise NotPermitted("invalid record change: no manifest, renewal or tombstone")
         version = self.manifest.manifest.generation
         if change.is_restore:
-            if not self._may_restore(value, self.manifest):
+            if not self._should_restore(value, self.manifest):
                 return None
-        elif not self._may_publish(value, self.manifest):
+        elif not self._should_publish(value, self.manifest):
             return None
         elif version <= last:
             raise StaleVersion(f"record is already at version {last}")
@@ -196,7 +196,7 @@ class RecordMutation:
         limit = max(current.manifest.copies, MAX_COPIES_BY_NON_PUBLISHER)
         return renewed.manifest.copies <= limit or self.may_write(node, current.publisher)
 
-    def _may_restore(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
+    def _should_restore(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
         """Return whether `manifest` may be restored over the current value.
 
         That requires an empty record, or an older generation that is deleted, forged or from the
@@ -215,7 +215,7 @@ class RecordMutation:
             raise Conflict("the record may have been deleted and purged")
         return True
 
-    def _may_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
+    def _should_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
         """Check the write's precondition, and return whether the write is needed.
 
         It is not needed if the same content is already published.

@@ -78,7 +78,7 @@ class NameIndex:
             if not name[0].startswith(message.prefix):
                 last = None
                 break
-            if (task := self._build_row(name, now_s, get_holders)) is not None:
+            if (task := self._build_listed_task(name, now_s, get_holders)) is not None:
                 remaining_bytes -= _estimate_row_size(task)
                 if remaining_bytes < 0 or len(tasks) == MAX_TASKS_PER_PAGE:
                     last = previous
@@ -89,7 +89,7 @@ class NameIndex:
             tasks=tuple(tasks), until=None if last is None else TaskName(*last[:2])
         )
 
-    def _build_row(
+    def _build_listed_task(
         self,
         name: _IndexEntry,
         now_s: float,

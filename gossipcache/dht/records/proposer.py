@@ -11,7 +11,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from gossipcache.dht.records.acceptor import Acceptor, get_replicas, pick_newest, quorum_size
+from gossipcache.dht.records.acceptor import (
+    Acceptor,
+    get_replicas,
+    pick_newest_register,
+    quorum_size,
+)
 from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
@@ -31,7 +36,7 @@ MAX_WRITE_ATTEMPTS = 8
 BASE_BACKOFF_S = 0.05
 """The base of the jittered exponential backoff after a failed round."""
 
-Responses = dict[NodeId, Message]
+ResponsesByNode = dict[NodeId, Message]
 RegisterResults = dict[TaskId, Register | GossipcacheError]
 
 
@@ -39,8 +44,8 @@ class PaxosTransport(Protocol):
     """The messaging between schedulers, including from a scheduler to itself."""
 
     async def multicast(
-        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
-    ) -> Responses:
+        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[ResponsesByNode], bool]
+    ) -> ResponsesByNode:
         """Send each node its message, and return the responses received.
 
         Returns as soon as `is_sufficient` is satisfied, every node has responded, or time is up.
@@ -120,7 +125,7 @@ class Proposer:
                 await self.transport.sleep(
                     BASE_BACKOFF_S * 2 ** min(attempt, 4) * self.rng.random()
                 )
-        return found | dict.fromkeys(pending, quorum_timeout_error())
+        return found | dict.fromkeys(pending, make_quorum_timeout_error())
 
     async def repair(self, keys: Iterable[TaskId]) -> RegisterResults:
         """Write records back to all of their replicas, unchanged.
@@ -163,7 +168,7 @@ class Proposer:
         proposals: dict[TaskId, Proposal] = {}
         for key, registers in promised.items():
             committed = _find_committed(ring, key, registers)
-            register = committed or pick_newest(registers)
+            register = committed or pick_newest_register(registers)
             change, changed = changes[key], None
             try:
                 changed = change.apply(register) if change is not None else None
@@ -205,10 +210,10 @@ class Proposer:
             for node in replicas:
                 by_node.setdefault(node, []).append(key)
 
-        def collect_quorums(responses: Responses) -> dict[TaskId, list[Register]]:
+        def collect_quorums(responses: ResponsesByNode) -> dict[TaskId, list[Register]]:
             found: dict[TaskId, list[Register]] = {}
             for node, response in responses.items():
-                for key, row in zip(by_node[node], _get_rows(response), strict=False):
+                for key, row in zip(by_node[node], _get_register_results(response), strict=False):
                     if row.is_ok:
                         found.setdefault(key, []).append(row.register)
             return {key: rows for key, rows in found.items() if len(rows) >= needed[key]}
@@ -222,12 +227,12 @@ class Proposer:
         for node, response in responses.items():
             if isinstance(response, PaxosResponse) and response.ring is not None:
                 self.acceptor.observe_ring(node, response.ring)
-            for row in _get_rows(response):
+            for row in _get_register_results(response):
                 self._counter = max(self._counter, row.register.promised.counter)
         return collect_quorums(responses)
 
 
-def _get_rows(response: Message) -> tuple[RegisterResult, ...]:
+def _get_register_results(response: Message) -> tuple[RegisterResult, ...]:
     return response.answers if isinstance(response, PaxosResponse) else ()
 
 
@@ -242,7 +247,7 @@ def _find_committed(
     return None
 
 
-def quorum_timeout_error() -> TimedOut:
+def make_quorum_timeout_error() -> TimedOut:
     """Create the error for a read or write that did not reach a quorum."""
     return TimedOut(
         "timed out waiting for a quorum of schedulers",

@@ -33,11 +33,11 @@ from gossipcache.protocol.messages.paxos import (
     VersionedRing,
 )
 
-FORK_TIMEOUT_S = 6.0
+RING_FORK_TIMEOUT_S = 6.0
 """How long to try for a majority before forking a new lineage."""
-COPY_QUORUM_TIMEOUT_S = 3.0
+TRANSFER_QUORUM_TIMEOUT_S = 3.0
 """How long a new replica waits for a majority of the previous replicas."""
-SMALL_RING_TIMEOUT_S = 1.0
+SMALL_RING_QUORUM_TIMEOUT_S = 1.0
 """Replaces both timeouts on rings of one or two, where any failure rules out a majority."""
 
 
@@ -156,8 +156,8 @@ class Reconfigurer:
         eligible |= {NodeId(node) for node in ring.members if node not in remote_rings}
         members = tuple(node for node in live if node in eligible - acceptor.wiped_members)
         ready = {
-            n
-            for n, other in remote_rings.items()
+            node
+            for node, other in remote_rings.items()
             if other.is_ready and other.ring.ring_id == ring.ring_id
         }
         if acceptor.state.is_ready:
@@ -179,12 +179,16 @@ class Reconfigurer:
         if isinstance(decided, Register):
             acceptor.adopt_ring(decode(decided.value, VersionedRing))
             self._stalled_since = None
-        elif ring == acceptor.ring and self._should_skip_quorum(ring, now, FORK_TIMEOUT_S):
+        elif ring == acceptor.ring and self._should_proceed_without_quorum(
+            ring, now, RING_FORK_TIMEOUT_S
+        ):
             lineage = self._rng.randbytes(8)
             acceptor.adopt_ring(VersionedRing(number, lineage, members, proposed.earlier))
         await self._exchange_rings(acceptor.ring.members)
 
-    def _should_skip_quorum(self, ring: VersionedRing, now: float, timeout_s: float) -> bool:
+    def _should_proceed_without_quorum(
+        self, ring: VersionedRing, now: float, timeout_s: float
+    ) -> bool:
         """Return whether `ring` has been stalled long enough to proceed without a majority.
 
         This also records that the ring is currently stalled.
@@ -192,7 +196,7 @@ class Reconfigurer:
         if self._stalled_since is None or self._stalled_since[0] != ring.ring_id:
             self._stalled_since = ring.ring_id, now
         if len(ring.members) < 3:
-            timeout_s = SMALL_RING_TIMEOUT_S
+            timeout_s = SMALL_RING_QUORUM_TIMEOUT_S
         return self._allow_minority and now - self._stalled_since[1] >= timeout_s
 
     # State transfer
@@ -206,15 +210,17 @@ class Reconfigurer:
         ring = acceptor.ring
         sources = {NodeId(node): None for earlier in ring.earlier for node in earlier.members}
         request = StateTransferRequest(ring=ring, since=acceptor.state.rings_since_ready)
-        pages, done = await self._fetch_pages(request, sources)
+        pages, done = await self._fetch_state_transfer_pages(request, sources)
         if acceptor.ring.ring_id != ring.ring_id:
             return
-        has_quorum = all(_has_copy_quorum(done, earlier) for earlier in ring.earlier)
-        skip_quorum = ring.earlier[0].lineage != ring.lineage or self._should_skip_quorum(
-            ring, now, COPY_QUORUM_TIMEOUT_S
+        has_quorum = all(_has_transfer_quorum(done, earlier) for earlier in ring.earlier)
+        skip_quorum = ring.earlier[
+            0
+        ].lineage != ring.lineage or self._should_proceed_without_quorum(
+            ring, now, TRANSFER_QUORUM_TIMEOUT_S
         )
         if has_quorum or (skip_quorum and done.keys() >= sources.keys() & set(live)):
-            acceptor.install_copies(pages)
+            acceptor.install_transferred_records(pages)
             self._stalled_since = None
 
     async def find_missed_writes(self) -> list[TaskId] | None:
@@ -231,7 +237,7 @@ class Reconfigurer:
         sources = [NodeId(node) for node in ring.members if node != acceptor.me]
         # Versions are timestamps, and two clocks can be skewed in opposite directions.
         request = StateTransferRequest(ring=ring, newer_than=max(0, newest - 2 * MAX_CLOCK_SKEW_MS))
-        pages, done = await self._fetch_pages(request, sources)
+        pages, done = await self._fetch_state_transfer_pages(request, sources)
         if acceptor.ring.ring_id != ring.ring_id or not done.keys() >= set(sources):
             return None
         rows = (row for page in pages for row in page.rows)
@@ -241,7 +247,7 @@ class Reconfigurer:
             if row.accepted > acceptor.get_register(row.key).accepted
         ]
 
-    async def _fetch_pages(
+    async def _fetch_state_transfer_pages(
         self, first: StateTransferRequest, sources: Iterable[NodeId]
     ) -> tuple[list[StateTransferResponse], dict[NodeId, int]]:
         """Fetch pages from each source until it has no more or stops responding.
@@ -273,7 +279,7 @@ def _is_handoff_complete(ring: VersionedRing) -> bool:
     return all(earlier.members == ring.members for earlier in ring.earlier)
 
 
-def _has_copy_quorum(done: dict[NodeId, int], ring: PreviousRing) -> bool:
+def _has_transfer_quorum(done: dict[NodeId, int], ring: PreviousRing) -> bool:
     """Return whether the finished sources include a majority of every replica set of `ring`.
 
     `done` maps each source to its first ring number. A source whose disk is newer than `ring` has

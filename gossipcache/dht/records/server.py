@@ -41,7 +41,7 @@ from gossipcache.dht.records.mutations import (
     is_purgeable,
 )
 from gossipcache.dht.records.name_index import NameIndex
-from gossipcache.dht.records.proposer import Proposer, RegisterResults, Responses
+from gossipcache.dht.records.proposer import Proposer, RegisterResults, ResponsesByNode
 from gossipcache.dht.records.reconfiguration import Reconfigurer
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
@@ -182,7 +182,7 @@ class RecordServer:
         self._scan_lock = trio.Lock()
         self.synced = trio.Event()
         """Set once we are on the ring and hold our records, or all ring members are dead."""
-        self._reset()
+        self._reset_paxos_state()
         for message_type in _RESPONSE_TYPES:
             rpc.register_handler(message_type, self._handle_paxos_request)
         rpc.register_handler(ReadRecordsRequest, self._handle_read)
@@ -191,7 +191,7 @@ class RecordServer:
         rpc.register_handler(ListTasksRequest, self._handle_list_tasks)
         rpc.register_handler(ListChangesRequest, self._handle_list_changes)
 
-    def _reset(self) -> None:
+    def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self._me)
         self._name_index = NameIndex(self.acceptor)
         self._log = WriteAheadLog(self._env, self._path, self._metrics, self.acceptor)
@@ -206,7 +206,7 @@ class RecordServer:
             OSError: The journal is unreadable or corrupt. After corruption, the next run copies the
                 records from the other schedulers.
         """
-        self._reset()
+        self._reset_paxos_state()
         try:
             await self._log.open()
             async with trio.open_nursery() as self._nursery:
@@ -225,12 +225,12 @@ class RecordServer:
     # Requests between schedulers
 
     async def multicast(
-        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
-    ) -> Responses:
+        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[ResponsesByNode], bool]
+    ) -> ResponsesByNode:
         """Implement `PaxosTransport.multicast`. Slow requests finish in the background."""
         if self._nursery is None:
             raise NotReady("scheduler is starting or stopping")
-        responses: Responses = {}
+        responses: ResponsesByNode = {}
         outstanding = len(messages)
         progress = trio.Event()
 
@@ -256,7 +256,9 @@ class RecordServer:
         for node, message in messages.items():
             self._nursery.start_soon(send_to, node, message)
         with trio.move_on_after(PAXOS_TIMEOUT_S):
-            while outstanding and not (is_sufficient(responses) and self._is_time_certain()):
+            while outstanding and not (
+                is_sufficient(responses) and self._is_clock_skew_tolerable()
+            ):
                 await progress.wait()
                 progress = trio.Event()
         return dict(responses)
@@ -284,10 +286,10 @@ class RecordServer:
             if (watch := self._watches.pop(key, None)) is not None:
                 watch.set()
             new = self.acceptor.get_register(key)
-            if old.value and _get_content_identity(new) != _get_content_identity(old):
+            if old.value and _get_manifest_and_tombstone(new) != _get_manifest_and_tombstone(old):
                 self._dependencies.on_superseded(key)
         if known != (self.acceptor.ring, self.acceptor.wiped_members):
-            self.wake()
+            self.trigger_reconfiguration()
         if isinstance(response, PaxosResponse):
             return replace(response, wall_s=int(self._env.wall_time()))
         return response
@@ -297,7 +299,7 @@ class RecordServer:
         """Whether no ring change is in progress, as far as this scheduler knows."""
         return self._reconfigurer.is_stable
 
-    def wake(self) -> None:
+    def trigger_reconfiguration(self) -> None:
         """Run a reconfiguration step now, because the members or the ring have changed."""
         self._wakeup.set()
 
@@ -338,7 +340,7 @@ class RecordServer:
         while True:
             await trio.sleep(REPAIR_INTERVAL_S)
             if not self._reconfigurer.is_stable:
-                self.wake()  # A Paxos response may have revealed a newer ring.
+                self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
             keys = tuple(islice(self._repair_queue, MAX_TASKS_PER_MESSAGE))
             repaired = await self._proposer.repair(keys)
             for key in keys:
@@ -401,11 +403,11 @@ class RecordServer:
             latest = nlargest(MAX_CHANGED_TASKS, latest)
             await trio.lowlevel.checkpoint()
         return take_page(
-            self._describe_changes(key for _, key in latest),
+            self._iter_changed_tasks(key for _, key in latest),
             lambda change: len(encode_unchecked(change)),
         )
 
-    def _describe_changes(self, keys: Iterable[TaskId]) -> Iterator[ChangedTask]:
+    def _iter_changed_tasks(self, keys: Iterable[TaskId]) -> Iterator[ChangedTask]:
         for key in keys:
             value = decode_value(self.acceptor.get_register(key))
             signed = None if value is None else decode_manifest(value)
@@ -440,7 +442,7 @@ class RecordServer:
             values=page,
             wall_s=int(earliest_s),
             latest_wall_s=int(latest_s),
-            is_time_confirmed=len(self._read_clock_samples()) > 1
+            is_time_confirmed=len(self._estimate_scheduler_times()) > 1
             or self._dependencies.is_sole_scheduler(),
         )
 
@@ -560,10 +562,10 @@ class RecordServer:
 
     def _compute_median_times(self) -> tuple[float, float]:
         """Return the low and high medians of the recent clock samples."""
-        times = self._read_clock_samples() or [self._env.wall_time()]
+        times = self._estimate_scheduler_times() or [self._env.wall_time()]
         return times[(len(times) - 1) // 2], times[len(times) // 2]
 
-    def _read_clock_samples(self) -> list[float]:
+    def _estimate_scheduler_times(self) -> list[float]:
         now = trio.current_time()
         return sorted(
             wall_s + (now - sampled_at)
@@ -571,7 +573,7 @@ class RecordServer:
             if now - sampled_at <= CLOCK_SAMPLE_TTL_S
         )
 
-    def _is_time_certain(self) -> bool:
+    def _is_clock_skew_tolerable(self) -> bool:
         earliest_s, latest_s = self._compute_median_times()
         return latest_s - earliest_s <= CLOCK_TOLERANCE_S
 
@@ -630,6 +632,6 @@ def _build_write_result(
     return WriteResult(outcome.version, value, "", "")
 
 
-def _get_content_identity(register: Register) -> object:
+def _get_manifest_and_tombstone(register: Register) -> object:
     value = decode_value(register)
     return None if value is None else (value.manifest, value.tombstone)

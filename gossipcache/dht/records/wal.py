@@ -46,7 +46,7 @@ class WriteAheadLog:
     def _load_journal(self) -> None:
         journal = Journal.open(self._env.disk, self._path, reserve=True)
         for key, value in journal.items():
-            self._acceptor.load(key, value)
+            self._acceptor.load_journal_entry(key, value)
         self._journal = journal
 
     async def commit(self) -> None:

@@ -316,7 +316,7 @@ def named(services: NodeContext, request: ImportRequest, ingested: IngestResult)
             f"digest mismatch: expected {cid}, found {ingested.digest}",
             "omit -i to name the file after its digest",
         )
-    return Content(request, cid, ingested, services.records.clock.latest_time())
+    return Content(request, cid, ingested, services.records.clock.upper_bound())
 
 
 async def _publish(
@@ -330,7 +330,7 @@ async def _publish(
         try:
             record = await _prepared_record(services, content)
             # Reading the record has just updated the clock.
-            content = replace(content, at=services.records.clock.latest_time())
+            content = replace(content, at=services.records.clock.upper_bound())
             before = None if record is None else record.manifest
             if before is None or before.manifest.digest != content.ingested.digest:
                 published = await _write_record(services, content, staging, record)

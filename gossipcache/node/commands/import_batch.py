@@ -34,7 +34,7 @@ from gossipcache.node.content.import_recovery import PUBLISH_TIMEOUT_S, note_out
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, sign_manifests
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
-from gossipcache.schedule.client import announce_timeout_error
+from gossipcache.schedule.client import make_announce_timeout_error
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.ingest import hash_in_memory
@@ -92,7 +92,7 @@ class _Batch:
         run, records = self.services.env.workers.run, self.services.records
         started = trio.current_time()
         # A batch reads no record before it signs, so the clock may be unknown or outdated.
-        if not records.clock.is_known or any(request.ttl_s is not None for request, _ in entries):
+        if not records.clock.is_synced or any(request.ttl_s is not None for request, _ in entries):
             await records.sync_clock(PUBLISH_TIMEOUT_S)
         async with AsyncExitStack() as locks:
             try:
@@ -213,7 +213,7 @@ class _Batch:
         for file, published in standing:
             log_task_event(services, "import", published.manifest.manifest)
             if file.mine.task_id in untold:
-                self.tell(file.number, announce_timeout_error())
+                self.tell(file.number, make_announce_timeout_error())
                 continue
             result = described(file.content, published, False, started)
             if file.content.request.copies > 1:

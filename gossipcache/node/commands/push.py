@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.dht.membership.member import Member
 from gossipcache.errors import UsageError
-from gossipcache.model.ids import NodeId, matches_node
+from gossipcache.model.ids import NodeId, selector_matches_node
 from gossipcache.model.results import PushedCopy, PushResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.audit import log_task_event
@@ -100,7 +100,7 @@ def _resolve_target(members: list[Member], name: str) -> list[NodeId]:
     exact = [
         member
         for member in members
-        if matches_node(
+        if selector_matches_node(
             name, member.node_id.hex(), member.name, str(member.address), member.address.host
         )
     ]

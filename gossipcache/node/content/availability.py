@@ -57,7 +57,7 @@ async def handle_ask_cause(
     _peer: Peer,
     message: AvailabilityRequest,
 ) -> AvailabilityResponse:
-    """Answers `AvailabilityRequest`. `list_lost_holders`: see `SchedulerServer`."""
+    """Answers `AvailabilityRequest`. `list_offline_holders`: see `SchedulerServer`."""
     task_id, now = TaskId(message.task_id), services.env.wall_time()
     record = services.records.get_local(task_id)
     manifest = None if record is None or record.manifest is None else record.manifest.manifest

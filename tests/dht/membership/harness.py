@@ -20,7 +20,7 @@ from gossipcache.dht.membership.member import (
     GossipVerifier,
     MemberProfile,
     SavedMember,
-    boot_incarnation,
+    compute_boot_incarnation,
 )
 from gossipcache.dht.membership.swim import SwimCore
 from gossipcache.model.config import ALL_ROLES, Role, SwimConfig
@@ -99,7 +99,7 @@ class VirtualCluster:
             metrics=self.metrics,
             rng=random.Random(self.rng.random()),
             now=self.now,
-            incarnation=boot_incarnation(START_S + self.now + wall),
+            incarnation=compute_boot_incarnation(START_S + self.now + wall),
             seeds=tuple(make_profile(seed).address for seed in join),
             saved_members=last_members,
         )
@@ -295,7 +295,7 @@ class VirtualCluster:
         )
         start = None if response.equal else b""
         while start is not None:
-            found = push_pull_codec.diff_range(
+            found = push_pull_codec.build_range_response(
                 other.state, push_pull_codec.build_range_request(one.state, start)
             )
             assert len(encode(found)) <= 64 * 1024
@@ -305,7 +305,7 @@ class VirtualCluster:
                     found.records, found.accusations, self.now, rebroadcast=spread
                 ),
             )
-            for push in push_pull_codec.iter_pushes(one.state, found.wanted):
+            for push in push_pull_codec.iter_push_messages(one.state, found.wanted):
                 assert len(encode(push)) <= 64 * 1024
                 self._apply_effects(
                     responder, other.merge_remote_state(push.records, push.accusations, self.now)

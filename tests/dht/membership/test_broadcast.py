@@ -22,7 +22,7 @@ def test_queue_prefers_least_transmitted_then_newest() -> None:
     for number in range(3):
         queue.add_record(node_id(number), make_record(number))
     room = max_encoded_size(make_record(0)) + 10
-    taken = [queue.get_broadcasts(room, max_transmits=2)[0] for _ in range(7)]
+    taken = [queue.take_updates(room, max_transmits=2)[0] for _ in range(7)]
     order = [[make_record(2)], [make_record(1)], [make_record(0)]]
     assert taken == [*order, *order, []]
     assert len(queue) == 0
@@ -33,8 +33,8 @@ def test_update_is_deferred_when_datagram_is_full() -> None:
     lie = sign_accusation(identity(2), CLUSTER_ID, node_id(1), 1, "suspect")
     queue.add_accusation(lie)
     queue.add_record(node_id(0), make_record(0))
-    assert queue.get_broadcasts(max_encoded_size(lie), max_transmits=1) == ([], [lie])
-    assert queue.get_broadcasts(1000, max_transmits=1) == ([make_record(0)], [])
+    assert queue.take_updates(max_encoded_size(lie), max_transmits=1) == ([], [lie])
+    assert queue.take_updates(1000, max_transmits=1) == ([make_record(0)], [])
 
 
 def test_new_record_invalidates_only_updates_about_same_member() -> None:
@@ -45,7 +45,7 @@ def test_new_record_invalidates_only_updates_about_same_member() -> None:
     queue.add_accusation(lie)
     queue.add_accusation(other)
     queue.add_record(node_id(0), make_record(0, incarnation=2))
-    assert queue.get_broadcasts(1000, max_transmits=3) == ([make_record(0, incarnation=2)], [other])
+    assert queue.take_updates(1000, max_transmits=3) == ([make_record(0, incarnation=2)], [other])
 
 
 def test_dead_verdict_replaces_suspect_verdict_from_same_accuser() -> None:
@@ -54,21 +54,21 @@ def test_dead_verdict_replaces_suspect_verdict_from_same_accuser() -> None:
     dead = sign_accusation(identity(2), CLUSTER_ID, node_id(0), 1, "dead")
     queue.add_accusation(suspect)
     queue.add_accusation(dead)
-    assert queue.get_broadcasts(1000, max_transmits=3) == ([], [dead])
+    assert queue.take_updates(1000, max_transmits=3) == ([], [dead])
     assert len(queue) == 1
 
 
 def test_echoes_reduce_retransmissions_down_to_minimum() -> None:
     queue = BroadcastQueue()
     queue.add_record(node_id(0), make_record(0))
-    assert not queue.count_echo(make_record(1))
+    assert not queue.record_duplicate(make_record(1))
     sent = 0
     while len(queue):
-        sent += len(queue.get_broadcasts(1000, max_transmits=12)[0])
+        sent += len(queue.take_updates(1000, max_transmits=12)[0])
         for _ in range(50):
-            queue.count_echo(make_record(0))
+            queue.record_duplicate(make_record(0))
     assert sent == 9
-    assert not queue.count_echo(make_record(0))
+    assert not queue.record_duplicate(make_record(0))
 
 
 def test_discard_suspicions_keeps_dead_verdicts() -> None:
@@ -78,7 +78,7 @@ def test_discard_suspicions_keeps_dead_verdicts() -> None:
     queue.add_accusation(suspect)
     queue.add_accusation(dead)
     queue.discard_suspicions(node_id(0))
-    assert queue.get_broadcasts(1000, max_transmits=3) == ([], [dead])
+    assert queue.take_updates(1000, max_transmits=3) == ([], [dead])
     assert len(queue) == 1
 
 
@@ -115,7 +115,7 @@ def test_each_update_is_sent_exactly_max_transmits_times(
     assert len(queue) == len(current)
     taken: list[object] = []
     for _ in range(200):
-        records, accusations = queue.get_broadcasts(budget_bytes, limit)
+        records, accusations = queue.take_updates(budget_bytes, limit)
         sizes = [*map(max_encoded_size, records), *map(max_encoded_size, accusations)]
         assert sum(sizes) <= budget_bytes
         taken += [*records, *accusations]

@@ -129,9 +129,9 @@ def test_peer_rejoins_after_all_schedulers_are_replaced(
 
 def test_leaving_peer_is_marked_left(cluster: VirtualCluster) -> None:
     core = cluster.cores[9]
-    assert core.is_own_record_flushed
+    assert core.is_own_record_disseminated
     cluster.apply_effects(9, core.set_phase("left", cluster.now))
-    assert core.is_own_record_flushed
+    assert core.is_own_record_disseminated
     cluster.crash(9)
     others = set(ALL) - {9}
     assert cluster.run_until(lambda: all(cluster.get_state(n, 9) == "left" for n in others), 10) < 5

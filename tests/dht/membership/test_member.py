@@ -7,10 +7,10 @@ import pytest
 
 from gossipcache.dht.membership.member import (
     MAX_INCARNATION,
-    MAX_PAYLOAD_BYTES,
+    MAX_MEMBER_RECORD_BYTES,
     GossipVerifier,
     MemberProfile,
-    boot_incarnation,
+    compute_boot_incarnation,
     next_boot_incarnation,
     sign_accusation,
 )
@@ -127,7 +127,7 @@ def test_largest_record_fits_payload_limit() -> None:
         "ü" * (MAX_ZONE_BYTES // 2),
     )
     member = longest.sign_record(identity(1), MAX_INCARNATION, "joining")
-    assert len(member.record.payload) <= MAX_PAYLOAD_BYTES
+    assert len(member.record.payload) <= MAX_MEMBER_RECORD_BYTES
 
 
 def test_verify_record_rejects_malformed_payload() -> None:
@@ -167,8 +167,8 @@ def test_verifier_cache_is_bounded() -> None:
 
 
 def test_incarnation_increases_with_each_boot() -> None:
-    first = boot_incarnation(1_800_000_000.0)
-    assert boot_incarnation(1_800_000_000.001) > first + 1000
+    first = compute_boot_incarnation(1_800_000_000.0)
+    assert compute_boot_incarnation(1_800_000_000.001) > first + 1000
     assert next_boot_incarnation(first + 5) > first + 5
     assert next_boot_incarnation(first + 5) >> 32 == (first >> 32) + 1
-    assert 0 < boot_incarnation(0) < first < boot_incarnation(1e12) < 2**63
+    assert 0 < compute_boot_incarnation(0) < first < compute_boot_incarnation(1e12) < 2**63

@@ -38,11 +38,11 @@ def run_push_pull(
     found = []
     start: bytes | None = b""
     while start is not None:
-        page = push_pull_codec.diff_range(
+        page = push_pull_codec.build_range_response(
             other.state, push_pull_codec.build_range_request(one.state, start)
         )
         one.merge_remote_state(page.records, page.accusations, cluster.now)
-        for push in push_pull_codec.iter_pushes(one.state, page.wanted):
+        for push in push_pull_codec.iter_push_messages(one.state, page.wanted):
             assert len(encode(push)) <= MAX_MESSAGE_BYTES
             other.merge_remote_state(push.records, push.accusations, cluster.now)
         found.append(page)
@@ -103,10 +103,10 @@ def test_dead_member_is_sent_only_to_nodes_that_know_it() -> None:
     cluster.run_until(lambda: cluster.is_converged(range(4)), limit_s=20)
     cluster.run(1)
     whole = SyncRangeRequest(start=b"", end=b"", entries=())
-    assert len(push_pull_codec.diff_range(cluster.cores[0].state, whole).records) == 4
+    assert len(push_pull_codec.build_range_response(cluster.cores[0].state, whole).records) == 4
     stale = VirtualCluster()
     stale.start_converged(5)
-    page = push_pull_codec.diff_range(
+    page = push_pull_codec.build_range_response(
         cluster.cores[0].state, push_pull_codec.build_range_request(stale.cores[1].state, b"")
     )
     assert {accusation.subject for accusation in page.accusations} == {node_id(4)}

@@ -24,7 +24,11 @@ from gossipcache.dht.membership.push_pull import (
     MAX_KEY_CONFLICTS,
     SYNC_TOTAL_TIMEOUT_S,
 )
-from gossipcache.dht.membership.service import ISOLATED_PROBLEM, MembershipService, keepalive_loop
+from gossipcache.dht.membership.service import (
+    NO_SCHEDULER_REACHABLE,
+    MembershipService,
+    keepalive_loop,
+)
 from gossipcache.errors import (
     ClusterMismatch,
     NodeUnreachable,
@@ -173,7 +177,7 @@ async def open_cluster(count: int) -> AsyncIterator[tuple[FakeNetwork, list[Node
     async with trio.open_nursery() as nursery:
         for node in nodes:
             await nursery.start(node.run)
-            node.service.set_active()
+            node.service.mark_active()
         await wait_until(lambda: all(node.count_live() == count for node in nodes))
         yield network, nodes, nursery
         nursery.cancel_scope.cancel()
@@ -226,7 +230,7 @@ async def test_standalone_node_forms_single_member_ring(
     await nursery.start(node.service.run, None, None)
     assert node.service.joined.is_set()
     assert list(node.service.ring().members) == []
-    node.service.set_active()
+    node.service.mark_active()
     assert list(node.service.ring().members) == [node_id(0)]
     assert node.service.resolve(node_id(0)) is None
     await node.service.leave()
@@ -242,7 +246,7 @@ async def test_joining_node_is_not_on_ring_until_active(
         await wait_until(lambda: nodes[0].count_live() == 3)
         ring = nodes[0].service.ring()
         assert len(ring.members) == 2
-        new_node.service.set_active()
+        new_node.service.mark_active()
         await wait_until(lambda: len(nodes[0].service.ring().members) == 3)
 
 
@@ -327,7 +331,7 @@ async def test_peer_leave_waits_for_scheduler_response(
     async with open_cluster(1) as (network, (scheduler,), nursery):
         peer = Node(network, 1, join=(0,), roles=PEER)
         await nursery.start(peer.run)
-        peer.service.set_active()
+        peer.service.mark_active()
         await wait_until(lambda: scheduler.count_live() == 2)
         peer.datagrams.is_down = True
         answer = scheduler.links.handlers[SyncOpenRequest]
@@ -383,7 +387,7 @@ async def test_peer_reports_isolation_when_no_scheduler_responds(
         assert peer.service.list_problems() == ()
         network.board.silence(scheduler.identity.node_id)
         await trio.sleep(15)
-        assert peer.service.list_problems() == (ISOLATED_PROBLEM,)
+        assert peer.service.list_problems() == (NO_SCHEDULER_REACHABLE,)
 
 
 @pytest.mark.parametrize("roles", [PEER, ALL_ROLES])
@@ -460,7 +464,7 @@ async def test_keepalive_pings_lease_schedulers(
         assert sorted(pinged()) == sorted(2 * contacts)
         new_node = Node(network, 3, join=(0,))
         await nursery.start(new_node.run)
-        new_node.service.set_active()
+        new_node.service.mark_active()
         await trio.sleep(5)
         assert new_node.identity.node_id in pinged(), "not only after the next 20 s"
 
@@ -700,7 +704,7 @@ async def test_push_pull_concurrency_is_limited(
 
         for other in others:
             other.links.handlers[SyncOpenRequest] = hang
-            nursery.start_soon(node.service._push_pull.sync, other.identity.node_id)
+            nursery.start_soon(node.service._push_pull.sync_with_member, other.identity.node_id)
         await trio.sleep(1.0)
         assert [peer.node_id for peer in asked].count(node.identity.node_id) == MAX_CONCURRENT_SYNCS
 
@@ -717,7 +721,7 @@ async def test_push_pull_runs_once_per_member_at_a_time(
 
         slow.links.handlers[SyncOpenRequest] = hang
         for _ in range(3):
-            nursery.start_soon(node.service._push_pull.sync, slow.identity.node_id)
+            nursery.start_soon(node.service._push_pull.sync_with_member, slow.identity.node_id)
         await trio.sleep(1.0)
         assert len(asked) == 1
 
@@ -769,7 +773,7 @@ async def test_push_pull_times_out_when_pages_never_end(
         attacker.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: go_on_for_ever}
         for number in (1, 2):
             with trio.fail_after(SYNC_TOTAL_TIMEOUT_S + 5):
-                await node.service._push_pull.sync(attacker.identity.node_id)
+                await node.service._push_pull.sync_with_member(attacker.identity.node_id)
             assert node.metrics.value("member_sync_failures") == number
 
 
@@ -789,7 +793,7 @@ async def test_push_pull_aborts_when_cursor_does_not_advance(
         answer = attacker.links.handlers[SyncOpenRequest]
         attacker.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: stand_still}
         with trio.fail_after(1.0):
-            await node.service._push_pull.sync(attacker.identity.node_id)
+            await node.service._push_pull.sync_with_member(attacker.identity.node_id)
         assert node.metrics.value("member_sync_failures") == 1
 
 
@@ -816,7 +820,7 @@ async def test_datagrams_reach_new_node_that_reuses_live_members_address(
         await trio.sleep(0.01)
         new = Node(network, 2, join=(0,), key=9)
         await nursery.start(new.run)
-        new.service.set_active()
+        new.service.mark_active()
         await wait_until(lambda: not nodes[0].service.is_alive(node_id(2)))
         names = ("datagrams_received", "datagram_decrypt_failures")
         before = [new.metrics.value(name) for name in names]

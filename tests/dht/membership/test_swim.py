@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.dht.membership.broadcast import ENCRYPTION_OVERHEAD_BYTES, GOSSIP_PERIODS
+from gossipcache.dht.membership.broadcast import ENCRYPTION_OVERHEAD_BYTES, GOSSIP_PERIOD_INTERVALS
 from gossipcache.dht.membership.effects import (
     MemberChanged,
     MemberReaped,
@@ -138,7 +138,7 @@ def test_only_dead_verdicts_are_gossiped_after_death() -> None:
             make_gossip(accuser, accusations=(claim,)), SOURCE_ADDRESS, cluster.now
         )
     assert cluster.get_state(0, 7) == "dead"
-    _, accusations = core.state.queue.get_broadcasts(10_000, 10)
+    _, accusations = core.state.queue.take_updates(10_000, 10)
     assert {one.verdict for one in accusations} == {"dead"}
 
 
@@ -225,7 +225,7 @@ def test_relays_accuse_immediately_when_port_is_unreachable(seed: int) -> None:
     cluster.apply_effects(
         0, cluster.cores[0].on_port_unreachable(make_profile(3).address, cluster.now)
     )
-    cluster.run(GOSSIP_PERIODS * cluster.config.probe_interval_s + 0.05)
+    cluster.run(GOSSIP_PERIOD_INTERVALS * cluster.config.probe_interval_s + 0.05)
     accusers = {one.accuser for one in cluster.cores[0].state.get_accusations(node_id(3))}
     assert node_id(0) in accusers
     assert len(accusers) >= 3
@@ -298,7 +298,7 @@ def test_leaving_node_is_marked_left_and_can_rejoin() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(5)
     cluster.apply_effects(4, cluster.cores[4].set_phase("left", cluster.now))
-    cluster.run_until(lambda: cluster.cores[4].is_own_record_flushed, limit_s=3)
+    cluster.run_until(lambda: cluster.cores[4].is_own_record_disseminated, limit_s=3)
     cluster.crash(4)
     cluster.run(5)
     assert {cluster.get_state(number, 4) for number in range(4)} == {"left"}
@@ -469,7 +469,7 @@ def test_member_refutes_back_to_back_suspicions() -> None:
             3,
             core.handle_datagram(make_gossip(1, accusations=(doubt,)), SOURCE_ADDRESS, cluster.now),
         )
-    cluster.run(GOSSIP_PERIODS * core._config.probe_interval_s)
+    cluster.run(GOSSIP_PERIOD_INTERVALS * core._config.probe_interval_s)
     assert core.me.incarnation > doubted
 
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value
 from gossipcache.dht.records.mutations import RecordMutation, find_purgeable
-from gossipcache.dht.records.proposer import Proposer, Responses
+from gossipcache.dht.records.proposer import Proposer, ResponsesByNode
 from gossipcache.dht.records.reconfiguration import Reconfigurer
 from gossipcache.errors import TimedOut
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
@@ -125,10 +125,10 @@ class World:
         self,
         sender: NodeId,
         messages: Mapping[NodeId, Message],
-        is_sufficient: Callable[[Responses], bool],
+        is_sufficient: Callable[[ResponsesByNode], bool],
     ) -> Call:
         def begin(step: Step) -> None:
-            responses: Responses = {}
+            responses: ResponsesByNode = {}
             is_done = False
 
             def finish() -> None:
@@ -170,7 +170,7 @@ class SimTransport:
     me: NodeId
 
     def multicast(
-        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
+        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[ResponsesByNode], bool]
     ) -> Any:
         return self.world.multicast(self.me, messages, is_sufficient)
 
@@ -196,7 +196,7 @@ class Scheduler:
         self.is_up, self.boot_count = True, self.boot_count + 1
         self.replica = Acceptor(self.id)
         for key, value in self.disk.items():
-            self.replica.load(key, value)
+            self.replica.load_journal_entry(key, value)
         if world.now and not world.alone:  # A partitioned new node must not bootstrap a ring.
             self.replica.bootstrap_ring = lambda _lineage: None  # type: ignore
         line = SimTransport(world, self.id)
@@ -242,7 +242,7 @@ class Scheduler:
 class UnsignedWrite(RecordMutation):
     """A mutation that writes a new version without checking signatures."""
 
-    def _compute_value(self, value: RecordValue | None) -> RecordValue | None:
+    def _compute_new_value(self, value: RecordValue | None) -> RecordValue | None:
         return RecordValue(version=max(self.last_version + 1, int(self.now_s * 1000)))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.dht.records import acceptor as replica_module
-from gossipcache.dht.records.acceptor import Acceptor, pick_newest
+from gossipcache.dht.records.acceptor import Acceptor, pick_newest_register
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
@@ -74,7 +74,7 @@ def test_promises_and_values_survive_restart() -> None:
     again = Acceptor(ME)
     for key, value, _ in changes:
         assert value is not None
-        again.load(key, value)
+        again.load_journal_entry(key, value)
     assert again.ring == replica.ring
     assert not accept(again, 4, b"old").is_ok
     assert (
@@ -113,7 +113,7 @@ def test_pick_newest_compares_versions_across_lineages() -> None:
     here = Register(accepted=Ballot(9, 1, b"", b"one"), version=3)
     there = Register(accepted=Ballot(2, 1, b"", b"two"), version=4)
     late = Register(accepted=Ballot(1, 9, b"", b"two"), version=9)
-    assert pick_newest([here, there, late]) == there
+    assert pick_newest_register([here, there, late]) == there
 
 
 @pytest.mark.parametrize(("records", "scanned"), [(300, 5000), (6, 1), (6, 5)])
@@ -140,7 +140,7 @@ def test_state_transfer_copies_all_records_in_pages(
     new.adopt_ring(first)
     new.adopt_ring(ring)
     assert not new.state.is_ready
-    new.install_copies(pages)
+    new.install_transferred_records(pages)
     assert len(pages) > 1
     assert new.registers.keys() == old.registers.keys()
     assert new.state.is_ready

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from gossipcache.dht.records.acceptor import get_replicas
 from gossipcache.dht.records.client import MAX_WATCHES
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
-from gossipcache.dht.records.reconfiguration import FORK_TIMEOUT_S
+from gossipcache.dht.records.reconfiguration import RING_FORK_TIMEOUT_S
 from gossipcache.dht.records.server import estimate_clock_offset_s
 from gossipcache.errors import Conflict, NotPermitted, TimedOut
 from gossipcache.model.ids import derive_task_id
@@ -512,7 +512,7 @@ async def test_minority_waits_for_fork_timeout_before_forming_ring(
         for other in others:
             cluster.board.silence(other.node_id)
         cluster.set_live([one.node_id])
-        await trio.sleep(FORK_TIMEOUT_S - 1.0)
+        await trio.sleep(RING_FORK_TIMEOUT_S - 1.0)
         assert one.service.ring.members == everybody
         await trio.sleep(5.0)
         assert one.service.ring.members == (one.node_id,)

@@ -280,6 +280,6 @@ async def test_listing_is_incomplete_when_several_schedulers_fail(
                 assert node.service._server is not None
                 replica = node.service._server.acceptor
                 replica.state = replace(replica.state, is_ready=False)
-                monkeypatch.setattr(replica, "install_copies", lambda _pages: None)
+                monkeypatch.setattr(replica, "install_transferred_records", lambda _pages: None)
         page = await cluster.nodes[0].service.list_tasks("", None)
         assert set(page.unresponsive) == {node.node_id for node in missing}

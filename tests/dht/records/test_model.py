@@ -39,10 +39,10 @@ def test_histories_are_linearizable_with_many_seeds(
 
 
 def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
-    def is_ready(self: Acceptor, key: bytes) -> bool:
+    def can_vote_on(self: Acceptor, key: bytes) -> bool:
         return self.me in get_replicas(self.ring.members, key)
 
-    monkeypatch.setattr(Acceptor, "is_ready", is_ready)
+    monkeypatch.setattr(Acceptor, "can_vote_on", can_vote_on)
     assert find_violations(range(30), "one")
 
 

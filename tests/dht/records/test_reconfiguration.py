@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import Acceptor
-from gossipcache.dht.records.proposer import Proposer, Responses
-from gossipcache.dht.records.reconfiguration import COPY_QUORUM_TIMEOUT_S, Reconfigurer
+from gossipcache.dht.records.proposer import Proposer, ResponsesByNode
+from gossipcache.dht.records.reconfiguration import TRANSFER_QUORUM_TIMEOUT_S, Reconfigurer
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import StateTransferResponse, VersionedRing
@@ -35,8 +35,8 @@ class PreviousReplicas:
         self.live = {node: make_acceptor(node, EMPTY, EARLIER) for node in (ONE, TWO, THREE)}
 
     async def multicast(
-        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
-    ) -> Responses:
+        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[ResponsesByNode], bool]
+    ) -> ResponsesByNode:
         return {
             node: self.live[node].handle_request(message, NEW)
             for node, message in messages.items()
@@ -54,9 +54,9 @@ async def test_new_replica_waits_for_copy_quorum_until_timeout() -> None:
         Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW)
     )
     await reconfigurer.step(0.0)
-    await reconfigurer.step(COPY_QUORUM_TIMEOUT_S - 0.1)
+    await reconfigurer.step(TRANSFER_QUORUM_TIMEOUT_S - 0.1)
     assert not new.state.is_ready, "the one that answers can lack a record"
-    await reconfigurer.step(COPY_QUORUM_TIMEOUT_S)
+    await reconfigurer.step(TRANSFER_QUORUM_TIMEOUT_S)
     assert new.state.is_ready
 
 
@@ -79,19 +79,21 @@ async def test_new_replica_is_not_ready_when_live_sources_are_silent(
     others, new = PreviousReplicas(), make_acceptor(NEW, earlier, ring)
     others.live = {}
     reconfigurer = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
-    for now in (0.0, COPY_QUORUM_TIMEOUT_S, 100 * COPY_QUORUM_TIMEOUT_S):
+    for now in (0.0, TRANSFER_QUORUM_TIMEOUT_S, 100 * TRANSFER_QUORUM_TIMEOUT_S):
         await reconfigurer.step(now)
         assert not new.state.is_ready
     others.live = {node: make_acceptor(node, EMPTY, earlier) for node in sources}
-    await reconfigurer.step(101 * COPY_QUORUM_TIMEOUT_S)
+    await reconfigurer.step(101 * TRANSFER_QUORUM_TIMEOUT_S)
     assert new.state.is_ready
 
 
 async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages() -> None:
     class FirstPageOnly(PreviousReplicas):
         async def multicast(
-            self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
-        ) -> Responses:
+            self,
+            messages: Mapping[NodeId, Message],
+            is_sufficient: Callable[[ResponsesByNode], bool],
+        ) -> ResponsesByNode:
             answers = await super().multicast(messages, is_sufficient)
             for node, answer in answers.items():
                 if isinstance(answer, StateTransferResponse):
