@@ -39,7 +39,7 @@ class Credentials(NamedTuple):
     signing_keys: bytes
     """The encoded list of valid signing keys, signed by the root key."""
     policy: bytes
-    """The encoded, signed policy as of the time the node joined."""
+    """The signed cluster policy at the time the node joined, in encoded form."""
     roles: tuple[str, ...]
     signing_seed: bytes = b""
     """The private signing key. Only schedulers have it."""

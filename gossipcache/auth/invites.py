@@ -1,7 +1,7 @@
 """Invite tokens and transfer codes, which users copy from one machine to another.
 
-Both consist of a prefix and lowercase base32, so that a double click selects the data and chat
-programs do not reformat it. An invite token (`gc1-...`) has these fields, with sizes in bytes:
+Both consist of a prefix and lowercase base32, so that a double click selects the data and chat apps
+do not reformat it. An invite token (`gc1-...`) has these fields, with sizes in bytes:
 
     root hash   SHA-256 of the root certificate, truncated (16)
     claims      invite ID (5), roles (1), expiry in Unix minutes or 0 (4), MAC (16)
@@ -105,15 +105,15 @@ def parse_invite_token(text: str) -> InviteToken:
         head, addresses = _decode_base32(INVITE_PREFIX, text, ROOT_HASH_BYTES + TOKEN_BYTES)
     except ValueError as error:
         raise UsageError(
-            "invalid invite token: it is mistyped or incomplete, or the token file does not exist",
-            "copy the entire token that 'gossipcache cluster invite' prints, starting with 'gc1-'",
+            "invalid invite token: mistyped or incomplete",
+            "copy the entire token, which starts with 'gc1-'; if you passed a file, check its path",
         ) from error
     return InviteToken(head[:ROOT_HASH_BYTES], head[ROOT_HASH_BYTES:], addresses)
 
 
 @dataclass(frozen=True, slots=True)
 class TransferCode:
-    """A one-time code with which two machines find and authenticate each other."""
+    """A one-time code that lets two machines find and authenticate each other."""
 
     secret: bytes
     addresses: tuple[Address, ...]
@@ -129,7 +129,7 @@ def parse_transfer_code(text: str) -> TransferCode:
         return TransferCode(*_decode_base32(TRANSFER_CODE_PREFIX, text, TRANSFER_SECRET_BYTES))
     except ValueError as error:
         raise UsageError(
-            "invalid transfer code: it is mistyped or incomplete",
+            "invalid transfer code: mistyped or incomplete",
             "copy the entire code shown on the other machine, starting with 'gs1-'",
         ) from error
 
@@ -170,7 +170,7 @@ def _pack_host(host: str) -> bytes:
         name = b""
     if not 0 < len(name) < _HOSTNAME_FLAG:
         raise UsageError(
-            f"invalid host name: {host} (malformed or too long)",
+            f"host name is malformed or too long: {host}",
             "use an IP address or a shorter host name",
         )
     return bytes([_HOSTNAME_FLAG | len(name)]) + name

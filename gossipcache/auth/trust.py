@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from cryptography import x509
 
 MAX_CACHED_ADMISSIONS = 50_000
-"""Exceeds any realistic member count. An evicted admission is verified again when next seen."""
+"""Far above any realistic cluster size. An evicted admission is simply verified again."""
 REJOIN_HINT = "run 'gossipcache cluster invite' on a scheduler, then 'gossipcache join TOKEN' here"
 CLUSTER_ID_BYTES = 8
 FOUNDER_INVITE_ID = bytes(INVITE_ID_BYTES)
@@ -115,9 +115,9 @@ class TrustStore:
         return () if self.keys is None else self.keys.keys
 
     def apply_update(self, signed_keys: Signed | None, signed_policy: Signed | None) -> bool:
-        """Apply the signing keys and the policy if they are newer, and return whether either was.
+        """Apply the signing keys and the policy if they are newer. Return True if either changed.
 
-        Raises `IntegrityError` or `ProtocolError` if either is invalid, and then applies neither.
+        If either is invalid, raises `IntegrityError` or `ProtocolError` and changes nothing.
         """
         if not self.cluster.requires_admission:
             return False
@@ -274,7 +274,7 @@ def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
 
 @dataclass(frozen=True, slots=True)
 class CertificateAuthority:
-    """The key and certificates with which a scheduler admits nodes."""
+    """The key and certificates that a scheduler uses to admit nodes."""
 
     cluster: ClusterIdentity
     root: str
@@ -352,7 +352,7 @@ def issue_own_credentials(
 
 @dataclass(frozen=True, slots=True)
 class SigningKeyRotation:
-    """A new signing key and the root-signed statements that introduce it."""
+    """A new signing key, its certificate, and the root-signed key lists that phase it in."""
 
     seed: bytes
     certificate: str
@@ -414,7 +414,7 @@ def parse_node_certificate(der: bytes | None) -> tuple[PublicKey, NodeClaims]:
     TLS proves possession of the certified key, not of the key in the subject's name, so the two
     must match. Otherwise the holder of a retired signing key could impersonate any member.
 
-    Raises `NotPermitted` if there is no certificate, or if it is not a node's.
+    Raises `NotPermitted` if the certificate is missing or is not a node certificate.
     """
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
@@ -436,9 +436,9 @@ def parse_node_certificate(der: bytes | None) -> tuple[PublicKey, NodeClaims]:
         )
         is_proven = certificate.public_key() == ed25519.Ed25519PublicKey.from_public_bytes(key)
     except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
-        raise NotPermitted("cannot authenticate node: it has no node certificate") from error
+        raise NotPermitted("peer did not present a valid node certificate") from error
     if not is_proven:
-        raise NotPermitted("cannot authenticate node: its certificate names another node's key")
+        raise NotPermitted("peer certificate's key does not match its subject")
     return key, claims
 
 

@@ -70,7 +70,7 @@ from gossipcache.requests import (
 from gossipcache.transfer.files.mtimes import MAX_PACKED_BYTES
 
 MAX_COPIES = 1000
-"""The most copies that a task's record can request."""
+"""Maximum number of copies that an import can request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +84,11 @@ class ApiRoute:
     request_type: type = NoParams
     """The named tuple that is built from the path, the query and the JSON body."""
     limits: Limits = field(default_factory=dict)
-    """Must cover every numeric or binary field of `request_type`."""
+    """Parsers for the fields of `request_type`. Every numeric or binary field needs one."""
     role: Literal["admin", "user"] = "admin"
     """Who may call the route. Any local user who can open the socket has the role "user"."""
     action: str = ""
-    """Completes "cannot ..." in the error for a caller who lacks the role."""
+    """A verb phrase, such as "stop the node", for the permission error that non-admins get."""
     raw_body: bool = False
     """Whether to leave the body unread. The handler then gets a parser instead of a request."""
 
@@ -252,7 +252,7 @@ class ControlApi:
     async def _dispatch(self, exchange: Exchange) -> None:
         request = exchange.request
         if len(request.query) != len(request.query_items):
-            raise UsageError("invalid query: a parameter is repeated")
+            raise UsageError("duplicate query parameter")
         route, path_params = _find_route(request)
         uid = _unprivileged_uid(request)
         _check_role(route, uid)

@@ -66,7 +66,7 @@ class Console(Frontend):
         """
         if self._is_multi_user and self.access.tokens is None:
             raise NotPermitted(
-                "cannot serve the console: a node with several users requires gateway tokens",
+                "the console requires gateway tokens on a multi-user node",
                 "restart the node with --gateway-tokens FILE",
             )
         if self.access.tokens is None or exchange.request.path[1:2] == ("api",):
@@ -74,15 +74,15 @@ class Console(Frontend):
         return "read"
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
-        """Return the permission that `request` needs. A download is a POST, but only reads."""
+        """Return the permission that `request` needs. Downloads use POST but need only "read"."""
         return "read" if request.path[1:] == ("save",) else super().get_required_permission(request)
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
             case ("api", "right"):
-                right = json.dumps({"right": self.get_granted_permission(request)})
-                await exchange.respond(200, right.encode(), [JSON_HEADER])
+                body = json.dumps({"right": self.get_granted_permission(request)})
+                await exchange.respond(200, body.encode(), [JSON_HEADER])
             case ("api", first, *more) if (
                 first in ALLOWED_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
             ):

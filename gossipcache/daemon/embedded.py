@@ -1,4 +1,4 @@
-"""Run a node on the real operating system, with the key and credentials in its home directory.
+"""Run a node outside the simulator, using the key and credentials in its home directory.
 
 `running_node` is shared by the daemon (`process`) and by applications that embed a node
 (`open_node`).
@@ -70,8 +70,8 @@ async def running_node(
         admission = decode_unverified_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
             raise NotPermitted(
-                f"invalid credentials: {home.cluster_path} was not issued for {home.key_path}",
-                "run 'gossipcache cluster invite' on a member, then the command it prints here",
+                f"the credentials in {home.cluster_path} do not match the key in {home.key_path}",
+                "run 'gossipcache cluster invite' on a member, then run the printed command here",
             )
     config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
     if credentials is not None:

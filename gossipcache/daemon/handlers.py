@@ -460,9 +460,9 @@ async def _open_received_file(
 ) -> AsyncIterator[OsFile | None]:
     """Yield the file whose descriptor was sent with the request, or None.
 
-    Leave the block before finishing the response, so that the client can unmount the disk as soon
-    as its command returns. All calls on the file run in threads, because a file system that the
-    user controls can block them indefinitely.
+    Exit the block before finishing the response, so that the client can unmount the disk as soon as
+    its command returns. All calls on the file run in threads, because a user-controlled file system
+    can block them indefinitely.
     """
     fd = exchange.take_fd()
     if fd is None:

@@ -39,7 +39,7 @@ PRIVATE_SOCKET_MODE = 0o600
 SHARED_SOCKET_MODE = 0o660
 MAX_LOCAL_CONNECTIONS = 1024
 SHARED_SOCKET_LIMIT_DIVISOR = 4
-"""Each user of the shared socket gets the local connection limit divided by this."""
+"""One user of the shared socket may use at most 1/N of the local connection limit."""
 PUBLIC_PATHS = {("metrics",), ("health",)}
 """The paths served on the `--metrics` address."""
 FIRST_REQUEST_WAIT_S = 30.0
@@ -58,7 +58,7 @@ class TcpEndpoint:
 
 
 class ControlServer:
-    """The server that accepts connections to a node's control API.
+    """The server for a node's control API.
 
     See `NodeStatus` for the meaning of `low_limits`.
     """
@@ -122,11 +122,11 @@ class ControlServer:
             await trio.sleep_until(deadline)
 
     async def try_retire_socket(self) -> bool:
-        """Remove the control socket, and return True unless a late request arrives.
+        """Remove the control socket before an idle shutdown, and return whether to shut down.
 
-        Once the socket is hidden, new commands start another node. A client that has already
-        connected gets `LATE_REQUEST_GRACE_S` to send its request, in which case the socket is
-        restored.
+        Once the socket is gone, new commands start another node. A client that has already
+        connected gets `LATE_REQUEST_GRACE_S` to send its request. If it does, the socket is
+        restored and the result is False.
         """
         path, request_received = self._home.control_path, trio.Event()
         hidden = path.with_name(f"{path.name}.old")
@@ -154,13 +154,11 @@ class ControlServer:
         listener, address = await _listen_tcp(address, "--metrics")
 
         async def handle(exchange: Exchange) -> None:
-            if address.is_loopback:  # Elsewhere, Prometheus may use any name of this machine.
+            if address.is_loopback:  # On other addresses, Prometheus may use any host name.
                 check_host(exchange.request, address)
             check_same_origin(exchange.request, allow_links=True)
             if exchange.request.path not in PUBLIC_PATHS:
-                raise NotFound(
-                    "no such path on the metrics port", "use /reference/metrics or /health"
-                )
+                raise NotFound("no such path on the metrics port", "use /metrics or /health")
             await self.api.handle(exchange)
 
         async with trio.open_nursery() as nursery:
@@ -176,7 +174,7 @@ class ControlServer:
 
         async def handle(exchange: Exchange) -> None:
             request = exchange.request
-            if request.path == ("health",):  # It needs no token, so it must not take a slot.
+            if request.path == ("health",):  # Unauthenticated, so it must not occupy a slot.
                 guard.check(request)
             else:
                 await exchange.authenticate(
@@ -198,7 +196,7 @@ def _compute_local_connection_limit() -> int:
 
 
 def _listen_shared(path: Path) -> trio.SocketListener:
-    """Listen on a socket that its directory's group can access, replacing any stale socket."""
+    """Listen on a Unix socket owned by the parent directory's group, replacing a stale one."""
     try:
         if path.is_socket():
             with suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
@@ -278,8 +276,7 @@ def _load_tokens(path: str) -> tuple[tuple[Permission, str], ...]:
     # The group may have access, because Kubernetes shares a secret with a pod through its fsGroup.
     if mode & (stat.S_IROTH | stat.S_IWOTH):
         raise UsageError(
-            f"cannot use the tokens in {path}: every user has access to the file"
-            f" (mode {stat.S_IMODE(mode):o})",
+            f"token file {path} is accessible by all users (mode {stat.S_IMODE(mode):o})",
             f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440",
         )
     return parse_token_file(text, path)
@@ -306,7 +303,7 @@ def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None
         cause = (error.reason or "unreadable").lower().replace("_", " ")
         raise UsageError(
             f"cannot load certificate {cert} with private key {key or cert}: {cause}",
-            "use PEM files, and a key without a password",
+            "use PEM files and an unencrypted private key",
         ) from error
     return context
 

@@ -33,10 +33,9 @@ LogFormat = Literal["human", "json"]
 
 STDOUT, STDERR = 1, 2
 MAX_QUEUED_BYTES = 2**20
-"""Lines are dropped while this much is waiting to be written."""
+"""New lines are dropped once this many bytes are waiting to be written."""
 MAX_EVENTS_PER_CALL_SITE = 1000
-"""Limit per `RATE_LIMIT_WINDOW_S`, so that a peer cannot fill the disk, say by rejoining in a loop.
-"""
+"""Limit per `RATE_LIMIT_WINDOW_S`. It keeps a misbehaving peer from filling the disk with logs."""
 RATE_LIMIT_WINDOW_S = 3600.0
 DEDUP_WINDOW_S = 60.0
 """Repeats of an event within this window are counted instead of written."""
@@ -93,7 +92,7 @@ class LineWriter:
     def __init__(
         self,
         descriptor: int,
-        format_dropped: Callable[[int], str] = "{} lines were lost".format,
+        format_dropped: Callable[[int], str] = "{} lines dropped".format,
         path: Path | None = None,
     ) -> None:
         self._descriptor = descriptor
@@ -174,7 +173,7 @@ class LineWriter:
 
 @dataclass(slots=True)
 class _RepeatedEvent:
-    """An event that was logged at time `since`, with a count of its suppressed duplicates."""
+    """Deduplication state for a log event: when it was first logged and how often it repeated."""
 
     since: float
     count: int = 0
@@ -222,9 +221,9 @@ class _LogHandler(logging.Handler):
             self._writer.put(self._format_warning("suppressing similar events for up to an hour"))
 
     def _emit_repeat_summaries(self, now: float) -> None:
-        """Log the repeat count of each event whose window has ended or starts in the future.
+        """Log the repeat count of each event whose deduplication window has expired.
 
-        A window lies in the future if the wall clock has been set back.
+        A window also expires if the wall clock is set back to before its start.
         """
         while self._repeated:
             event, oldest = next(iter(self._repeated.items()))

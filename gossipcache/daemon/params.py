@@ -36,7 +36,7 @@ class NoParams(NamedTuple):
 
 
 class MembersParams(NamedTuple):
-    """Parameters for listing members, optionally after waiting until `expect` are alive."""
+    """Parameters for listing members. With `expect`, first wait until that many are alive."""
 
     expect: int | None = None
     timeout_s: float = MAX_TIMEOUT_S
@@ -86,7 +86,7 @@ class ListParams(NamedTuple):
 
 
 class LookupParams(NamedTuple):
-    """The hexadecimal ids of tasks to look up in the store."""
+    """Parameters for looking up tasks in the store by hexadecimal ID."""
 
     task_ids: tuple[str, ...]
 
@@ -127,7 +127,7 @@ class HistoryParams(NamedTuple):
 
 
 class NextVersionParams(NamedTuple):
-    """Parameters of a long poll for a version newer than `after`."""
+    """Parameters for waiting until a task has a version newer than `after`."""
 
     task: TaskQuery
     after: int = 0
@@ -150,7 +150,7 @@ class ContentParams(NamedTuple):
     sparse: bool = False
     """Whether to download only the requested range, instead of prefetching the rest."""
     at_once: bool = False
-    """Whether a framed response reports only the size if the content is not cached locally."""
+    """If the content is not cached locally, send only its size. Applies to framed responses."""
     local: bool = False
     timeout_s: float | None = None
 
@@ -163,7 +163,7 @@ class TaskLimitsParams(NamedTuple):
 
 
 class Reserved(Enum):
-    """A field that the server fills in. A client that sends it gets an error."""
+    """A marker for a field that only the server may set. Requests that include it are rejected."""
 
     DEFAULT = auto()
     """The field keeps its default value."""
@@ -172,7 +172,7 @@ class Reserved(Enum):
 
 
 Limits = Mapping[str, Callable[[object], object] | Reserved]
-"""Per-field parsers, which raise `ValueError` if a value is out of bounds, and reserved fields."""
+"""Maps a field name to a parser that raises `ValueError` for invalid values, or to a marker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +249,7 @@ def parse_value(name: str, value: object, parser: Callable[[object], T]) -> T:
 def parse_params(
     request_type: type[T], limits: Limits, uid: int | None, values: Mapping[str, object]
 ) -> T:
-    """Build a `request_type` from query strings or JSON values. A null counts as absent.
+    """Build a `request_type` from query parameters or JSON values, treating null as missing.
 
     Raises `UsageError` for a missing or invalid parameter, and for an unknown one, so that typos do
     not go unnoticed.

@@ -39,10 +39,9 @@ TAKEOVER_TIMEOUT_S = 10.0
 JOIN_WARNING_DELAY_S = 0.5
 """Log the reason if the node has not joined its cluster after this long."""
 JOIN_WAIT_S = 2.5
-"""How long to delay the ready line while the node is joining. It serves requests meanwhile."""
+"""Maximum time to delay the ready line while joining. The node already serves requests."""
 GC_THRESHOLDS = (20_000, 20, 20)
-"""Higher than Python's defaults, with which the collector took 5% of the CPU time of small imports.
-"""
+"""With Python's lower default thresholds, garbage collection took 5% of CPU in small imports."""
 
 MALLOC_ARENAS = 2
 """The number of malloc arenas shared by all threads.
@@ -114,7 +113,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
     if limits:
         _log.warning(
             "inherited resource limits are too low and only root can raise them;"
-            " start the node from another shell",
+            " start the node from a shell with higher limits",
             extra={"fields": limits},
         )
     prepare_home(home, settings)
@@ -228,7 +227,7 @@ async def _watch_signals(
 ) -> None:
     """Start a graceful shutdown on the first signal, and exit immediately on the second.
 
-    SIGHUP counts too, unless it is ignored, as under nohup(1).
+    SIGHUP is treated like SIGINT and SIGTERM unless it is ignored, as under nohup(1).
     """
     signums = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:

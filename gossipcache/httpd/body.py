@@ -6,9 +6,7 @@ import os
 import re
 import select
 import time
-from contextlib import (
-    suppress,
-)
+from contextlib import suppress
 
 import h11
 import trio
@@ -18,13 +16,13 @@ BODY_BUFFER_BYTES = 4 * 2**20
 BODY_FILL_TIMEOUT_S = 0.05
 MAX_CHUNK_HEADER_BYTES = 64
 _CHUNK_HEADER = re.compile(rb"\r\n([0-9A-Fa-f]{1,16})[ \t]*(;[^\r\n]*)?\r\n")
-"""The previous chunk's CRLF and a chunk size line. Strict, to prevent request smuggling."""
+"""Matches the previous chunk's CRLF and a size line. Kept strict to prevent request smuggling."""
 
 
 class RawBodyReader:
     """A blocking reader for a request body, to be run in a worker thread.
 
-    A socket yields little data at a time, and the event loop would have to wake up for every read.
+    Each socket read returns little data, so reading on the event loop would cause many wakeups.
 
     Args:
         fd: A non-blocking socket.
@@ -38,7 +36,7 @@ class RawBodyReader:
         self._poller.register(fd, select.POLLIN)
         self._is_chunked = size is None
         self.unparsed = bytearray(b"\r\n" if size is None else buffered)
-        """Bytes read but not consumed. The CRLF makes the first chunk header like the others."""
+        """Bytes read but not yet consumed. A leading CRLF lets all chunk headers parse alike."""
         self._remaining_bytes = size or 0
         """Bytes left in the body, or in the current chunk."""
         self._deadline = 0.0

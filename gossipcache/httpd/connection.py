@@ -8,11 +8,7 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import (
-    AbstractContextManager,
-    contextmanager,
-    suppress,
-)
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 
@@ -28,7 +24,7 @@ MAX_UNAUTHENTICATED = 256
 """Limit on TCP connections without valid credentials, separate from `MAX_CONNECTIONS`."""
 RECEIVE_SIZE_BYTES = 256 * 1024
 MIN_SEND_PROGRESS_BYTES = 256 * 1024
-"""A TCP client must accept at least this much per `IDLE_TIMEOUT_S`."""
+"""A TCP client times out unless it reads at least this many bytes per `IDLE_TIMEOUT_S`."""
 IDLE_TIMEOUT_S = 60.0
 SLOT_TIMEOUT_S = 10.0
 """How long a new connection waits for a slot when all of them are busy."""
@@ -44,7 +40,7 @@ Headers = Sequence[tuple[str, str]]
 
 
 class ConnectionLimiter:
-    """The connection slots of one user. Idle connections are evicted when the slots run out."""
+    """A limit on one user's concurrent connections. At the limit, idle ones are evicted."""
 
     def __init__(self, limit: int) -> None:
         self._limiter = trio.CapacityLimiter(limit)
@@ -62,7 +58,7 @@ class ConnectionLimiter:
             with trio.move_on_after(SLOT_TIMEOUT_S):
                 await limiter.acquire_on_behalf_of(borrower)
                 return
-        raise Busy(f"cannot accept the request: {limiter.borrowed_tokens} are already running")
+        raise Busy(f"too many concurrent requests: {limiter.borrowed_tokens} are already running")
 
     def release(self, borrower: object) -> None:
         self._limiter.release_on_behalf_of(borrower)
@@ -157,7 +153,7 @@ class ServerConnection:
         self._has_slot = False
         self._unauthenticated = unauthenticated
         self.fds: list[int] = []
-        """The next request's descriptor. Extras are closed, or a client could exhaust ours."""
+        """The next request's descriptor. We keep at most one, so a client cannot exhaust them."""
         self._h11 = _new_h11_connection()
         self.is_reading_raw_body = False
         """Whether `iter_raw_body` has started but not finished reading a body."""
@@ -166,7 +162,7 @@ class ServerConnection:
         self._buffered_body_bytes = 0
         """How much of the body is still in h11's buffer, because it arrived with the head."""
         self._unsent = b""
-        """Left over from a cancelled `send`. The next one sends it first, to keep the framing."""
+        """Bytes left over from a cancelled `send`. They go out first, to keep the framing valid."""
 
     async def acquire_slot(self) -> None:
         """Mark the connection as authenticated and acquire a slot for it, or raise `Busy`."""
@@ -242,7 +238,7 @@ class ServerConnection:
             self._after_body, self._buffered_body_bytes = bytes(body.unparsed), len(buffered)
 
     async def discard_some(self) -> bytes:
-        """Read from the socket without passing the data to h11."""
+        """Read from the socket without passing the data to h11. Return b"" at EOF."""
         return await self._receive()
 
     async def _receive(self) -> bytes:
@@ -325,7 +321,7 @@ class ServerConnection:
             await self.send(h11.InformationalResponse(status_code=100, headers=[]))
 
     async def reject(self, status: int, body: bytes = b"") -> None:
-        """Send an error response to a malformed or unread request, unless a response has begun."""
+        """Reject a malformed or unread request. Do nothing if a response has already started."""
         if self._h11.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         headers = [("content-length", str(len(body))), ("connection", "close")]

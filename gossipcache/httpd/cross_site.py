@@ -1,4 +1,4 @@
-"""Keep web pages from using a node's TCP ports through the user's browser."""
+"""Protect a node's TCP ports against cross-site requests and DNS rebinding."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def check_host(request: HttpRequest, address: Address) -> None:
         return
     is_wildcard = is_ip_address(address.host) and not is_unicast(address.host)
     if is_wildcard and is_ip_address(host.rpartition(":")[0].strip("[]")):
-        return  # Rebinding needs a name.
+        return  # DNS rebinding requires a host name.
     raise NotPermitted(
         f"invalid Host header: {host!r}", "use the address shown by 'gossipcache node status'"
     )
@@ -44,7 +44,7 @@ def check_same_origin(request: HttpRequest, *, allow_links: bool = False) -> Non
         headers.get("sec-fetch-mode") == "navigate"
         and headers.get("sec-fetch-dest", "document") == "document"
     )
-    # A prefetch that a page triggers can claim "Sec-Fetch-Site: none", like a typed address.
+    # A page can trigger a prefetch with "Sec-Fetch-Site: none", which looks like a typed URL.
     is_prefetch = "sec-purpose" in headers
     if is_foreign or is_prefetch or (is_cross_site and not (allow_links and is_link)):
         raise NotPermitted(

@@ -5,9 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import AsyncGenerator, Callable
-from contextlib import (
-    aclosing,
-)
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TypeVar
 from urllib.parse import parse_qsl, unquote
@@ -26,7 +24,7 @@ MAX_JSON_BYTES = 64 * 1024
 MAX_INT_DIGITS = 20
 AUTH_FAILURE_DELAY_S = 0.5
 TLS_BODY_BATCH_BYTES = 2**20
-"""TLS yields 16 KiB at a time. We batch the records because each part costs a thread hop."""
+"""TLS yields 16 KiB at a time. We batch records because each chunk costs a thread switch."""
 DRAIN_TIMEOUT_S = 1.0
 """How long to discard an unread request body, so that a TCP reset does not destroy the response."""
 
@@ -66,7 +64,7 @@ class HttpRequest:
     user: int | None
     """The client's uid on a Unix socket, or None on TCP."""
     target: str = "/"
-    """The raw request target, which request signatures cover."""
+    """The raw request target, needed to verify request signatures."""
     scheme: str = "http"
 
     @property
@@ -191,7 +189,7 @@ class Exchange:
     async def respond(self, status: int, data: bytes, headers: Headers) -> None:
         """Send a complete response.
 
-        If `iter_body` stopped part of the way through the body, the connection is then closed.
+        The connection is closed afterwards if `iter_body` has read only part of the request body.
         """
         self.response_started = True
         length = ("content-length", str(len(data)))
@@ -259,7 +257,7 @@ def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpReque
         path = tuple(unquote(part, errors="strict") for part in raw_path.strip("/").split("/"))
     except ValueError as error:
         raise h11.RemoteProtocolError("malformed request target") from error
-    # Repeated lines form one list (RFC 9110, 5.3). Keeping only the last would drop a condition.
+    # Join repeated headers (RFC 9110, 5.3). Keeping only the last could drop a precondition.
     lines: dict[bytes, list[bytes]] = {}
     for name, value in head.headers:
         lines.setdefault(bytes(name), []).append(value)

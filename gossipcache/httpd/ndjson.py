@@ -19,7 +19,7 @@ R = TypeVar("R")
 
 
 class ProgressWriter:
-    """A writer of progress lines, throttled to one per `PROGRESS_INTERVAL_S`."""
+    """A writer that sends progress as NDJSON lines, at most once per `PROGRESS_INTERVAL_S`."""
 
     def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         self._write = write
@@ -64,7 +64,7 @@ class ProgressWriter:
 
 
 class OutcomeWriter:
-    """A writer of one line per batch entry. Lines that are ready together share one write."""
+    """A writer that sends each batch entry's result as an NDJSON line, coalescing writes."""
 
     def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         self._write = write

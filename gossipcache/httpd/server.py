@@ -10,9 +10,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
-from contextlib import (
-    suppress,
-)
+from contextlib import suppress
 
 import h11
 import trio
@@ -191,7 +189,7 @@ class HttpServer:
             await self._on_error(exchange, from_os_error(error))
         except Exception as error:
             _log.exception("request handler failed")
-            internal_error = GossipcacheError(f"internal error in the node: {type(error).__name__}")
+            internal_error = GossipcacheError(f"internal error on the node: {type(error).__name__}")
             await self._on_error(exchange, internal_error)
         except BaseException:  # Cancelled, possibly wrapped in a group by a nursery.
             stopping = Interrupted(

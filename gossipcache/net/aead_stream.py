@@ -31,22 +31,22 @@ MAX_RECORD_BYTES = 512 * 1024
 """Maximum plaintext size of a record."""
 RECORDS_PER_KEY = 2**17
 """Rekey after this many records, which is at most 64 GiB per direction."""
-_LENGTH_BYTES, _TAG_BYTES, _NONCE_BYTES, _KEY_BYTES = 4, 16, 12, 32
+_LENGTH_BYTES, _TAG_BYTES, _NONCE_BYTES = 4, 16, 12
 _SMALL_IO_BYTES = 64 * 1024
-"""Smaller reads skip the worker thread, and smaller writes are coalesced with the next record."""
+"""Below this size, reads skip the worker thread and writes are merged with the next record."""
 _READ_AHEAD_BYTES = 4 * 1024
-"""Extra bytes to read after a record, enough for the next length and the next piece header."""
+"""Extra bytes to read after a record, enough for the next length field and piece header."""
 _POLL_TIMEOUT_MS = 20
 """How long a worker thread polls the socket before handing the wait back to the event loop."""
 _THREAD_TIME_SLICE_S = 0.1
 """How long a worker thread may keep waiting for data before we check for cancellation."""
 _PROGRESS_INTERVAL_S = 1.0
-"""How often to update the byte count of a partial record, so a slow link does not look stalled."""
+"""How often to report progress within a record, so that a slow link does not look stalled."""
 
 
 _MAX_POOLED_BUFFERS = 4
 _buffer_pool: list[tuple[memoryview, memoryview]] = []
-"""Reusable (plaintext, ciphertext) buffers. Allocating one costs as much as encrypting it."""
+"""Reusable (plaintext, ciphertext) buffers. Allocating a record costs as much as encrypting it."""
 
 
 class _RecordCipher:

@@ -116,7 +116,7 @@ class NodeConnection:
         self.admitted = admitted
         """The claims in the peer's certificate, which a later cluster policy may revoke."""
         self.closed_gracefully = False
-        """Whether the peer sent a close frame, in which case pending requests had no effect."""
+        """Whether the peer sent a close frame. If so, pending requests are safe to retry."""
         self._websocket = websocket
         self._entropy = entropy
         self._unused_masks = b""
@@ -158,7 +158,7 @@ class NodeConnection:
             self._unused_masks[: count * MASK_BYTES],
             self._unused_masks[count * MASK_BYTES :],
         )
-        return [used[at : at + MASK_BYTES] for at in range(0, len(used), MASK_BYTES)]
+        return [used[start : start + MASK_BYTES] for start in range(0, len(used), MASK_BYTES)]
 
     async def receive(self) -> bytes:
         """Return the next message. Raises the same errors as `PieceChannel.receive`."""
@@ -252,7 +252,7 @@ class WebSocketPieceChannel:
         throttle: Throttle | None = None,
     ) -> None:
         if self._connection.is_client:
-            raise ProtocolError("cannot send piece: only the parent side of a channel sends pieces")
+            raise ProtocolError("only the parent's side of a channel can send pieces")
         try:
             await self._stream.send_piece(request_id, file, offset, count, throttle)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -413,10 +413,10 @@ class _Handshake:
         )
 
     async def _send_hello(self, secured: SecureSession) -> frozenset[str]:
-        """Authorize the dialler, send the outcome, and return the dialler's roles.
+        """Authorize the dialler, send it a `Hello` or a refusal, and return its roles.
 
-        TLS alone does not tell a client whether it was accepted. A joining node gets no greeting
-        and has no roles.
+        The greeting is needed because TLS does not tell a client whether it was accepted. A joining
+        node gets no greeting and has no roles.
         """
         if secured.admitted is None:
             return frozenset()

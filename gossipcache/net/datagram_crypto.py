@@ -25,7 +25,7 @@ from gossipcache.protocol.signing import Identity, PublicKey
 _KEY_BYTES, _NONCE_BYTES = 32, 24
 _RUN_ID_BYTES, _SEQUENCE_BYTES = 15, 8
 REPLAY_WINDOW_SIZE = 1024
-"""Datagrams that trail the highest sequence number by this much or more are rejected."""
+"""A datagram is rejected if its sequence number is at least this far behind the highest seen."""
 _MAX_REPLAY_WINDOWS = 4096
 _BOX_CACHE_SIZE = 1024
 
@@ -73,7 +73,7 @@ class DatagramCipher:
 
     @staticmethod
     def _get_direction_byte(sender: PublicKey, receiver: PublicKey) -> bytes:
-        """Return the nonce byte that distinguishes the two directions, which share a key."""
+        """Return a nonce byte that differs per direction, since both directions use one key."""
         return b"\1" if sender > receiver else b"\0"
 
     def _check_replay(self, sender_run: tuple[PublicKey, bytes], sequence_number: int) -> None:
@@ -89,4 +89,4 @@ class DatagramCipher:
         if len(self._replay_windows) > _MAX_REPLAY_WINDOWS:
             self._replay_windows.popitem(last=False)
         if not is_new:
-            raise IntegrityError("datagram is replayed or too old")
+            raise IntegrityError("datagram was replayed or is too old")

@@ -151,10 +151,7 @@ class FrameScanner:
         self.body_remaining_bytes -= count
 
     def charge_rate_limits(self, byte_count: int, now: float) -> float:
-        """Count non-piece traffic against the rate limits, and return how long to pause reading.
-
-        The result is in seconds.
-        """
+        """Charge non-piece traffic to the rate limits, and return the seconds to pause reading."""
         frames, self._uncharged_frames = self._uncharged_frames, 0
         return max(
             self._frame_bucket.consume(frames, now), self._byte_bucket.consume(byte_count, now)

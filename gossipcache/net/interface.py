@@ -74,14 +74,14 @@ class TransportSecurity(Protocol):
 
 
 MessageHandler = Callable[[Peer, M], Awaitable[Message | None]]
-"""Handles a request and returns the response, or handles a notification and returns None.
+"""A handler that returns the response to a request, or None for a notification.
 
 A `GossipcacheError` raised by a request handler is re-raised on the calling node.
 """
 
 
 Throttle = Callable[[int], Awaitable[None]]
-"""Waits until the rate limit allows sending the given number of bytes."""
+"""A function that waits until the rate limit allows sending the given number of bytes."""
 
 
 PieceCallback = Callable[[], None]
@@ -127,9 +127,10 @@ class PieceChannel(Protocol):
         """
 
     def cancel_piece(self, request_id: int) -> None:
-        """Undo `expect_piece`, and discard the piece if it still arrives.
+        """Stop waiting for a piece, and discard it if it arrives later.
 
-        If the piece is already arriving, the buffer may briefly continue to be written to.
+        If the piece is partly received, a read in progress may still write to its buffer after this
+        method returns.
         """
 
     async def send_piece(
@@ -151,7 +152,7 @@ class PieceChannel(Protocol):
         """
 
     async def aclose(self) -> None:
-        """Close the channel, gracefully if possible. It is closed even if the call is cancelled."""
+        """Close the channel gracefully, or forcefully if this call is cancelled."""
 
 
 ChannelHandler = Callable[[PieceChannel], Awaitable[None]]
@@ -184,10 +185,10 @@ class RpcTransport(Protocol):
         """Send a request to `address`, such as a seed whose node ID is not known yet."""
 
     def is_reachable(self, node: NodeId) -> bool:
-        """Return whether `node` is known to be reachable without probing it.
+        """Return True if recent traffic shows that `node` is reachable.
 
-        This requires an open outbound connection and recent traffic from the node. False means that
-        we do not know.
+        This requires an open outbound connection. No probe is sent, so False does not mean that the
+        node is down.
         """
 
     async def notify(self, node: NodeId, message: Message) -> None:

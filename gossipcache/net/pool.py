@@ -67,12 +67,12 @@ MAX_CHANNELS_PER_NODE = 128
 MAX_PENDING_HANDSHAKES = 128
 MAX_PENDING_HANDSHAKES_PER_HOST = 64
 REVERSE_DIAL_DELAY_S = 0.5
-"""Head start of a direct dial before we also request a reverse dial."""
+"""How long a direct dial runs alone before we also request a reverse dial."""
 REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
 FIREWALLED_TTL_S = 60.0
-"""How long after a successful reverse dial we skip direct dials for a node's piece channels."""
+"""How long to skip direct dials for a node's piece channels after a reverse dial succeeds."""
 TRIGGERED_DIALS_PER_S, TRIGGERED_DIALS_BURST = 10.0, 100
-"""Rate limit on the dials that one node can make other nodes perform."""
+"""Per-node rate limit on dials that we make or relay on another node's behalf."""
 
 _log = logging.getLogger(__name__)
 
@@ -244,9 +244,9 @@ class ConnectionManager:
                 scope.cancel()
 
     def _check_roles(self, connection: NodeConnection) -> None:
-        # The roles may come from a certificate that a stolen, since retired, signing key issued.
+        # The certificate may have been issued with a signing key that was stolen and then retired.
         if not connection.peer.roles <= self._trust.authorize(connection.admitted):
-            raise NotPermitted("cannot keep connection: the node's roles have changed")
+            raise NotPermitted("the node's roles have changed since it connected")
 
     def on_local_address_lost(self, host: str) -> None:
         """Close connections bound to a local address that this machine no longer has.
@@ -296,7 +296,7 @@ class ConnectionManager:
 
     def _require_nursery(self) -> trio.Nursery:
         if self._nursery is None:
-            raise NodeUnreachable("cannot connect: networking is not running on this node")
+            raise NodeUnreachable("networking is not running on this node")
         return self._nursery
 
     def _resolve_address(self, node: NodeId) -> Address:
@@ -451,7 +451,7 @@ class ConnectionManager:
         dial: Callable[[trio.Event], Awaitable[T]],
         reverse_dial: Callable[[], Awaitable[T]],
     ) -> T:
-        """Run `dial`, and race it against `reverse_dial` if a firewall seems to be in the way.
+        """Run `dial`, and race it against `reverse_dial` if the node appears to be firewalled.
 
         Returns the first successful result. If both fail, raises the error from `dial`.
         """
@@ -730,8 +730,8 @@ class PendingHandshake:
 class HandshakeLimiter:
     """A cap on concurrent unauthenticated connections, in total and per host.
 
-    At the cap, we evict the oldest handshake of the host that has the most. A legitimate handshake
-    takes milliseconds, so a slowloris attacker mostly evicts its own connections.
+    At the cap, we evict the oldest handshake from the host with the most handshakes. A legitimate
+    handshake takes milliseconds, so a Slowloris attacker mostly evicts its own connections.
     """
 
     def __init__(
@@ -747,7 +747,7 @@ class HandshakeLimiter:
         return self._count
 
     def add(self, handshake: PendingHandshake) -> bool:
-        """Track `handshake` and return whether another one was evicted to admit it."""
+        """Track `handshake`. Return True if this evicted an older one."""
         evicted = False
         if len(self._by_host.get(handshake.host, ())) >= self._limit_per_host:
             self._evict_oldest(handshake.host)
@@ -775,10 +775,10 @@ class HandshakeLimiter:
 
 
 class LoopbackTransport:
-    """An `RpcTransport` wrapper that dispatches messages for the local node in process.
+    """An `RpcTransport` wrapper that handles messages to the local node without using the network.
 
-    A node is often a record replica for its own tasks, and this lets services treat all replicas
-    alike.
+    A node often holds a replica of its own tasks' records. With this wrapper, services do not need
+    a special case for the local replica.
     """
 
     def __init__(self, transport: RpcTransport, local_peer: Peer) -> None:
@@ -825,6 +825,6 @@ class LoopbackTransport:
     async def _dispatch_locally(self, message: Message) -> Message | None:
         handler = self._handlers.get(type(message))
         if handler is None:
-            raise NodeUnreachable("this node lacks the role to handle the request")
+            raise NodeUnreachable("this node does not have the role that the request requires")
         await trio.lowlevel.checkpoint()
         return await handler(self._local_peer, message)

@@ -346,7 +346,7 @@ class RpcConnection:
 
     @property
     def is_responsive(self) -> bool:
-        """Whether the peer has sent data recently and has done so since our last request."""
+        """Whether we have received data from the peer both recently and since our last request."""
         return (
             not self._awaiting_traffic
             and trio.current_time() - self._last_received_at <= RESPONSIVE_WINDOW_S
@@ -437,7 +437,7 @@ class RpcConnection:
         await trio.sleep_forever()
 
     def _dequeue_batch(self, size: int) -> list[bytes]:
-        """Take more messages from the queue to add to a write that already holds `size` bytes."""
+        """Dequeue more messages to fill a write that already holds `size` bytes."""
         batch: list[bytes] = []
         while size < WRITE_BATCH_BYTES:
             try:
@@ -508,8 +508,7 @@ class RpcConnection:
             response = await self._handlers.get_handler(message)(self.peer, message)
         except GossipcacheError as error:
             self._penalize_if_bad_signature(error)
-            # The peer is a clone of another node. Close, so that it gets none of that node's
-            # traffic.
+            # Disconnect a peer that uses another node's key, so it cannot get that node's traffic.
             self._closing = self._closing or isinstance(error, DuplicateNodeKey)
             return self._protocol.send_error(call_id, error)
         except Exception:
@@ -526,7 +525,7 @@ class RpcConnection:
             raise Busy("too many invalid signatures from this node")
 
     def _penalize_if_bad_signature(self, error: GossipcacheError) -> None:
-        """Charge the peer if it sent a message that failed signature verification."""
+        """Count an invalid signature against the peer's rate limit."""
         if isinstance(error, IntegrityError):
             self._signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
 

@@ -63,7 +63,7 @@ class WebSocketStream(trio.abc.Stream):
 
     Args:
         is_client: Whether this side is the WebSocket client, which masks its frames.
-        allow_pieces: Whether to accept incoming pieces, as the child's side of a channel does.
+        allow_pieces: Whether to accept incoming pieces. True on the downloading side of a channel.
     """
 
     def __init__(
@@ -263,7 +263,7 @@ class WebSocketStream(trio.abc.Stream):
         count: int,
         throttle: Throttle | None = None,
     ) -> None:
-        """Send `count` bytes of `file` as one unmasked frame, which only a server may do.
+        """Send `count` bytes of `file` as one unmasked frame. Only the server side may call this.
 
         See `PieceChannel.send_piece`. If the file cannot be read, aborts the connection and raises
         `OSError`.

@@ -36,8 +36,8 @@ async def supervise(
 ) -> None:
     """Run `loop` until it returns, restarting it with exponential backoff if it raises.
 
-    State that must survive a restart cannot live in the loop's local variables. Exceptions listed
-    in `fatal` propagate and stop the node.
+    The loop's local variables are lost on a restart. Exceptions listed in `fatal` propagate and
+    stop the node.
     """
     delay_s = INITIAL_RESTART_DELAY_S
     while True:
@@ -83,10 +83,10 @@ def log_failure(metrics: Metrics, description: str, error: BaseException) -> Non
     causes = leaf_exceptions(error)
     if all(isinstance(cause, OSError | NoSpace | NotPermitted) for cause in causes):
         metrics.count("background_errors")
-        _log.warning("%s failed, will retry: %s", description, causes[0])
+        _log.warning("%s failed: %s", description, causes[0])
     else:
         metrics.count("background_internal_errors")
-        _log.error("unexpected error in %s, will retry", description, exc_info=error)
+        _log.error("unexpected error in %s", description, exc_info=error)
 
 
 async def for_each_concurrent(
@@ -105,7 +105,10 @@ async def for_each_concurrent(
 
 
 async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
-    """Run `work` and return its result, or the exception if a gossipcache or OS error occurs."""
+    """Run `work` and return its result. Return a `GossipcacheError` instead of raising it.
+
+    An `OSError` is converted to a `GossipcacheError` and returned too.
+    """
     try:
         return await work()
     except (GossipcacheError, OSError) as error:
@@ -158,7 +161,7 @@ class Wakeup:
         self._event = trio.Event()
 
     def notify(self) -> None:
-        """Wake the waiter, or make the next wait return immediately if there is none."""
+        """Wake the waiter. If no task is waiting, the next wait returns immediately."""
         self._event.set()
 
     async def wait_until(self, deadline: float | None) -> bool:
@@ -177,7 +180,7 @@ async def run_in_thread(work: Callable[[], R]) -> R:
     """Run `work` in a thread, deferring cancellation until it finishes.
 
     This is `trio.to_thread.run_sync` without the capacity limiter, thread naming and context
-    copying, which cause more GIL handoffs than the work itself.
+    copying. For short jobs, those cause more GIL handoffs than the job does.
     """
     task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
 

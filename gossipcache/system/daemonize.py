@@ -16,9 +16,9 @@ import threading
 from contextlib import suppress
 
 DESIRED_OPEN_FILES = 65_536
-"""Peers can open more connections than the common default of 1,024 allows."""
+"""Target for RLIMIT_NOFILE. The usual default of 1,024 is too low for a node with many peers."""
 THREAD_STACK_BYTES = 8 * 2**20
-"""The usual default, set explicitly because thread stacks otherwise follow RLIMIT_STACK."""
+"""Linux's default stack size. We set it explicitly because threads would inherit RLIMIT_STACK."""
 
 _NO_LIMIT = resource.RLIM_INFINITY
 _RESOURCE_LIMITS = {

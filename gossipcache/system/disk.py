@@ -80,7 +80,7 @@ class OsFile:
         self._descriptor = descriptor
         self._path = path
         self._write_lock = threading.Lock()
-        """The kernel serializes writes to a file; without this lock, other writers would spin."""
+        """The kernel serializes writes to a file. Blocking here keeps writers from spinning."""
 
     def read_at(self, offset: int, count: int) -> bytes:
         data = os.pread(self._require_fd(), count, offset)
@@ -112,7 +112,7 @@ class OsFile:
         """Copy a range of `source` with sendfile(2) where possible, skipping holes."""
         descriptor, end = source.fileno(), start + count
         if source.size() < end:  # The missing range would be mistaken for a hole.
-            raise IntegrityError("cannot copy the file: it was truncated")
+            raise IntegrityError("source file was truncated during the copy")
         if descriptor is None:
             self.write_at(at, source.read_at(start, count))
             return
@@ -132,7 +132,7 @@ class OsFile:
                         self._require_fd(), descriptor, start, min(hole, end) - start
                     )
                     if not done:
-                        raise IntegrityError("cannot copy the file: it was truncated")
+                        raise IntegrityError("source file was truncated during the copy")
                     start, at = start + done, at + done
 
     def allocate(self, size: int) -> None:
@@ -525,7 +525,7 @@ def _to_file_stat(result: os.stat_result) -> FileStat:
 
 
 def _set_mode(descriptor: int, mode: int) -> None:
-    """Call fchmod(2), ignoring file systems that have no modes (FAT) or fix them at mount time."""
+    """Call fchmod(2), ignoring errors from file systems without per-file modes, such as FAT."""
     try:
         os.fchmod(descriptor, mode)
     except OSError as error:

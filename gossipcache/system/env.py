@@ -4,8 +4,8 @@ Each node receives one `Env`. `gossipcache.system.real_env` builds the real one 
 provides its own; the same contract tests run against both. Monotonic time comes from
 `trio.current_time()`, which the simulator controls.
 
-Run whole functions that use the `Disk` through `Env.workers.run`, so that one thread switch covers
-many system calls.
+Pass whole functions to `Env.workers.run`, not individual `Disk` calls, so that one thread switch
+covers many system calls.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class BoundPort(Protocol):
 
     @property
     def address(self) -> Address:
-        """The address to advertise to other nodes. It follows changes of the host's address."""
+        """The address to advertise to other nodes. It changes if the host's address does."""
 
     async def accept(self) -> ByteStream:
         """Wait for an inbound connection."""
@@ -118,7 +118,7 @@ class Network(Protocol):
 
 
 class SerialWorker(Protocol):
-    """A helper thread to which a worker offloads jobs, one at a time and in order."""
+    """A background thread that runs jobs one at a time, in submission order."""
 
     def submit(self, work: Callable[[], object]) -> None:
         """Wait for the previous job, re-raising its exception, then start `work`."""
@@ -149,7 +149,7 @@ class WorkerPool(Protocol):
         """
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
-        """Open a helper thread for use by a worker. Leaving the context waits for its last job."""
+        """Create a `SerialWorker`. Exiting the context waits for its last job."""
 
 
 @dataclass(frozen=True, slots=True)

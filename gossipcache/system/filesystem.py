@@ -285,10 +285,10 @@ def write_file_atomically(disk: Disk, path: PurePath, data: bytes) -> None:
 
 
 def encode_path(text: str) -> bytes:
-    """Convert a path from a `Disk` to its on-disk bytes (PEP 383)."""
+    """Encode a path as UTF-8, restoring any undecodable bytes (PEP 383)."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def decode_path(raw: bytes) -> str:
-    """Convert on-disk path bytes to the string that a `Disk` accepts (PEP 383)."""
+    """Decode a path as UTF-8, preserving undecodable bytes as surrogates (PEP 383)."""
     return raw.decode("utf-8", "surrogateescape")

@@ -13,9 +13,10 @@ from typing import Protocol
 from weakref import WeakSet
 
 fork_lock = RLock()
-"""Blocks fork() in other threads.
+"""A lock that blocks fork() in other threads.
 
-Hold it from opening a descriptor until `close_in_forked_children` if it must never leak.
+To guarantee that no child inherits a descriptor, hold this lock while opening the descriptor and
+passing it to `close_in_forked_children`.
 """
 
 

@@ -33,7 +33,7 @@ MAX_VALUE_BYTES = 16 * 2**20
 RESERVE_BYTES = 256 * 1024
 """Disk space held back so that entries, especially deletions, can be written on a full disk."""
 COMPACT_MIN_BYTES = 256 * 1024
-"""Smaller logs are not worth compacting."""
+"""Logs smaller than this are never compacted."""
 
 _MAGIC = b"gossipcache-log"
 _FILE_HEADER = _MAGIC + struct.pack(">H", FORMAT_VERSION)
@@ -236,7 +236,7 @@ class Journal:
                 self._disk.remove(self._reserve_path)
 
     def _try_compact(self) -> None:
-        """Compact the log, ignoring failures because the triggering write has succeeded."""
+        """Compact the log, ignoring failures because the caller's write has already succeeded."""
         try:
             self.compact()
             self._compaction_threshold_bytes = COMPACT_MIN_BYTES
@@ -422,8 +422,8 @@ def _create_empty_log(disk: Disk, path: PurePath) -> DiskFile:
 def _encode_entry(key: bytes, value: bytes | None, durable: int) -> bytes:
     if len(key) > MAX_KEY_BYTES or (value is not None and len(value) > MAX_VALUE_BYTES):
         raise UsageError(
-            f"invalid journal entry: the limits are {MAX_KEY_BYTES} bytes for a key and "
-            f"{MAX_VALUE_BYTES} for a value"
+            f"journal entry too large: keys are limited to {MAX_KEY_BYTES} bytes and "
+            f"values to {MAX_VALUE_BYTES} bytes"
         )
     kind = _DELETE if value is None else _PUT
     body = b"".join((_BODY_HEADER.pack(kind, len(key)), key, value or b""))

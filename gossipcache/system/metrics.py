@@ -87,8 +87,7 @@ METRICS = (
     MetricDefinition(
         "counter",
         "background_errors",
-        "Background task failures caused by an OS error, a full disk or denied permission. The "
-        "task is retried.",
+        "Background task failures caused by an OS error, a full disk or denied permission.",
     ),
     MetricDefinition(
         "counter",
@@ -105,8 +104,8 @@ METRICS = (
     MetricDefinition(
         "gauge",
         "tasks_under_replicated",
-        "Entries with fewer complete copies than import --copies requested. Each is counted by "
-        "only one of its holders.",
+        "Entries with fewer complete copies than requested with import --copies. Only one of the "
+        "nodes that store an entry counts it.",
     ),
     MetricDefinition(
         "counter", "pieces_corrupt", "Stored pieces that failed verification when read from disk."
@@ -186,7 +185,7 @@ METRICS = (
     MetricDefinition(
         "counter",
         "policy_fetch_failures",
-        "Deletions that referred to a cluster policy that no queried member could provide.",
+        "Times that a deletion required a newer cluster policy and no member could provide it.",
     ),
     MetricDefinition(
         "counter", "member_syncs", "Completed push/pull exchanges of the member list."
@@ -201,8 +200,8 @@ METRICS = (
     MetricDefinition(
         "counter",
         "reverse_dials",
-        "Connections that this node opened at a scheduler's request because the other node could "
-        "not connect to it.",
+        "Connections that a firewalled node opened to this node on request, because it could not "
+        "be reached directly.",
     ),
     MetricDefinition(
         "counter", "connection_errors", "Connections closed by an error, by error code.", ("error",)
@@ -277,7 +276,7 @@ METRICS = (
     MetricDefinition(
         "counter",
         "deletions_failed",
-        "Deletions that this node was notified of but could not apply.",
+        "Deletion notifications that this node could not apply.",
     ),
     MetricDefinition(
         "counter",
@@ -287,7 +286,7 @@ METRICS = (
     MetricDefinition(
         "counter",
         "announcement_repairs_failed",
-        "Failed attempts by this holder to restore a lost record on the schedulers.",
+        "Failed attempts by this node to restore a record that the schedulers had lost.",
     ),
     MetricDefinition(
         "counter",
@@ -303,7 +302,7 @@ METRICS = (
     MetricDefinition(
         "counter",
         "storage_proof_failures",
-        "Times another node failed to prove that it has a copy that it announced.",
+        "Times another node failed to prove that it stores a copy it had announced.",
     ),
     MetricDefinition(
         "counter", "replication_check_failures", "Failed checks of an entry's copy count."
@@ -341,7 +340,7 @@ METRICS = (
     MetricDefinition(
         "counter",
         "piece_channels_evicted",
-        "Piece channels closed to free capacity, chosen from nodes with many open channels.",
+        "Piece channels closed to free capacity. Nodes with many open channels are evicted first.",
     ),
     MetricDefinition("counter", "pieces_sent", "Pieces sent."),
     MetricDefinition("counter", "piece_sent_bytes", "Bytes sent in pieces."),

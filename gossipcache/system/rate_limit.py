@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from gossipcache.model.ids import TaskId
 
 MAX_BURST_S = 0.25
-"""The burst allowance after an idle period, in seconds' worth of the rate."""
+"""After an idle period, a transfer may send this many seconds' worth of data in one burst."""
 THROTTLED_SLICE_BYTES = 64 * 1024
 """Rate-limited pieces are sent in slices of this size so that the parent does not look stalled."""
 
@@ -30,7 +30,7 @@ class TokenBucket:
     def __init__(self, rate: float | None, burst: float) -> None:
         self.rate = rate
         self.consumed = 0.0
-        """The total ever consumed. Consumers save it as a watermark for `ready_at`."""
+        """Total tokens consumed so far. Pass an earlier value to `ready_at` as a watermark."""
         self._burst = burst
         self._refilled = burst
         self._refilled_at: float | None = None
@@ -44,7 +44,7 @@ class TokenBucket:
         return max(0.0, self.ready_at(self.consumed) - now)
 
     def ready_at(self, watermark: float) -> float:
-        """Return the time at which the bucket will have refilled the tokens up to `watermark`."""
+        """Return the time at which all consumption up to `watermark` will have been repaid."""
         owed = watermark - self._refilled
         if owed < 1e-6 or self.rate is None or self._refilled_at is None:
             return float("-inf")
@@ -152,10 +152,10 @@ def _compute_burst_bytes(rate: int | None) -> float:
 
 
 SIGNATURE_CHECK_BURST = 8192
-"""Large enough for one push/pull exchange of a few thousand members."""
+"""Signature checks allowed in a burst, enough for a push/pull of a few thousand members."""
 SIGNATURE_CHECKS_PER_S = 512.0
 INVALID_SIGNATURE_COST = 16
-"""Allows a burst of 512 invalid signatures, then 32 per second."""
+"""Cost of an invalid signature, in checks. This allows a burst of 512, then 32 per second."""
 NON_MEMBER_SOURCE = b"strangers"
 """The source key that all non-members share."""
 _MIN_PRUNE_THRESHOLD = 4096
@@ -176,7 +176,7 @@ class PerSourceRateLimiter:
 
     @property
     def has_charged_sources(self) -> bool:
-        """Whether any source may have used part of its budget."""
+        """Whether any source is being tracked. If not, all budgets are full."""
         return bool(self._debts)
 
     def is_exhausted(self, source: Hashable, now: float) -> bool:

@@ -28,16 +28,16 @@ R = TypeVar("R")
 _TCP_NOTSENT_LOWAT = 25
 """Missing from the socket module in conda's Python; see tcp(7)."""
 SEND_CHUNK_BYTES = 4 << 20
-"""The size of each page cache check and sendfile(2) call."""
+"""Maximum bytes per sendfile(2) call. The page cache is checked once per chunk."""
 READ_CHUNK_BYTES = 1 << 20
 """The read size when sendfile(2) is unavailable, and the stride for read-ahead."""
 RECEIVE_LOW_WATERMARK_BYTES = 4 << 20
-"""The most data to wait for before reading into a large buffer.
+"""Maximum amount of data to wait for before reading into a large buffer.
 
 An event loop iteration per packet would cost more than copying the data.
 """
 THREADED_RECEIVE_MIN_BYTES = 1 << 20
-"""Reads of at least this size run in a thread. Smaller ones cost less than the thread switch."""
+"""Reads of at least this size run in a thread. For smaller ones, the switch is not worth it."""
 LOW_WATERMARK_TIMEOUT_S = 0.1
 """How long to wait for the low watermark before reading whatever is available."""
 MAX_UNSENT_BYTES = 4 << 20
@@ -138,7 +138,7 @@ class TcpStream(ByteStream):
 
     async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
         if not buffer:
-            raise ValueError("the buffer is empty")
+            raise ValueError("buffer must not be empty")
         with self._receive_guard, _StreamErrorTranslator():
             self.set_receive_low_watermark(min(len(buffer), RECEIVE_LOW_WATERMARK_BYTES))
             with trio.move_on_after(LOW_WATERMARK_TIMEOUT_S):
@@ -152,7 +152,7 @@ class TcpStream(ByteStream):
                 try:
                     if len(buffer) < THREADED_RECEIVE_MIN_BYTES:
                         return os.readv(self._require_fd(), buffers)
-                    return await self.run_with_fd(lambda number: os.readv(number, buffers))
+                    return await self.run_with_fd(lambda fd: os.readv(fd, buffers))
                 except BlockingIOError:
                     self.set_receive_low_watermark(1)
                     await trio.lowlevel.wait_readable(self._require_fd())
@@ -260,7 +260,7 @@ class TcpStream(ByteStream):
     async def aclose(self) -> None:
         self._fd = -1
         with trio.CancelScope(shield=True):
-            await self._threads_idle.wait()  # The descriptor number could be reused under them.
+            await self._threads_idle.wait()  # A thread must not see the descriptor being reused.
         await self._stream.aclose()
 
 
@@ -282,7 +282,8 @@ class TrioPort:
     def address(self) -> Address:
         """The address to advertise to other nodes.
 
-        It changes only when the host loses the current one, not when, say, a VPN comes up.
+        It changes only if the host loses that address. A new interface, such as a VPN, has no
+        effect.
         """
         if self._address != self._bound and not _is_local_address(self._address.host, self._family):
             address = advertised_address(self._bound, self._family)
@@ -571,7 +572,7 @@ class UdpSocket(DatagramSocket):
         self._socket.close()
 
     def _drain_error_queue(self) -> bool:
-        """Drain the socket's error queue and return whether it held anything."""
+        """Drain the socket's error queue. Return False if it was empty."""
         found = False
         while True:
             try:

@@ -45,7 +45,7 @@ class SimFile:
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
         """Copy `count` bytes from offset `start` in `source` to offset `at` in this file."""
         if source.size() < start + count:
-            raise IntegrityError("cannot copy the file: it was truncated")
+            raise IntegrityError("source file was truncated during the copy")
         self.write_at(at, source.read_at(start, count))
 
     def allocate(self, size: int) -> None:
