@@ -36,9 +36,9 @@ ROLE_PEER, ROLE_SCHEDULER, ROLE_AUTO_SCHEDULER = 1, 2, 4
 MAX_AUTO_SCHEDULERS = 5
 ROOT_HASH_BYTES = 16
 TRANSFER_SECRET_BYTES = 16
-_TOKEN_FIELDS = struct.Struct(f">{INVITE_ID_BYTES}sBI")
+_CLAIMS_STRUCT = struct.Struct(f">{INVITE_ID_BYTES}sBI")
 _MAC_BYTES, _CHECKSUM_BYTES = 16, 3
-TOKEN_BYTES = _TOKEN_FIELDS.size + _MAC_BYTES
+SIGNED_CLAIMS_BYTES = _CLAIMS_STRUCT.size + _MAC_BYTES
 MAX_TOKEN_ADDRESSES = 3
 _HOSTNAME_FLAG = 0x80
 
@@ -71,7 +71,7 @@ def sign_invite_claims(
     `expires_at` is a Unix timestamp, or None if the invite never expires.
     """
     minutes = 0 if expires_at is None else min(max(1, -int(-expires_at // 60)), 2**32 - 1)
-    fields = _TOKEN_FIELDS.pack(invite, roles, minutes)
+    fields = _CLAIMS_STRUCT.pack(invite, roles, minutes)
     return fields + _compute_mac(signing_key, fields)
 
 
@@ -80,10 +80,12 @@ def verify_invite_claims(token: bytes, signing_key: Identity, now: float) -> Inv
 
     `now` is a Unix timestamp. Raises `NotPermitted` if the token is invalid or has expired.
     """
-    fields, mac = token[: _TOKEN_FIELDS.size], token[_TOKEN_FIELDS.size :]
-    if len(token) != TOKEN_BYTES or not hmac.compare_digest(mac, _compute_mac(signing_key, fields)):
+    fields, mac = token[: _CLAIMS_STRUCT.size], token[_CLAIMS_STRUCT.size :]
+    if len(token) != SIGNED_CLAIMS_BYTES or not hmac.compare_digest(
+        mac, _compute_mac(signing_key, fields)
+    ):
         raise NotPermitted("invite token is no longer valid", _NEW_INVITE_HINT)
-    invite, roles, minutes = _TOKEN_FIELDS.unpack(fields)
+    invite, roles, minutes = _CLAIMS_STRUCT.unpack(fields)
     if minutes and now >= minutes * 60:
         raise NotPermitted("invite token has expired", _NEW_INVITE_HINT)
     return InviteClaims(invite, roles)
@@ -96,13 +98,13 @@ def _compute_mac(signing_key: Identity, fields: bytes) -> bytes:
 
 def format_invite_token(root_hash: bytes, token: bytes, addresses: Iterable[Address]) -> str:
     """Format an invite token, raising `UsageError` if a host name cannot be encoded."""
-    return _encode_base32(INVITE_PREFIX, root_hash[:ROOT_HASH_BYTES] + token, addresses)
+    return _encode_token(INVITE_PREFIX, root_hash[:ROOT_HASH_BYTES] + token, addresses)
 
 
 def parse_invite_token(text: str) -> InviteToken:
     """Parse an invite token, ignoring whitespace and case. Raises `UsageError` if it is invalid."""
     try:
-        head, addresses = _decode_base32(INVITE_PREFIX, text, ROOT_HASH_BYTES + TOKEN_BYTES)
+        head, addresses = _decode_token(INVITE_PREFIX, text, ROOT_HASH_BYTES + SIGNED_CLAIMS_BYTES)
     except ValueError as error:
         raise UsageError(
             "invalid invite token: mistyped or incomplete",
@@ -120,13 +122,13 @@ class TransferCode:
     """The addresses of the listening machine."""
 
     def __str__(self) -> str:
-        return _encode_base32(TRANSFER_CODE_PREFIX, self.secret, self.addresses)
+        return _encode_token(TRANSFER_CODE_PREFIX, self.secret, self.addresses)
 
 
 def parse_transfer_code(text: str) -> TransferCode:
     """Parse a transfer code, ignoring whitespace and case. Raises `UsageError` if it is invalid."""
     try:
-        return TransferCode(*_decode_base32(TRANSFER_CODE_PREFIX, text, TRANSFER_SECRET_BYTES))
+        return TransferCode(*_decode_token(TRANSFER_CODE_PREFIX, text, TRANSFER_SECRET_BYTES))
     except ValueError as error:
         raise UsageError(
             "invalid transfer code: mistyped or incomplete",
@@ -134,7 +136,7 @@ def parse_transfer_code(text: str) -> TransferCode:
         ) from error
 
 
-def _encode_base32(prefix: str, head: bytes, addresses: Iterable[Address]) -> str:
+def _encode_token(prefix: str, head: bytes, addresses: Iterable[Address]) -> str:
     body = head
     for address in addresses:
         body += _pack_host(address.host) + struct.pack(">H", address.port)
@@ -142,7 +144,7 @@ def _encode_base32(prefix: str, head: bytes, addresses: Iterable[Address]) -> st
     return prefix + "-" + base64.b32encode(body).decode().rstrip("=").lower()
 
 
-def _decode_base32(prefix: str, text: str, head_bytes: int) -> tuple[bytes, tuple[Address, ...]]:
+def _decode_token(prefix: str, text: str, head_bytes: int) -> tuple[bytes, tuple[Address, ...]]:
     """Return the fixed-size header and the addresses in `text`, or raise `ValueError`."""
     digits = "".join(text.split()).lower()
     if not digits.startswith(prefix):

@@ -434,10 +434,10 @@ def parse_node_certificate(der: bytes | None) -> tuple[PublicKey, NodeClaims]:
         claims = NodeClaims(
             derive_node_id(key), roles, bytes.fromhex(invite), _common_name_to_key(issuer)
         )
-        is_proven = certificate.public_key() == ed25519.Ed25519PublicKey.from_public_bytes(key)
+        key_matches = certificate.public_key() == ed25519.Ed25519PublicKey.from_public_bytes(key)
     except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
         raise NotPermitted("peer did not present a valid node certificate") from error
-    if not is_proven:
+    if not key_matches:
         raise NotPermitted("peer certificate's key does not match its subject")
     return key, claims
 

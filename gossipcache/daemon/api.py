@@ -17,13 +17,13 @@ import trio
 from gossipcache.daemon import handlers
 from gossipcache.daemon.handlers import JSON_HEADER, ApiCall
 from gossipcache.daemon.params import (
-    Base64Bytes,
+    Base64Parser,
     ContentParams,
+    FieldParsers,
     GcParams,
     HistoryParams,
-    IntRange,
+    IntRangeParser,
     InviteParams,
-    Limits,
     ListFilesParams,
     ListParams,
     LookupParams,
@@ -33,18 +33,18 @@ from gossipcache.daemon.params import (
     OptionalTaskParams,
     PolicyParams,
     RecoverParams,
-    Reserved,
+    ReservedField,
     RevokeParams,
     StatParams,
     StopParams,
     TaskLimitsParams,
-    check_limits,
     decode_json_object,
     parse_bandwidth,
     parse_optional_seconds,
     parse_params,
     parse_seconds,
     parse_umask,
+    validate_field_parsers,
 )
 from gossipcache.errors import (
     GossipcacheError,
@@ -83,7 +83,7 @@ class ApiRoute:
     handler: Callable[[ApiCall, Any], Awaitable[object]]
     request_type: type = NoParams
     """The named tuple that is built from the path, the query and the JSON body."""
-    limits: Limits = field(default_factory=dict)
+    parsers: FieldParsers = field(default_factory=dict)
     """Parsers for the fields of `request_type`. Every numeric or binary field needs one."""
     role: Literal["admin", "user"] = "admin"
     """Who may call the route. Any local user who can open the socket has the role "user"."""
@@ -93,7 +93,7 @@ class ApiRoute:
     """Whether to leave the body unread. The handler then gets a parser instead of a request."""
 
     def __post_init__(self) -> None:
-        check_limits(self.request_type, self.limits)
+        validate_field_parsers(self.request_type, self.parsers)
 
     def match(self, path: tuple[str, ...]) -> dict[str, str] | None:
         """Return the path parameters, or None if `path` does not belong to this route."""
@@ -109,24 +109,30 @@ class ApiRoute:
         return params
 
 
-_TIMEOUT_LIMITS: Limits = {"timeout_s": parse_seconds}
-_OPTIONAL_TIMEOUT_LIMITS: Limits = {"timeout_s": parse_optional_seconds}
-_NAME_ONLY_QUERY_LIMITS: Limits = {"digest": Reserved.DEFAULT, "publisher": Reserved.DEFAULT}
-_BANDWIDTH_LIMITS: Limits = {"upload_rate": parse_bandwidth, "download_rate": parse_bandwidth}
-_NODE_LIMITS: Limits = {
-    **_BANDWIDTH_LIMITS,
+_TIMEOUT_PARSERS: FieldParsers = {"timeout_s": parse_seconds}
+_OPTIONAL_TIMEOUT_PARSERS: FieldParsers = {"timeout_s": parse_optional_seconds}
+_NAME_ONLY_QUERY_PARSERS: FieldParsers = {
+    "digest": ReservedField.DEFAULT,
+    "publisher": ReservedField.DEFAULT,
+}
+_BANDWIDTH_PARSERS: FieldParsers = {
+    "upload_rate": parse_bandwidth,
+    "download_rate": parse_bandwidth,
+}
+_NODE_LIMIT_PARSERS: FieldParsers = {
+    **_BANDWIDTH_PARSERS,
     "task_upload_rate": parse_bandwidth,
     "task_download_rate": parse_bandwidth,
-    "max_uploads": IntRange(1),
+    "max_uploads": IntRangeParser(1),
 }
-_FETCH_LIMITS: Limits = {**_OPTIONAL_TIMEOUT_LIMITS, "umask": parse_umask}
-_IMPORT_LIMITS: Limits = {
-    **_OPTIONAL_TIMEOUT_LIMITS,
+_FETCH_PARSERS: FieldParsers = {**_OPTIONAL_TIMEOUT_PARSERS, "umask": parse_umask}
+_IMPORT_PARSERS: FieldParsers = {
+    **_OPTIONAL_TIMEOUT_PARSERS,
     "ttl_s": parse_optional_seconds,
-    "copies": IntRange(1, MAX_COPIES),
-    "times": Base64Bytes(MAX_PACKED_BYTES),
-    "user": Reserved.CALLER_UID,
-    "needed_by": Reserved.DEFAULT,
+    "copies": IntRangeParser(1, MAX_COPIES),
+    "times": Base64Parser(MAX_PACKED_BYTES),
+    "user": ReservedField.CALLER_UID,
+    "needed_by": ReservedField.DEFAULT,
 }
 
 ROUTES = (
@@ -135,7 +141,7 @@ ROUTES = (
     ApiRoute("GET", "/metrics", handlers.get_metrics, role="user"),
     ApiRoute("GET", "/v1/status", handlers.get_status, role="user"),
     ApiRoute("GET", "/v1/limits", handlers.get_limits, role="user"),
-    ApiRoute("PUT", "/v1/limits", handlers.change_limits, LimitsChange, _NODE_LIMITS,
+    ApiRoute("PUT", "/v1/limits", handlers.change_limits, LimitsChange, _NODE_LIMIT_PARSERS,
              action="change the limits"),
     ApiRoute("POST", "/v1/gc", handlers.collect_garbage, GcParams, action="remove unused files"),
     ApiRoute("POST", "/v1/verify", handlers.verify_store, OptionalTaskParams,
@@ -145,7 +151,7 @@ ROUTES = (
 
     # The cluster
     ApiRoute("GET", "/v1/members", handlers.list_members, MembersParams,
-             {**_TIMEOUT_LIMITS, "expect": IntRange(1)}, role="user"),
+             {**_TIMEOUT_PARSERS, "expect": IntRangeParser(1)}, role="user"),
     ApiRoute("GET", "/v1/clocks", handlers.measure_clock_offsets, role="user"),
     ApiRoute("GET", "/v1/reach", handlers.check_reachability, role="user"),
     ApiRoute("GET", "/v1/ring", handlers.get_ring, OptionalTaskParams, role="user"),
@@ -163,47 +169,47 @@ ROUTES = (
 
     # Collections of tasks
     ApiRoute("GET", "/v1/tasks", handlers.list_tasks, ListParams, role="user"),
-    ApiRoute("POST", "/v1/tasks", handlers.import_task, ImportRequest, _IMPORT_LIMITS,
+    ApiRoute("POST", "/v1/tasks", handlers.import_task, ImportRequest, _IMPORT_PARSERS,
              role="user", raw_body=True),
-    ApiRoute("POST", "/v1/imports", handlers.import_batch, ImportRequest, _IMPORT_LIMITS,
+    ApiRoute("POST", "/v1/imports", handlers.import_batch, ImportRequest, _IMPORT_PARSERS,
              role="user", raw_body=True),
-    ApiRoute("POST", "/v1/contents", handlers.fetch_batch, FetchRequest, _FETCH_LIMITS,
+    ApiRoute("POST", "/v1/contents", handlers.fetch_batch, FetchRequest, _FETCH_PARSERS,
              role="user", raw_body=True),
     ApiRoute("POST", "/v1/lookup", handlers.look_up_tasks, LookupParams, role="user"),
     ApiRoute("GET", "/v1/followed", handlers.list_followed, role="user"),
 
     # One task
-    ApiRoute("GET", "/v1/tasks/{cid}", handlers.stat_task, StatParams, _TIMEOUT_LIMITS,
+    ApiRoute("GET", "/v1/tasks/{cid}", handlers.stat_task, StatParams, _TIMEOUT_PARSERS,
              role="user"),
     ApiRoute("DELETE", "/v1/tasks/{cid}", handlers.delete_task, DeleteRequest,
-             {**_TIMEOUT_LIMITS, "user": Reserved.CALLER_UID}, role="user"),
-    ApiRoute("GET", "/v1/tasks/{cid}/history", handlers.get_history, HistoryParams, _TIMEOUT_LIMITS,
-             role="user"),
+             {**_TIMEOUT_PARSERS, "user": ReservedField.CALLER_UID}, role="user"),
+    ApiRoute("GET", "/v1/tasks/{cid}/history", handlers.get_history, HistoryParams,
+             _TIMEOUT_PARSERS, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/diagnosis", handlers.diagnose_task, TaskQuery,
-             _NAME_ONLY_QUERY_LIMITS, role="user"),
+             _NAME_ONLY_QUERY_PARSERS, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/next", handlers.wait_for_version, NextVersionParams,
-             {**_TIMEOUT_LIMITS, "after": IntRange(0)}, role="user"),
+             {**_TIMEOUT_PARSERS, "after": IntRangeParser(0)}, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/files", handlers.list_files, ListFilesParams,
-             _OPTIONAL_TIMEOUT_LIMITS, role="user"),
+             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/content", handlers.get_content, ContentParams,
-             _OPTIONAL_TIMEOUT_LIMITS, role="user"),
+             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
     ApiRoute("HEAD", "/v1/tasks/{cid}/content", handlers.get_content, ContentParams,
-             _OPTIONAL_TIMEOUT_LIMITS, role="user"),
-    ApiRoute("POST", "/v1/tasks/{cid}/fetch", handlers.fetch_task, FetchRequest, _FETCH_LIMITS,
+             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
+    ApiRoute("POST", "/v1/tasks/{cid}/fetch", handlers.fetch_task, FetchRequest, _FETCH_PARSERS,
              role="user"),
     ApiRoute("POST", "/v1/tasks/{cid}/push", handlers.push_task, PushRequest,
-             _OPTIONAL_TIMEOUT_LIMITS, role="user"),
+             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
     ApiRoute("PUT", "/v1/tasks/{cid}/pin", handlers.pin_task, TaskQuery, role="user"),
     ApiRoute("DELETE", "/v1/tasks/{cid}/pin", handlers.unpin_task, TaskQuery, role="user"),
     ApiRoute("PUT", "/v1/tasks/{cid}/follow", handlers.follow_task, TaskQuery,
-             _NAME_ONLY_QUERY_LIMITS, action="follow a file"),
+             _NAME_ONLY_QUERY_PARSERS, action="follow a file"),
     ApiRoute("DELETE", "/v1/tasks/{cid}/follow", handlers.unfollow_task, TaskQuery,
-             _NAME_ONLY_QUERY_LIMITS, action="unfollow a file"),
+             _NAME_ONLY_QUERY_PARSERS, action="unfollow a file"),
     ApiRoute("PUT", "/v1/tasks/{cid}/limits", handlers.change_task_limits, TaskLimitsParams,
-             {**_NAME_ONLY_QUERY_LIMITS, **_BANDWIDTH_LIMITS},
+             {**_NAME_ONLY_QUERY_PARSERS, **_BANDWIDTH_PARSERS},
              action="change the limits of a file"),
     ApiRoute("DELETE", "/v1/tasks/{cid}/limits", handlers.reset_task_limits, TaskQuery,
-             _NAME_ONLY_QUERY_LIMITS, action="reset the limits of a file"),
+             _NAME_ONLY_QUERY_PARSERS, action="reset the limits of a file"),
 )  # fmt: skip
 
 
@@ -254,12 +260,12 @@ class ControlApi:
         if len(request.query) != len(request.query_items):
             raise UsageError("duplicate query parameter")
         route, path_params = _find_route(request)
-        uid = _unprivileged_uid(request)
+        uid = _get_non_admin_uid(request)
         _check_role(route, uid)
         call = ApiCall(
             exchange, self._node, uid, self._stop, self._low_limits, lambda: self.active_requests
         )
-        parse = partial(parse_params, route.request_type, route.limits, uid)
+        parse = partial(parse_params, route.request_type, route.parsers, uid)
         if route.raw_body:
             result = await route.handler(call, parse)
         else:
@@ -294,6 +300,6 @@ def _check_role(route: ApiRoute, uid: int | None) -> None:
         )
 
 
-def _unprivileged_uid(request: HttpRequest) -> int | None:
+def _get_non_admin_uid(request: HttpRequest) -> int | None:
     """Return the caller's uid, or None if the caller is an administrator."""
     return None if request.user in (None, 0, os.geteuid()) else request.user

@@ -22,7 +22,7 @@ from gossipcache.gateway.auth import Permission, require_authenticated
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 
-ALLOWED_PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
+ALLOWED_API_PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
 """The control API paths under `/v1/` that the console exposes."""
 ALLOWED_TASK_PATHS = frozenset(((), ("history",), ("pin",), ("push",)))
 """The paths under `/v1/tasks/{cid}/` that the console exposes."""
@@ -84,7 +84,7 @@ class Console(Frontend):
                 body = json.dumps({"right": self.get_granted_permission(request)})
                 await exchange.respond(200, body.encode(), [JSON_HEADER])
             case ("api", first, *more) if (
-                first in ALLOWED_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
+                first in ALLOWED_API_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
             ):
                 await self._forward_to_api(exchange, path=("v1", *request.path[2:]))
             case ("save",) if request.method == "POST":

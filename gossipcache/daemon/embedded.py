@@ -51,9 +51,9 @@ def prepare_home(home: Home, settings: Settings) -> Credentials | None:
     """Create or validate the home directory, check the settings, and return any credentials."""
     home.prepare()
     home.warn_if_store_is_remote()
-    cluster = home.read_credentials()
-    check_exposure(settings, in_cluster=cluster is not None)
-    return cluster
+    credentials = home.read_credentials()
+    check_exposure(settings, in_cluster=credentials is not None)
+    return credentials
 
 
 @asynccontextmanager
@@ -87,7 +87,7 @@ async def running_node(
         if settings["forget_members"]:
             home.forget_members()
         if settings.origin("listen") in ("file", "default"):
-            config = replace(config, listen=await _reuse_port(home, config.listen))
+            config = replace(config, listen=await _reuse_previous_port(home, config.listen))
         if credentials is not None and not config.join:
             config = replace(config, join=tuple(map(parse_address, home.read_seeds())))
     node = Node(create_real_env(), config, identity, credentials)
@@ -102,7 +102,7 @@ async def running_node(
             except OSError as error:
                 _log.warning("cannot save the port for the next start: %s", error)
         nursery.start_soon(_measure_event_loop_lag, node)
-        prune = partial(_prune_checkouts, home, node)
+        prune = partial(_prune_checkouts_periodically, home, node)
         nursery.start_soon(supervise, node.metrics, "pruning checkouts", prune)
         try:
             yield node
@@ -120,7 +120,7 @@ async def _measure_event_loop_lag(node: Node) -> None:
         node.metrics.observe("event_loop_lag_seconds", trio.current_time() - due_at)
 
 
-async def _prune_checkouts(home: Home, node: Node) -> None:
+async def _prune_checkouts_periodically(home: Home, node: Node) -> None:
     """Prune the checkouts that `Cache.get` created for the node's own user.
 
     The node does this because the user may never call `Cache.get` again.
@@ -134,7 +134,7 @@ async def _prune_checkouts(home: Home, node: Node) -> None:
                 await trio.to_thread.run_sync(checkouts.prune, found, store, abandon_on_cancel=True)
 
 
-async def _reuse_port(home: Home, listen: Address) -> Address:
+async def _reuse_previous_port(home: Home, listen: Address) -> Address:
     """Replace port 0 in `listen` with the previous run's port, if it is still available."""
     if listen.port or not (port := home.read_port()):
         return listen

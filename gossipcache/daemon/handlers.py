@@ -4,7 +4,7 @@ A handler returns the value to send as JSON, or None if it has sent the response
 
 Long-running commands respond in NDJSON: `progress` lines, then one `result` or `error` line.
 Content is sent as a plain body, which can report a late error only by aborting the connection, or
-in frames (see `_send_framed`).
+in frames (see `_send_framed_content`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from gossipcache.daemon.params import (
     ContentParams,
     GcParams,
     HistoryParams,
-    IntRange,
+    IntRangeParser,
     InviteParams,
     ListFilesParams,
     ListParams,
@@ -43,7 +43,7 @@ from gossipcache.daemon.params import (
     StopParams,
     TaskLimitsParams,
     decode_json_object,
-    parse_value,
+    parse_param,
 )
 from gossipcache.errors import (
     Conflict,
@@ -56,7 +56,7 @@ from gossipcache.httpd.connection import close_in_thread
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ndjson import (
     NDJSON_HEADER,
-    OutcomeWriter,
+    BatchResultWriter,
     ProgressWriter,
     encode_line,
 )
@@ -85,11 +85,11 @@ from gossipcache.system.disk import OsFile, create_memory_file
 from gossipcache.system.filesystem import DiskFile
 
 JSON_HEADER = ("content-type", "application/json")
-OCTET_STREAM_TYPE = "application/octet-stream"
-FRAMED_TYPE = "application/vnd.gossipcache.framed"
+OCTET_STREAM_MEDIA_TYPE = "application/octet-stream"
+FRAMED_MEDIA_TYPE = "application/vnd.gossipcache.framed"
 MAX_BATCH_BYTES = 32 * 2**20
 STALL_REPORT_INTERVAL_S = 0.5
-_MEDIA_TYPES = {"file": OCTET_STREAM_TYPE, "tree": "application/x-tar"}
+_MEDIA_TYPES = {"file": OCTET_STREAM_MEDIA_TYPE, "tree": "application/x-tar"}
 
 T = TypeVar("T")
 ParamsParser = Callable[[Mapping[str, object]], T]
@@ -156,7 +156,9 @@ async def drain_node(call: ApiCall, _parse: ParamsParser[NoParams]) -> None:
         return result
 
     try:
-        await _send_result(call.exchange, await _stream_progress(call.exchange, drain))
+        await _finish_with_result(
+            call.exchange, await _run_with_progress_stream(call.exchange, drain)
+        )
     finally:
         if is_drained:  # Even if the client has disconnected.
             call.stop()
@@ -268,10 +270,10 @@ async def wait_for_version(call: ApiCall, params: NextVersionParams) -> object:
 
 
 async def push_task(call: ApiCall, request: PushRequest) -> None:
-    result = await _stream_progress(
+    result = await _run_with_progress_stream(
         call.exchange, lambda progress: call.node.push(request, progress=progress)
     )
-    await _send_result(call.exchange, result)
+    await _finish_with_result(call.exchange, result)
 
 
 async def list_files(call: ApiCall, params: ListFilesParams) -> object:
@@ -319,7 +321,7 @@ async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> None
     """Import the request body, or the file descriptor that was sent with a JSON body."""
     exchange, node = call.exchange, call.node
     headers, query = exchange.request.headers, exchange.request.query
-    if headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_TYPE:
+    if headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_MEDIA_TYPE:
         request = parse(query)
 
         async def import_body(progress: ProgressCallback) -> ImportResult:
@@ -327,18 +329,20 @@ async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> None
                 return await node.import_file(request, body, progress=progress)
 
         await exchange.send_continue()
-        return await _send_result(exchange, await _stream_progress(exchange, import_body))
+        return await _finish_with_result(
+            exchange, await _run_with_progress_stream(exchange, import_body)
+        )
     request = parse(query | decode_json_object(await exchange.read_body()))
     async with _open_received_file(exchange, request.path) as file:
         if file is None:
             raise UsageError(
                 "cannot import: the request has no content",
-                f"send a body of type {OCTET_STREAM_TYPE}, or pass a file descriptor",
+                f"send a body of type {OCTET_STREAM_MEDIA_TYPE}, or pass a file descriptor",
             )
-        result = await _stream_progress(
+        result = await _run_with_progress_stream(
             exchange, lambda progress: node.import_file(request, file, progress=progress)
         )
-    await _send_result(exchange, result)
+    await _finish_with_result(exchange, result)
 
 
 async def import_batch(call: ApiCall, parse: ParamsParser[ImportRequest]) -> None:
@@ -349,16 +353,16 @@ async def import_batch(call: ApiCall, parse: ParamsParser[ImportRequest]) -> Non
     while offset < len(body):
         line_end = body.find(b"\n", offset) + 1 or len(body)
         values = decode_json_object(body[offset:line_end])
-        offset = line_end + parse_value("bytes", values.pop("bytes", None), IntRange(0))
+        offset = line_end + parse_param("bytes", values.pop("bytes", None), IntRangeParser(0))
         if offset > len(body):
             raise UsageError("invalid batch: the last entry is truncated")
         _check_batch_size(len(requests) + 1)
         requests.append(parse(values))
         contents.append(body[line_end:offset])
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
-    writer = OutcomeWriter(exchange.write)
+    writer = BatchResultWriter(exchange.write)
     await writer.run(partial(call.node.import_files, requests, contents=contents))
-    await _send_result(exchange, {"entries": writer.count, "failed": writer.failed})
+    await _finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
 
 
 async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
@@ -380,9 +384,9 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
                     stack.callback(export.content.file.close)
                 return export
 
-            export = await _stream_progress(exchange, open_export)
+            export = await _run_with_progress_stream(exchange, open_export)
         content = export.content
-        fd = None if content.is_temporary else stack.enter_context(_as_descriptor(content.file))
+        fd = None if content.is_temporary else stack.enter_context(_borrow_or_copy_fd(content.file))
         line = encode_line({"result": export.result, "in_room": content.is_temporary})
         await exchange.write(line, fd)
     await exchange.finish()
@@ -399,7 +403,7 @@ async def fetch_batch(call: ApiCall, parse: ParamsParser[FetchRequest]) -> None:
     for index, (data, result) in exports.items():
         line = encode_line({"entry": index, "bytes": len(data), "result": result})
         await exchange.write(line + data)
-    await _send_result(exchange, {"entries": len(exports)})
+    await _finish_with_result(exchange, {"entries": len(exports)})
 
 
 async def get_content(call: ApiCall, params: ContentParams) -> None:
@@ -419,9 +423,9 @@ async def get_content(call: ApiCall, params: ContentParams) -> None:
                     f"cannot read {task.cid!r}: it was replaced during the read",
                     "read it again from the start",
                 )
-            if headers.get("accept") == FRAMED_TYPE:
+            if headers.get("accept") == FRAMED_MEDIA_TYPE:
                 size_only = params.at_once and not reader.is_cached
-                await _send_framed(exchange, reader, size_only=size_only)
+                await _send_framed_content(exchange, reader, size_only=size_only)
             else:
                 content_type = ("content-type", _MEDIA_TYPES[reader.kind])
                 await send_content(
@@ -440,7 +444,7 @@ def _check_batch_size(entries: int) -> None:
         raise UsageError(f"invalid batch: more than {MAX_BATCH_ENTRIES} entries")
 
 
-async def _stream_progress(
+async def _run_with_progress_stream(
     exchange: Exchange, operation: Callable[[ProgressCallback], Awaitable[T]]
 ) -> T:
     """Start an NDJSON response and write the progress of `operation` to it."""
@@ -448,7 +452,7 @@ async def _stream_progress(
     return await ProgressWriter(exchange.write).run(operation)
 
 
-async def _send_result(exchange: Exchange, result: object) -> None:
+async def _finish_with_result(exchange: Exchange, result: object) -> None:
     """Finish an NDJSON response with a `result` line."""
     await exchange.write(encode_line({"result": result}))
     await exchange.finish()
@@ -484,7 +488,7 @@ async def _open_received_file(
 
 
 @contextmanager
-def _as_descriptor(file: DiskFile) -> Iterator[int]:
+def _borrow_or_copy_fd(file: DiskFile) -> Iterator[int]:
     """Yield the descriptor of `file`, or of a memfd copy if `file` has no descriptor."""
     if (fd := file.fileno()) is not None:
         yield fd
@@ -494,7 +498,7 @@ def _as_descriptor(file: DiskFile) -> Iterator[int]:
         yield copy.fileno()
 
 
-async def _send_framed(exchange: Exchange, reader: TaskReader, *, size_only: bool) -> None:
+async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_only: bool) -> None:
     """Send content in frames, so that an error can still be reported after the first byte.
 
     Each frame is a line `{"bytes": N, ...}` followed by N bytes, and the last line holds `result`
@@ -504,7 +508,7 @@ async def _send_framed(exchange: Exchange, reader: TaskReader, *, size_only: boo
     if not size_only:
         requested = requested_range(exchange.request, reader.size, _format_etag(reader))
         start, stop = requested or (0, reader.size)
-    await exchange.start_response(200, [("content-type", FRAMED_TYPE)], is_ndjson=True)
+    await exchange.start_response(200, [("content-type", FRAMED_MEDIA_TYPE)], is_ndjson=True)
     sent_bytes, write_lock = 0, trio.Lock()
 
     async def report_stalls() -> None:
@@ -537,7 +541,7 @@ async def _send_framed(exchange: Exchange, reader: TaskReader, *, size_only: boo
         "sources": sources,
         "resumed_bytes": max(0, sent_bytes - sum(source.size_bytes for source in sources)),
     }
-    await _send_result(exchange, result)
+    await _finish_with_result(exchange, result)
 
 
 def _build_content_disposition(task: TaskQuery, kind: str) -> tuple[str, str]:

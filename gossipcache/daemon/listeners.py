@@ -40,11 +40,11 @@ SHARED_SOCKET_MODE = 0o660
 MAX_LOCAL_CONNECTIONS = 1024
 SHARED_SOCKET_LIMIT_DIVISOR = 4
 """One user of the shared socket may use at most 1/N of the local connection limit."""
-PUBLIC_PATHS = {("metrics",), ("health",)}
+METRICS_PORT_PATHS = {("metrics",), ("health",)}
 """The paths served on the `--metrics` address."""
-FIRST_REQUEST_WAIT_S = 30.0
+FIRST_REQUEST_GRACE_S = 30.0
 """An auto-started node waits at least this long for its first request before it counts as idle."""
-PROBE_TIMEOUT_S = 1.0
+STALE_SOCKET_PROBE_TIMEOUT_S = 1.0
 LATE_REQUEST_GRACE_S = 0.5
 """How long a client may take between connecting and sending its request."""
 
@@ -93,7 +93,9 @@ class ControlServer:
                 max_connections = _compute_local_connection_limit()
                 if shared is not None:
                     max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
-                    await self._start_unix_server(nursery, _listen_shared(shared), max_per_user)
+                    await self._start_unix_server(
+                        nursery, _listen_on_shared_socket(shared), max_per_user
+                    )
                 private = _listen_unix(self._home.prepare_control_path(), PRIVATE_SOCKET_MODE)
                 await self._start_unix_server(nursery, private, max_connections)
                 task_status.started()
@@ -111,7 +113,7 @@ class ControlServer:
 
     async def wait_idle(self, idle_s: float) -> None:
         """Wait until no request has been active for `idle_s` seconds."""
-        with trio.move_on_after(FIRST_REQUEST_WAIT_S):
+        with trio.move_on_after(FIRST_REQUEST_GRACE_S):
             await self.api.request_received.wait()
         while True:
             if self.api.active_requests:
@@ -121,7 +123,7 @@ class ControlServer:
                 return
             await trio.sleep_until(deadline)
 
-    async def try_retire_socket(self) -> bool:
+    async def remove_socket_if_idle(self) -> bool:
         """Remove the control socket before an idle shutdown, and return whether to shut down.
 
         Once the socket is gone, new commands start another node. A client that has already
@@ -157,7 +159,7 @@ class ControlServer:
             if address.is_loopback:  # On other addresses, Prometheus may use any host name.
                 check_host(exchange.request, address)
             check_same_origin(exchange.request, allow_links=True)
-            if exchange.request.path not in PUBLIC_PATHS:
+            if exchange.request.path not in METRICS_PORT_PATHS:
                 raise NotFound("no such path on the metrics port", "use /metrics or /health")
             await self.api.handle(exchange)
 
@@ -195,12 +197,12 @@ def _compute_local_connection_limit() -> int:
     return max(1, min(MAX_LOCAL_CONNECTIONS, open_files // 4))
 
 
-def _listen_shared(path: Path) -> trio.SocketListener:
+def _listen_on_shared_socket(path: Path) -> trio.SocketListener:
     """Listen on a Unix socket owned by the parent directory's group, replacing a stale one."""
     try:
         if path.is_socket():
             with suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
-                probe.settimeout(PROBE_TIMEOUT_S)  # The other node may be hung.
+                probe.settimeout(STALE_SOCKET_PROBE_TIMEOUT_S)  # The other node may be hung.
                 with short_socket_path(path) as name:
                     probe.connect(name)
                 raise UsageError(
@@ -251,7 +253,7 @@ async def serve_gateway(
 
     assert config.listen is not None
     current_user.set("gateway")
-    tokens = None if config.tokens is None else _load_tokens(config.tokens)
+    tokens = None if config.tokens is None else _load_gateway_tokens(config.tokens)
     tls = load_tls_context(config.cert, config.key)
     listener, address = await _listen_tcp(config.listen, "--gateway")
     console = {"ui": partial(Console, api, is_multi_user)}
@@ -263,7 +265,7 @@ async def serve_gateway(
         task_status.started(address)
 
 
-def _load_tokens(path: str) -> tuple[tuple[Permission, str], ...]:
+def _load_gateway_tokens(path: str) -> tuple[tuple[Permission, str], ...]:
     try:
         with open(path) as file:
             mode, text = os.fstat(file.fileno()).st_mode, file.read()

@@ -96,7 +96,7 @@ class LineWriter:
         path: Path | None = None,
     ) -> None:
         self._descriptor = descriptor
-        self._format_dropped = format_dropped
+        self._format_drop_notice = format_dropped
         self._path = path
         self._changed = threading.Condition()
         self._queue: deque[bytes] = deque()
@@ -104,7 +104,7 @@ class LineWriter:
         self._dropped_count = 0
         self._is_idle = True
         self._is_failing = False
-        threading.Thread(target=self._run, name="log", daemon=True).start()
+        threading.Thread(target=self._write_loop, name="log", daemon=True).start()
 
     def put(self, line: str) -> None:
         """Queue `line`, or drop and count it if the queue is full."""
@@ -125,7 +125,7 @@ class LineWriter:
                 lambda: self._is_failing or (self._is_idle and not self._queue), timeout_s
             )
 
-    def _run(self) -> None:
+    def _write_loop(self) -> None:
         while True:
             with self._changed:
                 self._is_idle = True
@@ -136,12 +136,12 @@ class LineWriter:
                 self._queue.clear()
                 self._queued_bytes = 0
                 if self._dropped_count:
-                    data += self._format_dropped(self._dropped_count).encode() + b"\n"
+                    data += self._format_drop_notice(self._dropped_count).encode() + b"\n"
                     self._dropped_count = 0
             if self._path is not None:
                 with suppress(OSError):  # Keep writing to the current file.
                     self._rotate_if_needed(self._path)
-            self._write(memoryview(data))
+            self._write_with_retry(memoryview(data))
 
     def _rotate_if_needed(self, path: Path) -> None:
         """Open a new file if the current one is too large or has been moved away from `path`."""
@@ -157,7 +157,7 @@ class LineWriter:
         os.dup2(new, self._descriptor)
         os.close(new)
 
-    def _write(self, data: memoryview) -> None:
+    def _write_with_retry(self, data: memoryview) -> None:
         while data:
             try:
                 data = data[os.write(self._descriptor, data) :]
@@ -172,25 +172,25 @@ class LineWriter:
 
 
 @dataclass(slots=True)
-class _RepeatedEvent:
+class _DedupState:
     """Deduplication state for a log event: when it was first logged and how often it repeated."""
 
-    since: float
+    first_logged_at: float
     count: int = 0
-    last: logging.LogRecord | None = None
+    summary: logging.LogRecord | None = None
 
 
-class _LogHandler(logging.Handler):
+class _RateLimitingHandler(logging.Handler):
     """A handler that deduplicates and rate-limits events, then queues them on a `LineWriter`."""
 
     def __init__(self, descriptor: int, formatter: logging.Formatter, path: Path | None) -> None:
         super().__init__()
         self.setFormatter(formatter)
-        self._writer = LineWriter(descriptor, self._format_dropped, path)
+        self._writer = LineWriter(descriptor, self._format_drop_notice, path)
         self._counts: Counter[tuple[str, int]] = Counter()
         """Events in the current rate limit window, by call site."""
         self._window_end = 0.0
-        self._repeated: dict[tuple[str, int, str, str], _RepeatedEvent] = {}
+        self._repeated: dict[tuple[str, int, str, str], _DedupState] = {}
         """Events in the current deduplication window, oldest first."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -205,7 +205,7 @@ class _LogHandler(logging.Handler):
             repeated.count += 1
             summary = {"msg": message, "fields": {**fields, "repeated": repeated.count}}
             # Drop the exception, because its traceback would keep every frame's locals alive.
-            repeated.last = logging.makeLogRecord(
+            repeated.summary = logging.makeLogRecord(
                 vars(record) | _CLEARED_RECORD_ATTRIBUTES | summary
             )
             return
@@ -215,7 +215,7 @@ class _LogHandler(logging.Handler):
         call_site = record.pathname, record.lineno
         self._counts[call_site] += 1
         if self._counts[call_site] <= MAX_EVENTS_PER_CALL_SITE:
-            self._repeated[event] = _RepeatedEvent(record.created)
+            self._repeated[event] = _DedupState(record.created)
             self._writer.put(self.format(record))
         if self._counts[call_site] == MAX_EVENTS_PER_CALL_SITE:
             self._writer.put(self._format_warning("suppressing similar events for up to an hour"))
@@ -227,18 +227,18 @@ class _LogHandler(logging.Handler):
         """
         while self._repeated:
             event, oldest = next(iter(self._repeated.items()))
-            if oldest.since <= now < oldest.since + DEDUP_WINDOW_S:
+            if oldest.first_logged_at <= now < oldest.first_logged_at + DEDUP_WINDOW_S:
                 return
             del self._repeated[event]
-            if oldest.last is not None:
-                self._writer.put(self.format(oldest.last))
+            if oldest.summary is not None:
+                self._writer.put(self.format(oldest.summary))
 
     def flush(self) -> None:
         """Write pending repeat counts and wait briefly for the queue to empty."""
         self._emit_repeat_summaries(math.inf)
         self._writer.flush()
 
-    def _format_dropped(self, count: int) -> str:
+    def _format_drop_notice(self, count: int) -> str:
         return self._format_warning(f"{count} events dropped: the log was not writable")
 
     def _format_warning(self, event: str) -> str:
@@ -255,7 +255,7 @@ def configure_logging(
     """
     formatter = JsonFormatter() if log_format == "json" else HumanFormatter()
     logger = logging.getLogger("gossipcache")
-    logger.handlers[:] = [_LogHandler(descriptor, formatter, path)]
+    logger.handlers[:] = [_RateLimitingHandler(descriptor, formatter, path)]
     logger.setLevel(level.upper())
     logger.propagate = False
     sys.unraisablehook = _log_unraisable

@@ -26,7 +26,7 @@ from gossipcache.node.node import STAT_TIMEOUT_S
 from gossipcache.requests import TaskLimitsChange, TaskQuery
 
 MAX_TIMEOUT_S = 366 * 86400.0
-MAX_INT = 2**63 - 1
+MAX_INT64 = 2**63 - 1
 
 T = TypeVar("T")
 
@@ -162,7 +162,7 @@ class TaskLimitsParams(NamedTuple):
     change: TaskLimitsChange
 
 
-class Reserved(Enum):
+class ReservedField(Enum):
     """A marker for a field that only the server may set. Requests that include it are rejected."""
 
     DEFAULT = auto()
@@ -171,16 +171,16 @@ class Reserved(Enum):
     """The field gets the caller's uid, or None if the caller is an administrator."""
 
 
-Limits = Mapping[str, Callable[[object], object] | Reserved]
+FieldParsers = Mapping[str, Callable[[object], object] | ReservedField]
 """Maps a field name to a parser that raises `ValueError` for invalid values, or to a marker."""
 
 
 @dataclass(frozen=True, slots=True)
-class IntRange:
+class IntRangeParser:
     """A parser for integers within inclusive bounds."""
 
     minimum: int
-    maximum: int = MAX_INT
+    maximum: int = MAX_INT64
 
     def __call__(self, value: object) -> int:
         """Convert `value` and check its bounds."""
@@ -191,7 +191,7 @@ class IntRange:
 
 
 @dataclass(frozen=True, slots=True)
-class Base64Bytes:
+class Base64Parser:
     """A parser for base64 data of bounded length."""
 
     max_bytes: int
@@ -219,7 +219,7 @@ def parse_seconds(value: object) -> float:
 
 def parse_bandwidth(value: object) -> int:
     """Parse a number of bytes per second, or a string with a unit such as "100MiB/s"."""
-    return parse_rate(value) if isinstance(value, str) else validate_rate(IntRange(0)(value))
+    return parse_rate(value) if isinstance(value, str) else validate_rate(IntRangeParser(0)(value))
 
 
 def parse_umask(value: object) -> int:
@@ -238,7 +238,7 @@ def decode_json_object(data: bytes) -> dict[str, object]:
     return values
 
 
-def parse_value(name: str, value: object, parser: Callable[[object], T]) -> T:
+def parse_param(name: str, value: object, parser: Callable[[object], T]) -> T:
     """Apply `parser` to the parameter `name`. Raises `UsageError`."""
     try:
         return parser(value)
@@ -247,7 +247,7 @@ def parse_value(name: str, value: object, parser: Callable[[object], T]) -> T:
 
 
 def parse_params(
-    request_type: type[T], limits: Limits, uid: int | None, values: Mapping[str, object]
+    request_type: type[T], parsers: FieldParsers, uid: int | None, values: Mapping[str, object]
 ) -> T:
     """Build a `request_type` from query parameters or JSON values, treating null as missing.
 
@@ -255,23 +255,23 @@ def parse_params(
     not go unnoticed.
     """
     remaining = dict(values)
-    request: T = _build_request(request_type, limits, uid, remaining)
+    request: T = _build_request(request_type, parsers, uid, remaining)
     if remaining:
         raise UsageError(f"unknown parameter {next(iter(remaining))!r}")
     return request
 
 
-def check_limits(request_type: type, limits: Limits) -> None:
+def validate_field_parsers(request_type: type, parsers: FieldParsers) -> None:
     """Check that `limits` is consistent with the fields of `request_type`.
 
     Raises `TypeError` if it names a field that does not exist, or if an int, float or bytes field
     has no limit.
     """
     types = {field.name: field.type for field in _iter_leaf_fields(request_type)}
-    if unknown := sorted(limits.keys() - types.keys()):
+    if unknown := sorted(parsers.keys() - types.keys()):
         raise TypeError(f"{request_type.__name__} has no field {unknown[0]!r}")
     for name, field_type in types.items():
-        if field_type in (int, float, bytes) and name not in limits:
+        if field_type in (int, float, bytes) and name not in parsers:
             raise TypeError(f"no limit declared for {request_type.__name__}.{name}")
 
 
@@ -311,22 +311,22 @@ def _iter_leaf_fields(request_type: type) -> Iterator[_Field]:
 
 
 def _build_request(
-    request_type: Any, limits: Limits, uid: int | None, remaining: dict[str, object]
+    request_type: Any, parsers: FieldParsers, uid: int | None, remaining: dict[str, object]
 ) -> Any:
     """Instantiate `request_type`, consuming its parameters from `remaining`."""
     arguments: dict[str, object] = {}
     for field in _list_fields(request_type):
-        limit = limits.get(field.name, field.convert)
-        if isinstance(limit, Reserved):
-            if limit is Reserved.CALLER_UID:
+        parser = parsers.get(field.name, field.convert)
+        if isinstance(parser, ReservedField):
+            if parser is ReservedField.CALLER_UID:
                 arguments[field.name] = uid
         elif field.is_nested:
             is_omitted = field.is_nullable and remaining.keys().isdisjoint(field.type._fields)
             arguments[field.name] = (
-                None if is_omitted else _build_request(field.type, limits, uid, remaining)
+                None if is_omitted else _build_request(field.type, parsers, uid, remaining)
             )
         elif (value := remaining.pop(field.name, None)) is not None:
-            arguments[field.name] = parse_value(field.name, value, limit)
+            arguments[field.name] = parse_param(field.name, value, parser)
         elif not field.has_default:
             if not field.is_nullable:
                 raise UsageError(f"missing parameter {field.name!r}")

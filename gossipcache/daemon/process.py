@@ -38,7 +38,7 @@ FORCE_EXIT_TIMEOUT_S = 4.5
 TAKEOVER_TIMEOUT_S = 10.0
 JOIN_WARNING_DELAY_S = 0.5
 """Log the reason if the node has not joined its cluster after this long."""
-JOIN_WAIT_S = 2.5
+READY_JOIN_TIMEOUT_S = 2.5
 """Maximum time to delay the ready line while joining. The node already serves requests."""
 GC_THRESHOLDS = (20_000, 20, 20)
 """With Python's lower default thresholds, garbage collection took 5% of CPU in small imports."""
@@ -54,7 +54,7 @@ _M_ARENA_MAX = -8  # mallopt(3)
 _log = logging.getLogger("gossipcache.daemon")
 
 
-OnReady = Callable[[str], None]
+ReadyCallback = Callable[[str], None]
 """A callback that receives the ready line."""
 
 
@@ -68,7 +68,7 @@ def run_foreground(home: Home, flags: dict[str, object]) -> None:
         _notify_systemd()
 
     try:
-        run_process(home, settings, "foreground", report_ready)
+        run_daemon(home, settings, "foreground", report_ready)
     finally:
         stdout.flush()
 
@@ -96,7 +96,7 @@ def _load_settings_and_configure_logging(
     return settings
 
 
-def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady) -> None:
+def run_daemon(home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCallback) -> None:
     """Run a node in this process until SIGINT, SIGTERM or `POST /v1/stop`.
 
     A node started explicitly replaces an auto-started one. Raises `HomeInUse` if any other node is
@@ -121,7 +121,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
         stop_autostarted_node(home)
     with home.lock_node():
         try:
-            trio.run(partial(_serve, home, settings, mode, on_ready, limits))
+            trio.run(partial(_serve_until_stopped, home, settings, mode, on_ready, limits))
         except BaseExceptionGroup as group:
             raise unwrap_single_error(group) from None
 
@@ -141,12 +141,12 @@ def stop_autostarted_node(home: Home) -> None:
         )
 
 
-async def _serve(
-    home: Home, settings: Settings, mode: RunMode, on_ready: OnReady, limits: dict[str, int]
+async def _serve_until_stopped(
+    home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCallback, limits: dict[str, int]
 ) -> None:
     stopping, serving = trio.Event(), trio.Event()
     async with trio.open_nursery() as outer:
-        await outer.start(_watch_signals, stopping)
+        await outer.start(_stop_on_signal, stopping)
         outer.start_soon(_enforce_shutdown_deadline, stopping, serving, outer.cancel_scope)
         async with (
             running_node(
@@ -198,13 +198,13 @@ async def _serve(
         outer.cancel_scope.cancel()
 
 
-async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
+async def _report_ready(node: Node, ready: str, on_ready: ReadyCallback) -> None:
     """Report that the node is ready, after waiting briefly to see whether it joins the cluster."""
     await node.wait_for_join(JOIN_WARNING_DELAY_S)
     if not node.services.membership.join_attempted.is_set():
         for problem in node.list_problems():
             _log.info(problem.message)
-        await node.wait_for_join(JOIN_WAIT_S - JOIN_WARNING_DELAY_S)
+        await node.wait_for_join(READY_JOIN_TIMEOUT_S - JOIN_WARNING_DELAY_S)
     on_ready(ready)
 
 
@@ -222,7 +222,7 @@ async def _enforce_shutdown_deadline(
         cancel_scope.cancel()
 
 
-async def _watch_signals(
+async def _stop_on_signal(
     stopping: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Start a graceful shutdown on the first signal, and exit immediately on the second.
@@ -242,7 +242,7 @@ async def _watch_signals(
 
 async def _stop_when_idle(control: ControlServer, idle_s: float, stopping: trio.Event) -> None:
     await control.wait_idle(idle_s)
-    while not await control.try_retire_socket():
+    while not await control.remove_socket_if_idle():
         await control.wait_idle(idle_s)
     _log.info("idle timeout reached", extra={"fields": {"idle_s": idle_s}})
     stopping.set()
@@ -281,7 +281,7 @@ def main() -> int:
     home = Home(Path(launch_args["home"]))
     try:
         settings = _load_settings_and_configure_logging(home, launch_args["flags"], home.log_path)
-        run_process(home, settings, launch_args["mode"], startup_pipe.report_ready)
+        run_daemon(home, settings, launch_args["mode"], startup_pipe.report_ready)
     except GossipcacheError as error:
         _log.error(error.message)
         startup_pipe.report_error(error)

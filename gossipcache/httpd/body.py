@@ -50,7 +50,7 @@ class RawBodyReader:
         """
         filled, self._deadline = 0, time.monotonic() + BODY_FILL_TIMEOUT_S
         with suppress(BlockingIOError):
-            while filled < len(buffer) and self._has_more():
+            while filled < len(buffer) and self._advance_to_data():
                 free = buffer[filled : filled + self._remaining_bytes]
                 if count := min(len(free), len(self.unparsed)):
                     free[:count] = self.unparsed[:count]
@@ -61,7 +61,7 @@ class RawBodyReader:
                 filled += count
         return filled
 
-    def _has_more(self) -> bool:
+    def _advance_to_data(self) -> bool:
         """Return whether the body has more data, reading the next chunk header if necessary."""
         while not self._remaining_bytes and not self.at_eof:
             if not self._is_chunked:

@@ -19,18 +19,18 @@ from gossipcache.errors import Busy
 from gossipcache.httpd.body import BODY_BUFFER_BYTES, RawBodyReader
 from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, pack_fd, unpack_fds
 
-MAX_HEAD_BYTES = 32 * 1024
-MAX_UNAUTHENTICATED = 256
+MAX_REQUEST_HEAD_BYTES = 32 * 1024
+MAX_UNAUTHENTICATED_CONNECTIONS = 256
 """Limit on TCP connections without valid credentials, separate from `MAX_CONNECTIONS`."""
 RECEIVE_SIZE_BYTES = 256 * 1024
 MIN_SEND_PROGRESS_BYTES = 256 * 1024
 """A TCP client times out unless it reads at least this many bytes per `IDLE_TIMEOUT_S`."""
 IDLE_TIMEOUT_S = 60.0
-SLOT_TIMEOUT_S = 10.0
+CONNECTION_SLOT_TIMEOUT_S = 10.0
 """How long a new connection waits for a slot when all of them are busy."""
-STALL_GRACE_S = 5.0
+STALLED_CLIENT_GRACE_S = 5.0
 """A TCP client that stalls mid-request for this long can lose its slot to a new connection."""
-SHUTDOWN_TIMEOUT_S = 0.5
+FINAL_RESPONSE_TIMEOUT_S = 0.5
 """Time allowed for sending a final error response before the connection is closed."""
 
 _CONTROL_CHARS = re.compile(rb"[\x00-\x1f\x7f]")
@@ -54,8 +54,8 @@ class ConnectionLimiter:
             limiter.acquire_on_behalf_of_nowait(borrower)
             return
         # Bound the queue, because each waiting connection holds a file descriptor.
-        if self.close_longest_idle() or self.waiter_count < limiter.total_tokens:
-            with trio.move_on_after(SLOT_TIMEOUT_S):
+        if self.evict_longest_idle() or self.waiter_count < limiter.total_tokens:
+            with trio.move_on_after(CONNECTION_SLOT_TIMEOUT_S):
                 await limiter.acquire_on_behalf_of(borrower)
                 return
         raise Busy(f"too many concurrent requests: {limiter.borrowed_tokens} are already running")
@@ -63,7 +63,7 @@ class ConnectionLimiter:
     def release(self, borrower: object) -> None:
         self._limiter.release_on_behalf_of(borrower)
 
-    def close_longest_idle(self) -> bool:
+    def evict_longest_idle(self) -> bool:
         """Evict the connection that has been idle longest. Return False if none is evictable."""
         now = trio.current_time()
         for scope, grace_deadline in self._idle.items():
@@ -88,7 +88,7 @@ class ConnectionLimiter:
         scope = trio.CancelScope(deadline=now + timeout_s)
         self._idle[scope] = now + grace_s
         if self.waiter_count:
-            self.close_longest_idle()
+            self.evict_longest_idle()
         try:
             with scope:
                 yield scope
@@ -113,7 +113,7 @@ class UnauthenticatedPool:
         aborted.
         """
         self.discard(connection)
-        if len(self._hosts) >= MAX_UNAUTHENTICATED:
+        if len(self._hosts) >= MAX_UNAUTHENTICATED_CONNECTIONS:
             counts = Counter(self._hosts.values())
             victim = max(self._hosts, key=lambda other: counts[other.host])
             self.discard(victim)
@@ -199,7 +199,7 @@ class ServerConnection:
         )
 
     @contextmanager
-    def client_timeout(self) -> Iterator[None]:
+    def fail_if_client_stalls(self) -> Iterator[None]:
         """Raise `BrokenResourceError` if a TCP client stalls within the block.
 
         Without this, slow clients could hold every slot (a Slowloris attack).
@@ -207,7 +207,7 @@ class ServerConnection:
         if self._is_unix_socket:
             yield
             return
-        with self.idle_scope(IDLE_TIMEOUT_S, STALL_GRACE_S) as scope:
+        with self.idle_scope(IDLE_TIMEOUT_S, STALLED_CLIENT_GRACE_S) as scope:
             yield
         if scope.cancelled_caught:
             raise trio.BrokenResourceError("client timed out")
@@ -229,7 +229,7 @@ class ServerConnection:
             if count := await trio.to_thread.run_sync(body.read_into, buffer):
                 yield buffer[:count]
             elif not body.at_eof:
-                with self.client_timeout():
+                with self.fail_if_client_stalls():
                     await trio.lowlevel.wait_readable(self._socket)
         self.is_reading_raw_body = False
         if size is None:
@@ -237,7 +237,7 @@ class ServerConnection:
         else:
             self._after_body, self._buffered_body_bytes = bytes(body.unparsed), len(buffered)
 
-    async def discard_some(self) -> bytes:
+    async def receive_unparsed(self) -> bytes:
         """Read from the socket without passing the data to h11. Return b"" at EOF."""
         return await self._receive()
 
@@ -290,7 +290,7 @@ class ServerConnection:
         try:
             while sent < len(data):
                 stop = min(sent + step, len(data))
-                with self.client_timeout():
+                with self.fail_if_client_stalls():
                     while sent < stop:
                         sent += await self._send_some(data[sent:stop], fd)
                         fd = None
@@ -326,7 +326,10 @@ class ServerConnection:
             return
         headers = [("content-length", str(len(body))), ("connection", "close")]
         head = build_response_head(status, headers)
-        with trio.move_on_after(SHUTDOWN_TIMEOUT_S, shield=True), suppress(*DISCONNECT_ERRORS):
+        with (
+            trio.move_on_after(FINAL_RESPONSE_TIMEOUT_S, shield=True),
+            suppress(*DISCONNECT_ERRORS),
+        ):
             await self.send(head, h11.Data(data=body), h11.EndOfMessage())
 
     def has_body(self, head: h11.Request) -> bool:
@@ -354,7 +357,7 @@ class ServerConnection:
 
 
 def _new_h11_connection() -> h11.Connection:
-    return h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
+    return h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_HEAD_BYTES)
 
 
 async def close_in_thread(close: Callable[[], object]) -> None:

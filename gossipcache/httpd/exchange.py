@@ -18,14 +18,14 @@ from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.httpd.connection import Headers, ServerConnection, build_response_head, close_fds
 from gossipcache.system.filesystem import Buffer
 
-MAX_TARGET_BYTES = 16 * 1024
+MAX_REQUEST_TARGET_BYTES = 16 * 1024
 MAX_QUERY_PARAMS = 64
-MAX_JSON_BYTES = 64 * 1024
+MAX_JSON_BODY_BYTES = 64 * 1024
 MAX_INT_DIGITS = 20
 AUTH_FAILURE_DELAY_S = 0.5
 TLS_BODY_BATCH_BYTES = 2**20
 """TLS yields 16 KiB at a time. We batch records because each chunk costs a thread switch."""
-DRAIN_TIMEOUT_S = 1.0
+DISCARD_BODY_TIMEOUT_S = 1.0
 """How long to discard an unread request body, so that a TCP reset does not destroy the response."""
 
 _STATUS_BY_ERROR_CODE = {
@@ -127,7 +127,7 @@ class Exchange:
     async def read_some(self) -> bytes:
         """Return the next part of the request body, or b"" at its end."""
         while not self.body_done.is_set():
-            with self._connection.client_timeout():
+            with self._connection.fail_if_client_stalls():
                 event = await self._connection.next_event()
             if isinstance(event, h11.EndOfMessage):
                 self.body_done.set()
@@ -174,7 +174,7 @@ class Exchange:
         if batch:
             yield batch
 
-    async def read_body(self, limit_bytes: int = MAX_JSON_BYTES) -> bytes:
+    async def read_body(self, limit_bytes: int = MAX_JSON_BODY_BYTES) -> bytes:
         """Read the entire request body. Raises `UsageError` if it exceeds `limit_bytes`."""
         await self.send_continue()
         body = bytearray()
@@ -227,11 +227,11 @@ class Exchange:
         if await self._connection.read_ahead() == b"":
             cancel()
 
-    async def drain(self) -> None:
-        """Discard the rest of the request body, for at most `DRAIN_TIMEOUT_S`."""
-        with trio.move_on_after(DRAIN_TIMEOUT_S):
+    async def discard_body(self) -> None:
+        """Discard the rest of the request body, for at most `DISCARD_BODY_TIMEOUT_S`."""
+        with trio.move_on_after(DISCARD_BODY_TIMEOUT_S):
             while await (
-                self._connection.discard_some()
+                self._connection.receive_unparsed()
                 if self._connection.is_reading_raw_body
                 else self.read_some()
             ):
@@ -246,7 +246,7 @@ def add_default_port(host: str, scheme: str) -> str:
 
 def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpRequest:
     """Convert an h11 event to an `HttpRequest`. Raises `h11.RemoteProtocolError`."""
-    if len(head.target) > MAX_TARGET_BYTES:
+    if len(head.target) > MAX_REQUEST_TARGET_BYTES:
         raise h11.RemoteProtocolError("request target too long", error_status_hint=414)
     target = bytes(head.target).decode("ascii", "replace")
     raw_path, _, query = target.partition("?")

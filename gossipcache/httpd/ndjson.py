@@ -34,17 +34,17 @@ class ProgressWriter:
 
     async def run(self, operation: Callable[[ProgressCallback], Awaitable[R]]) -> R:
         """Run `operation`, writing progress lines while it runs, and return its result."""
-        failed: Exception | None = None
+        failure: Exception | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_lines)
             try:
                 result = await operation(self.report)
             except Exception as error:
-                failed = error
+                failure = error
             self._finished.set()
             self._wakeup.set()
-        if failed is not None:
-            raise failed
+        if failure is not None:
+            raise failure
         return result
 
     async def _write_lines(self) -> None:
@@ -63,7 +63,7 @@ class ProgressWriter:
                 await self._finished.wait()
 
 
-class OutcomeWriter:
+class BatchResultWriter:
     """A writer that sends each batch entry's result as an NDJSON line, coalescing writes."""
 
     def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:

@@ -18,8 +18,8 @@ import trio
 from gossipcache.errors import Busy, GossipcacheError, Interrupted, from_os_error
 from gossipcache.httpd.connection import (
     DISCONNECT_ERRORS,
+    FINAL_RESPONSE_TIMEOUT_S,
     IDLE_TIMEOUT_S,
-    SHUTDOWN_TIMEOUT_S,
     ConnectionLimiter,
     ServerConnection,
     UnauthenticatedPool,
@@ -158,14 +158,14 @@ class HttpServer:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(exchange.watch_disconnect, nursery.cancel_scope.cancel)
                 if not connection.has_body(head):
-                    await exchange.drain()
+                    await exchange.discard_body()
                 await self._run_handler(exchange)
                 nursery.cancel_scope.cancel()
         finally:
             await exchange.close_fds()
         if nursery.cancel_scope.cancelled_caught and not connection.is_response_complete:
             return False
-        await exchange.drain()
+        await exchange.discard_body()
         return connection.start_next_cycle()
 
     async def _run_handler(self, exchange: Exchange) -> None:
@@ -195,6 +195,9 @@ class HttpServer:
             stopping = Interrupted(
                 "the node is shutting down", "run 'gossipcache node start', then try again"
             )
-            with trio.move_on_after(SHUTDOWN_TIMEOUT_S, shield=True), suppress(*DISCONNECT_ERRORS):
+            with (
+                trio.move_on_after(FINAL_RESPONSE_TIMEOUT_S, shield=True),
+                suppress(*DISCONNECT_ERRORS),
+            ):
                 await self._on_error(exchange, stopping)
             raise

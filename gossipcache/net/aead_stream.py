@@ -31,8 +31,8 @@ MAX_RECORD_BYTES = 512 * 1024
 """Maximum plaintext size of a record."""
 RECORDS_PER_KEY = 2**17
 """Rekey after this many records, which is at most 64 GiB per direction."""
-_LENGTH_BYTES, _TAG_BYTES, _NONCE_BYTES = 4, 16, 12
-_SMALL_IO_BYTES = 64 * 1024
+_LENGTH_PREFIX_BYTES, _TAG_BYTES, _NONCE_BYTES = 4, 16, 12
+_SMALL_IO_THRESHOLD_BYTES = 64 * 1024
 """Below this size, reads skip the worker thread and writes are merged with the next record."""
 _READ_AHEAD_BYTES = 4 * 1024
 """Extra bytes to read after a record, enough for the next length field and piece header."""
@@ -71,13 +71,15 @@ class _RecordCipher:
 
     def encrypt(self, plaintext: memoryview, record: memoryview) -> None:
         """Encrypt `plaintext` into `record`, which must have exactly the record's size."""
-        length = record[:_LENGTH_BYTES]
-        length[:] = len(plaintext).to_bytes(_LENGTH_BYTES)
-        self._cipher.encrypt_into(self._next_nonce(), plaintext, length, record[_LENGTH_BYTES:])
+        length = record[:_LENGTH_PREFIX_BYTES]
+        length[:] = len(plaintext).to_bytes(_LENGTH_PREFIX_BYTES)
+        self._cipher.encrypt_into(
+            self._next_nonce(), plaintext, length, record[_LENGTH_PREFIX_BYTES:]
+        )
 
     def decrypt(self, record: memoryview, plaintext: memoryview) -> None:
         """Decrypt `record` into `plaintext`, or raise `BrokenResourceError` if the tag is wrong."""
-        length, ciphertext = record[:_LENGTH_BYTES], record[_LENGTH_BYTES:]
+        length, ciphertext = record[:_LENGTH_PREFIX_BYTES], record[_LENGTH_PREFIX_BYTES:]
         try:
             self._cipher.decrypt_into(self._next_nonce(), ciphertext, length, plaintext)
         except InvalidTag as error:
@@ -94,7 +96,7 @@ class AeadStream(ByteStream):
             _RecordCipher(send_secret),
             _RecordCipher(receive_secret),
         )
-        self._ciphertext = bytearray(_SMALL_IO_BYTES)
+        self._ciphertext = bytearray(_SMALL_IO_THRESHOLD_BYTES)
         self._start = self._end = 0
         """The range of `_ciphertext` that has not been decrypted yet."""
         self._plaintext = EMPTY_BUFFER
@@ -114,7 +116,7 @@ class AeadStream(ByteStream):
         self._raw.set_unsent_limit(2 * MAX_RECORD_BYTES)  # a longer queue would delay urgent pieces
         end = offset + count
         unsent = memoryview(self._encrypt_record(memoryview(head)) if head else b"")
-        buffers = _buffer_pool.pop() if _buffer_pool else _allocate_buffers()
+        buffers = _buffer_pool.pop() if _buffer_pool else _allocate_send_buffers()
         while unsent or offset < end:
             work = partial(self._send_until_blocked, file, offset, end, unsent, *buffers)
             offset, unsent = await self._raw.run_with_fd(work)
@@ -138,7 +140,7 @@ class AeadStream(ByteStream):
         Returns the new file offset and the unsent tail of the current record.
         """
         while unsent or offset < end:
-            if offset < end and len(unsent) < _SMALL_IO_BYTES:
+            if offset < end and len(unsent) < _SMALL_IO_THRESHOLD_BYTES:
                 # Coalesce the piece header, or the tail of the last record, with the next record.
                 part = plaintext[: end - offset]
                 if file.read_into(offset, part) != len(part):
@@ -167,10 +169,10 @@ class AeadStream(ByteStream):
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         while not self._plaintext:
             if missing := self._count_missing_bytes():
-                into = self._reserve_buffer(missing + _READ_AHEAD_BYTES)
+                into = self._reserve_receive_buffer(missing + _READ_AHEAD_BYTES)
                 count = await self._raw.receive_into(into[:missing], into[missing:])
                 if not count:
-                    return self._handle_eof()
+                    return self._check_clean_eof()
                 self._end += count
             else:
                 self._plaintext = self._decrypt_record()
@@ -179,12 +181,12 @@ class AeadStream(ByteStream):
         return bytes(data)
 
     async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        if self._plaintext or len(buffer) < _SMALL_IO_BYTES:
+        if self._plaintext or len(buffer) < _SMALL_IO_THRESHOLD_BYTES:
             data = await self.receive_some(len(buffer))
             buffer[: len(data)] = data
             return len(data)
         while True:
-            count = await self._raw.run_with_fd(partial(self._decrypt_into, buffer))
+            count = await self._raw.run_with_fd(partial(self._read_and_decrypt_into, buffer))
             if count is not None:
                 self.undecrypted_bytes = 0
                 return count
@@ -192,7 +194,7 @@ class AeadStream(ByteStream):
             with trio.move_on_after(_PROGRESS_INTERVAL_S):
                 await self._raw.wait_readable()
 
-    def _decrypt_into(self, buffer: memoryview, fd: int) -> int | None:
+    def _read_and_decrypt_into(self, buffer: memoryview, fd: int) -> int | None:
         """Read and decrypt records into `buffer`. Runs in a worker thread.
 
         Returns the number of bytes written, 0 at EOF, or None if no complete record has arrived.
@@ -200,7 +202,7 @@ class AeadStream(ByteStream):
         filled, deadline = 0, time.monotonic() + _THREAD_TIME_SLICE_S
         while filled < len(buffer):
             if missing := self._count_missing_bytes():
-                into = self._reserve_buffer(missing + _READ_AHEAD_BYTES)
+                into = self._reserve_receive_buffer(missing + _READ_AHEAD_BYTES)
                 count = _try_nonblocking_io(lambda: os.readv(fd, [into]))  # noqa: B023
                 if count is None:
                     self._raw.set_receive_low_watermark(missing)
@@ -208,7 +210,7 @@ class AeadStream(ByteStream):
                         continue
                     return filled or None
                 if not count:
-                    return filled or len(self._handle_eof())
+                    return filled or len(self._check_clean_eof())
                 self._end += count
                 continue
             size = self._peek_plaintext_size()
@@ -229,16 +231,16 @@ class AeadStream(ByteStream):
         Raises `BrokenResourceError` if the record's length field is out of range.
         """
         buffered = self._end - self._start
-        if buffered < _LENGTH_BYTES:
-            return _LENGTH_BYTES - buffered
+        if buffered < _LENGTH_PREFIX_BYTES:
+            return _LENGTH_PREFIX_BYTES - buffered
         if not 0 < self._peek_plaintext_size() <= MAX_RECORD_BYTES:
             raise trio.BrokenResourceError(f"invalid record length: {self._peek_plaintext_size()}")
         return max(0, _compute_record_size(self._peek_plaintext_size()) - buffered)
 
     def _peek_plaintext_size(self) -> int:
-        return int.from_bytes(self._ciphertext[self._start : self._start + _LENGTH_BYTES])
+        return int.from_bytes(self._ciphertext[self._start : self._start + _LENGTH_PREFIX_BYTES])
 
-    def _reserve_buffer(self, count: int) -> memoryview:
+    def _reserve_receive_buffer(self, count: int) -> memoryview:
         """Return a writable view for the next `count` bytes, compacting or growing the buffer."""
         if self._end + count > len(self._ciphertext):
             buffered = self._ciphertext[self._start : self._end]
@@ -257,7 +259,7 @@ class AeadStream(ByteStream):
         self._receive_cipher.decrypt(memoryview(self._ciphertext)[start : self._start], plaintext)
         return plaintext
 
-    def _handle_eof(self) -> bytes:
+    def _check_clean_eof(self) -> bytes:
         if self._start != self._end:
             raise trio.BrokenResourceError("connection closed in the middle of a record")
         return b""
@@ -266,13 +268,13 @@ class AeadStream(ByteStream):
         await self._raw.aclose()
 
 
-def _allocate_buffers() -> tuple[memoryview, memoryview]:
-    capacity = _SMALL_IO_BYTES + _compute_record_size(MAX_RECORD_BYTES)
+def _allocate_send_buffers() -> tuple[memoryview, memoryview]:
+    capacity = _SMALL_IO_THRESHOLD_BYTES + _compute_record_size(MAX_RECORD_BYTES)
     return memoryview(bytearray(MAX_RECORD_BYTES)), memoryview(bytearray(capacity))
 
 
 def _compute_record_size(plaintext_size: int) -> int:
-    return _LENGTH_BYTES + plaintext_size + _TAG_BYTES
+    return _LENGTH_PREFIX_BYTES + plaintext_size + _TAG_BYTES
 
 
 def _try_nonblocking_io(syscall: Callable[[], int]) -> int | None:

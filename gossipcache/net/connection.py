@@ -59,7 +59,7 @@ HANDSHAKE_TIMEOUT_S = 5.0
 CLOSE_TIMEOUT_S = 0.5
 _MASK_BATCH_SIZE = 64
 """Masking keys to generate at a time, to avoid a system call and a GIL release per message."""
-_LENGTH_BYTES = 2
+_GREETING_LENGTH_PREFIX_BYTES = 2
 _GREETING_TYPES: Any = Hello | HandshakeRefusal
 _CHANNEL_MESSAGE_TYPES: Any = PieceMessage
 _CLOSE_NORMAL, _CLOSE_GOING_AWAY = 1000, 1001
@@ -235,7 +235,7 @@ class WebSocketPieceChannel:
             if not is_piece_message(data):
                 message: Message = decode(data, _CHANNEL_MESSAGE_TYPES)
                 return message
-            self._stream.accept_small_piece(data)
+            self._stream.deliver_small_piece(data)
 
     def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
         self._stream.expect_piece(request_id, buffer, on_received)
@@ -344,7 +344,7 @@ class _Handshake:
     async def run(self, nursery: trio.Nursery) -> NodeConnection | None:
         """Run the handshake and return the connection, or None for an enrollment connection."""
         with trio.move_on_after(HANDSHAKE_TIMEOUT_S) as scope:
-            return await self._open(nursery, scope)
+            return await self._establish_connection(nursery, scope)
         stream = self._stream
         if stream is not None and stream.ended.is_set():
             raise self.translate_error(None)
@@ -369,15 +369,17 @@ class _Handshake:
         finally:
             await trio.aclose_forcefully(self._raw)
 
-    async def _open(self, nursery: trio.Nursery, scope: trio.CancelScope) -> NodeConnection | None:
+    async def _establish_connection(
+        self, nursery: trio.Nursery, scope: trio.CancelScope
+    ) -> NodeConnection | None:
         params, is_dialler = self._params, self._side == "dialler"
         try:
             if is_dialler:
                 secured = await params.security.connect(self._raw, self._purpose)
-                roles = await self._receive_hello(secured)
+                roles = await self._receive_and_verify_hello(secured)
             else:
                 secured = await params.security.accept(self._raw)
-                roles = await self._send_hello(secured)
+                roles = await self._authorize_and_send_hello(secured)
         except GossipcacheError as error:
             params.metrics.count("handshake_failures", error=error.code)
             raise
@@ -412,7 +414,7 @@ class _Handshake:
             self._raw.local,
         )
 
-    async def _send_hello(self, secured: SecureSession) -> frozenset[str]:
+    async def _authorize_and_send_hello(self, secured: SecureSession) -> frozenset[str]:
         """Authorize the dialler, send it a `Hello` or a refusal, and return its roles.
 
         The greeting is needed because TLS does not tell a client whether it was accepted. A joining
@@ -433,7 +435,7 @@ class _Handshake:
             raise ProtocolError("peer is using this node's key")
         return roles
 
-    async def _receive_hello(self, secured: SecureSession) -> frozenset[str]:
+    async def _receive_and_verify_hello(self, secured: SecureSession) -> frozenset[str]:
         """Receive the acceptor's greeting, verify its identity, and return its roles."""
         assert secured.admitted is not None
         greeting = await _receive_greeting(secured.stream)
@@ -451,11 +453,11 @@ class _Handshake:
 
 async def _send_greeting(stream: ByteStream, greeting: Hello | HandshakeRefusal) -> None:
     data = encode(greeting)
-    await stream.send_all(len(data).to_bytes(_LENGTH_BYTES) + data)
+    await stream.send_all(len(data).to_bytes(_GREETING_LENGTH_PREFIX_BYTES) + data)
 
 
 async def _receive_greeting(stream: ByteStream) -> Hello | HandshakeRefusal:
-    size = int.from_bytes(await _receive_exactly(stream, _LENGTH_BYTES))
+    size = int.from_bytes(await _receive_exactly(stream, _GREETING_LENGTH_PREFIX_BYTES))
     if size > MAX_GREETING_BYTES:
         raise ProtocolError(f"greeting too long: {size} bytes")
     greeting: Hello | HandshakeRefusal = decode(

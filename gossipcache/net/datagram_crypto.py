@@ -22,7 +22,7 @@ import nacl.public
 from gossipcache.errors import IntegrityError
 from gossipcache.protocol.signing import Identity, PublicKey
 
-_KEY_BYTES, _NONCE_BYTES = 32, 24
+_PUBLIC_KEY_BYTES, _NONCE_BYTES = 32, 24
 _RUN_ID_BYTES, _SEQUENCE_BYTES = 15, 8
 REPLAY_WINDOW_SIZE = 1024
 """A datagram is rejected if its sequence number is at least this far behind the highest seen."""
@@ -54,7 +54,7 @@ class DatagramCipher:
 
     def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
         """Return the sender's public key and the plaintext, or raise `IntegrityError`."""
-        sender, encrypted = datagram[:_KEY_BYTES], datagram[_KEY_BYTES:]
+        sender, encrypted = datagram[:_PUBLIC_KEY_BYTES], datagram[_PUBLIC_KEY_BYTES:]
         nonce = encrypted[:_NONCE_BYTES]
         if sender == self._own_key:
             raise IntegrityError("datagram sender is using this node's key")
@@ -66,7 +66,7 @@ class DatagramCipher:
             sender, self._own_key
         ):
             raise IntegrityError("datagram was reflected back to its sender")
-        self._check_replay(
+        self._update_replay_window(
             (sender, nonce[:_RUN_ID_BYTES]), int.from_bytes(nonce[_RUN_ID_BYTES + 1 :])
         )
         return sender, data
@@ -76,7 +76,9 @@ class DatagramCipher:
         """Return a nonce byte that differs per direction, since both directions use one key."""
         return b"\1" if sender > receiver else b"\0"
 
-    def _check_replay(self, sender_run: tuple[PublicKey, bytes], sequence_number: int) -> None:
+    def _update_replay_window(
+        self, sender_run: tuple[PublicKey, bytes], sequence_number: int
+    ) -> None:
         highest, seen = self._replay_windows.pop(sender_run, (0, 0))
         ahead = max(0, sequence_number - highest)
         highest += ahead

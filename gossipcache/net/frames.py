@@ -18,15 +18,15 @@ from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
 from gossipcache.system.rate_limit import TokenBucket
 
 CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG = 0x0, 0x1, 0x2, 0x8, 0x9, 0xA
-_FIN, _RESERVED, _MASKED = 0x80, 0x70, 0x80
+_FIN_BIT, _RESERVED_BITS, _MASK_BIT = 0x80, 0x70, 0x80
 _HTTP_HEAD_END = b"\r\n\r\n"
-MAX_HEADER_BYTES = 14
+MAX_FRAME_HEADER_BYTES = 14
 MASK_BYTES = 4
 
 _PIECE_MARKER = b"\x83\x65piece"
 _CBOR_UINT, _CBOR_BYTES = 0, 2
 _CBOR_ARGUMENT_WIDTHS = {24: 1, 25: 2, 26: 4, 27: 8}
-MAX_PREFIX_BYTES = len(_PIECE_MARKER) + 9 + 9
+MAX_PIECE_PREFIX_BYTES = len(_PIECE_MARKER) + 9 + 9
 
 
 class FrameError(Exception):
@@ -157,7 +157,7 @@ class FrameScanner:
             self._frame_bucket.consume(frames, now), self._byte_bucket.consume(byte_count, now)
         )
 
-    def next_timeout(self) -> float | None:
+    def message_deadline(self) -> float | None:
         """Return the deadline for completing the partial message, if there is one."""
         return (
             None
@@ -165,9 +165,9 @@ class FrameScanner:
             else self._message_started_at + self._limits.reassembly_timeout_s
         )
 
-    def handle_timeout(self, now: float) -> None:
+    def check_message_deadline(self, now: float) -> None:
         """Raise `FrameError` if the partial message has missed its deadline."""
-        deadline = self.next_timeout()
+        deadline = self.message_deadline()
         if deadline is not None and now >= deadline:
             raise FrameError("slow", "timed out waiting for the rest of a message")
 
@@ -208,9 +208,9 @@ class FrameScanner:
         buffer = self._buffer
         if len(buffer) < 2:
             return None
-        if buffer[0] & _RESERVED:
+        if buffer[0] & _RESERVED_BITS:
             raise FrameError("reserved_bits", "frame has reserved bits set")
-        is_masked, length_code = bool(buffer[1] & _MASKED), buffer[1] & 0x7F
+        is_masked, length_code = bool(buffer[1] & _MASK_BIT), buffer[1] & 0x7F
         width = {126: 2, 127: 8}.get(length_code, 0)
         size = 2 + width + (MASK_BYTES if is_masked else 0)
         if len(buffer) < size:
@@ -218,14 +218,16 @@ class FrameScanner:
         payload_size = int.from_bytes(buffer[2 : 2 + width], "big") if width else length_code
         if (width == 2 and payload_size < 126) or (width == 8 and payload_size < 2**16):
             raise FrameError("length", "frame length is not minimally encoded")
-        return _FrameHeader(bool(buffer[0] & _FIN), buffer[0] & 0x0F, is_masked, size, payload_size)
+        return _FrameHeader(
+            bool(buffer[0] & _FIN_BIT), buffer[0] & 0x0F, is_masked, size, payload_size
+        )
 
     def _start_piece(self, header: _FrameHeader, now: float) -> PieceStarted | None:
         is_unfragmented = header.final and header.opcode == BINARY and not self._fragment_count
         if not self._allow_pieces or header.masked or not is_unfragmented:
             raise FrameError("too_large", f"frame too large: {header.payload_size} bytes")
         try:
-            head = self._buffer[header.size : header.size + MAX_PREFIX_BYTES]
+            head = self._buffer[header.size : header.size + MAX_PIECE_PREFIX_BYTES]
             prefix = parse_piece_prefix(head)
         except ValueError as error:
             raise FrameError("piece", f"oversized frame is not a valid piece: {error}") from error

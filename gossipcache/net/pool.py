@@ -69,7 +69,7 @@ MAX_PENDING_HANDSHAKES_PER_HOST = 64
 REVERSE_DIAL_DELAY_S = 0.5
 """How long a direct dial runs alone before we also request a reverse dial."""
 REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
-FIREWALLED_TTL_S = 60.0
+FIREWALL_STATUS_TTL_S = 60.0
 """How long to skip direct dials for a node's piece channels after a reverse dial succeeds."""
 TRIGGERED_DIALS_PER_S, TRIGGERED_DIALS_BURST = 10.0, 100
 """Per-node rate limit on dials that we make or relay on another node's behalf."""
@@ -152,7 +152,7 @@ class ConnectionManager:
         self._firewalled_until: dict[NodeId, float] = {}
         self._dial_limiter = PerSourceRateLimiter(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
         self.register_handler(ReverseDialRequest, self._relay_dial_request)
-        self.register_handler(ReverseDialNotification, self._on_dial_node)
+        self.register_handler(ReverseDialNotification, self._on_reverse_dial_notification)
         self.register_handler(ReverseUploadNotification, self._on_reverse_channel_request)
 
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
@@ -238,12 +238,12 @@ class ConnectionManager:
         """Close the connections of nodes that were revoked or have lost a role."""
         for scope, connection in list(self._connections.items()):
             try:
-                self._check_roles(connection)
+                self._check_still_authorized(connection)
             except NotPermitted:
                 self._metrics.count("connections_revoked")
                 scope.cancel()
 
-    def _check_roles(self, connection: NodeConnection) -> None:
+    def _check_still_authorized(self, connection: NodeConnection) -> None:
         # The certificate may have been issued with a signing key that was stolen and then retired.
         if not connection.peer.roles <= self._trust.authorize(connection.admitted):
             raise NotPermitted("the node's roles have changed since it connected")
@@ -253,17 +253,17 @@ class ConnectionManager:
 
         They would otherwise linger until they time out.
         """
-        self._close_stale(lambda connection: connection.local.host == host)
+        self._close_stale_connections(lambda connection: connection.local.host == host)
 
     def on_peer_address_changed(self, node: NodeId, host: str) -> None:
         """Close connections to `node` that use an address other than its new `host`."""
-        self._close_stale(
+        self._close_stale_connections(
             lambda connection: (
                 connection.peer.node_id == node and connection.peer.remote.host != host
             )
         )
 
-    def _close_stale(self, is_stale: Callable[[NodeConnection], bool]) -> None:
+    def _close_stale_connections(self, is_stale: Callable[[NodeConnection], bool]) -> None:
         for scope, connection in list(self._connections.items()):
             if is_stale(connection):
                 self._metrics.count("connection_address_changes")
@@ -271,7 +271,7 @@ class ConnectionManager:
 
     @contextmanager
     def _track_connection(self, connection: NodeConnection) -> Iterator[None]:
-        self._check_roles(connection)  # it may have been revoked during the handshake
+        self._check_still_authorized(connection)  # it may have been revoked during the handshake
         if len(self._connections) >= self._env.max_connections:
             self._evict_connection()
         with trio.CancelScope() as scope:
@@ -306,7 +306,7 @@ class ConnectionManager:
         return address
 
     async def _connect_to_node(self, node: NodeId) -> RpcConnection:
-        return self._find_open_connection(node) or await self._dial_shared(
+        return self._find_open_connection(node) or await self._dial_or_join_pending(
             self._resolve_address(node), node
         )
 
@@ -317,10 +317,12 @@ class ConnectionManager:
     async def _connect_to_address(self, address: Address) -> RpcConnection:
         rpc = self._rpc_by_address.get(address)
         if rpc is None or not rpc.is_open:
-            rpc = await self._dial_shared(address, None)
+            rpc = await self._dial_or_join_pending(address, None)
         return rpc
 
-    async def _dial_shared(self, address: Address, expected_node: NodeId | None) -> RpcConnection:
+    async def _dial_or_join_pending(
+        self, address: Address, expected_node: NodeId | None
+    ) -> RpcConnection:
         """Dial the node, or wait for a dial that is already in progress.
 
         Cancelling the caller does not cancel the dial.
@@ -329,13 +331,13 @@ class ConnectionManager:
         dial = self._pending_dials.get((expected_node, address))
         if dial is None:
             dial = self._pending_dials[expected_node, address] = _PendingDial()
-            nursery.start_soon(self._run_dial, dial, address, expected_node)
+            nursery.start_soon(self._run_pending_dial, dial, address, expected_node)
         await dial.done.wait()
         if isinstance(dial.outcome, GossipcacheError):
             raise dial.outcome
         return dial.outcome
 
-    async def _run_dial(
+    async def _run_pending_dial(
         self, dial: _PendingDial, address: Address, expected_node: NodeId | None
     ) -> None:
         start = partial(
@@ -477,7 +479,7 @@ class ConnectionManager:
             if failure is None or is_firewall_error(failure):
                 with suppress(GossipcacheError):
                     results.append(await reverse_dial())
-                    self._firewalled_until[node] = trio.current_time() + FIREWALLED_TTL_S
+                    self._firewalled_until[node] = trio.current_time() + FIREWALL_STATUS_TTL_S
                     nursery.cancel_scope.cancel()
         if results:
             return results[0]
@@ -542,11 +544,13 @@ class ConnectionManager:
         if self._dial_limiter.is_exhausted(node, trio.current_time()):
             raise Busy("too many reverse dial requests")
 
-    async def _on_dial_node(self, peer: Peer, message: ReverseDialNotification) -> None:
+    async def _on_reverse_dial_notification(
+        self, peer: Peer, message: ReverseDialNotification
+    ) -> None:
         if "scheduler" not in peer.roles:
             raise NotPermitted("only a scheduler can relay a reverse dial request")
         node = NodeId(message.node)
-        await self._dial_shared(Address(message.host, message.port), node)
+        await self._dial_or_join_pending(Address(message.host, message.port), node)
 
     async def _open_reverse_channel(self, node: NodeId) -> WebSocketPieceChannel:
         """Ask `node` to open a piece channel to us, and wait for it."""
@@ -618,11 +622,11 @@ class ConnectionManager:
                 run_and_log_errors,
                 self._metrics,
                 "inbound connection",
-                self._run_inbound,
+                self._serve_inbound_connection,
                 stream,
             )
 
-    async def _run_inbound(self, stream: ByteStream) -> None:
+    async def _serve_inbound_connection(self, stream: ByteStream) -> None:
         with trio.CancelScope() as scope:
             handshake = PendingHandshake(stream.remote.host, scope.cancel)
             if self._pending_handshakes.add(handshake):
@@ -648,10 +652,10 @@ class ConnectionManager:
 
     @contextmanager
     def _reserve_channel_slot(self, node: NodeId) -> Iterator[None]:
-        served = self._channel_counts.get(node, 0)
-        if served >= MAX_CHANNELS_PER_NODE:
+        open_count = self._channel_counts.get(node, 0)
+        if open_count >= MAX_CHANNELS_PER_NODE:
             raise Busy("too many piece channels from one node")
-        self._channel_counts[node] = served + 1
+        self._channel_counts[node] = open_count + 1
         try:
             yield
         finally:
@@ -688,14 +692,14 @@ class ConnectionManager:
         try:
             await rpc.run()
         except NodeUnreachable:
-            self._require_nursery().start_soon(self._redial, node)
+            self._require_nursery().start_soon(self._redial_to_detect_crash, node)
             raise
         finally:
             connections.remove(rpc)
             if not connections:
                 self._rpc_by_node.pop(node, None)
 
-    async def _redial(self, node: NodeId) -> None:
+    async def _redial_to_detect_crash(self, node: NodeId) -> None:
         """Redial a node after losing its connection, to detect a crash quickly.
 
         If the process has died, the dial is refused and reported to membership. A node that has

@@ -52,7 +52,7 @@ IDLE_TIMEOUT_S = 60.0
 KEEPALIVE_INTERVAL_S = 10.0
 """How often to check for a half-open connection while calls are outstanding."""
 PONG_TIMEOUT_S = 5.0
-RESPONSIVE_WINDOW_S = 1.0
+RECENT_TRAFFIC_WINDOW_S = 1.0
 """How long after its last message a peer is still considered responsive."""
 OUTBOX_SIZE = 32
 WRITE_BATCH_BYTES = 16 * 1024
@@ -172,7 +172,7 @@ class RpcProtocol:
         return [SendData(encode_unsorted(RpcCancel(id=call_id)))]
 
     def send_response(self, call_id: int, message: Message | None) -> list[RpcEvent]:
-        """Respond to an inbound request. The call keeps its slot until `finish_call`."""
+        """Respond to an inbound request. The call keeps its slot until `finish_inbound_call`."""
         if message is None:
             return self.send_error(
                 call_id, GossipcacheError("request handler returned no response")
@@ -187,7 +187,7 @@ class RpcProtocol:
         """Respond to an inbound request with an error."""
         return self._send_unless_cancelled(call_id, _encode_error(call_id, error))
 
-    def finish_call(self, call_id: int) -> None:
+    def finish_inbound_call(self, call_id: int) -> None:
         """Release an inbound call's slot once its response is queued or its handler has exited.
 
         Cancelled calls hold their slot until then too, so a peer cannot pile up work by cancelling
@@ -349,7 +349,7 @@ class RpcConnection:
         """Whether we have received data from the peer both recently and since our last request."""
         return (
             not self._awaiting_traffic
-            and trio.current_time() - self._last_received_at <= RESPONSIVE_WINDOW_S
+            and trio.current_time() - self._last_received_at <= RECENT_TRAFFIC_WINDOW_S
         )
 
     @property
@@ -363,7 +363,7 @@ class RpcConnection:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 for loop in (self._write_loop, self._keepalive_loop, self._read_loop):
-                    nursery.start_soon(self._run_then_close, loop)
+                    nursery.start_soon(self._run_loop_then_close, loop)
         finally:
             self._closing = True
             lost = NodeUnreachable(
@@ -374,7 +374,7 @@ class RpcConnection:
         if self._failure is not None:
             raise self._failure
 
-    async def _run_then_close(self, loop: Callable[[], Awaitable[None]]) -> None:
+    async def _run_loop_then_close(self, loop: Callable[[], Awaitable[None]]) -> None:
         """Run `loop` and shut down the connection when it returns or fails."""
         try:
             await loop()
@@ -391,7 +391,7 @@ class RpcConnection:
         call_id, data = self._protocol.start_request(message, response_type)
         waiter = self._waiters[call_id] = _ResponseFuture()
         try:
-            await self._enqueue(data)
+            await self._enqueue_outgoing(data)
             await waiter.done.wait()
         finally:
             del self._waiters[call_id]
@@ -403,7 +403,7 @@ class RpcConnection:
     async def notify(self, message: Message) -> None:
         """Send a one-way message. Raises `NodeUnreachable`."""
         self._prepare_send()
-        await self._enqueue(self._protocol.encode_notification(message))
+        await self._enqueue_outgoing(self._protocol.encode_notification(message))
 
     def _prepare_send(self) -> None:
         if not self.is_open:
@@ -413,7 +413,7 @@ class RpcConnection:
             self._keepalive_timer.deadline, trio.current_time() + KEEPALIVE_INTERVAL_S
         )
 
-    async def _enqueue(self, data: bytes) -> None:
+    async def _enqueue_outgoing(self, data: bytes) -> None:
         self._last_used_at = trio.current_time()
         try:
             try:
@@ -497,10 +497,10 @@ class RpcConnection:
                 for event in await self._run_request_handler(call_id, message):
                     if isinstance(event, SendData):
                         with suppress(NodeUnreachable):
-                            await self._enqueue(event.data)
+                            await self._enqueue_outgoing(event.data)
         finally:
             del self._handler_scopes[call_id]
-            self._protocol.finish_call(call_id)
+            self._protocol.finish_inbound_call(call_id)
 
     async def _run_request_handler(self, call_id: int, message: Message) -> list[RpcEvent]:
         try:
@@ -570,13 +570,13 @@ class RpcConnection:
             self._keepalive_timer = trio.CancelScope()
             if self._protocol.has_active_calls or self._awaiting_traffic:
                 if last_received_bytes == self._connection.stream.received_bytes:
-                    await self._check_alive()
+                    await self._ping_with_timeout()
             elif trio.current_time() >= self._last_used_at + idle_timeout_s:
                 self._closing = True
                 return
             last_received_bytes = self._connection.stream.received_bytes
 
-    async def _check_alive(self) -> None:
+    async def _ping_with_timeout(self) -> None:
         with trio.move_on_after(PONG_TIMEOUT_S) as scope:
             await self._connection.ping()
         if scope.cancelled_caught:

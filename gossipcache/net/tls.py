@@ -32,7 +32,7 @@ from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.sockets import TcpStream
 
 Side = Literal["dialler", "acceptor"]
-_SECRET_BYTES = 32
+_KEY_MATERIAL_BYTES = 32
 _HKDF_SALT = b"gossipcache pieces"
 _ALPN_CONTROL, _ALPN_JOIN = "gossipcache/1", "gossipcache-join/1"
 _ALPN_PIECES, _ALPN_CLEAR_PIECES = "gossipcache-pieces/1", "gossipcache-clear-pieces/1"
@@ -78,7 +78,7 @@ class TlsSecurity(DatagramCipher):
         self._credentials, self._contexts = credentials, None
 
     async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> SecureSession:
-        contexts = await self._get_contexts()
+        contexts = await self._ensure_ssl_contexts()
         by_purpose = {"pieces": contexts.pieces, "upload": contexts.upload}
         context = by_purpose.get(purpose, contexts.client)
         ssl_stream = trio.SSLStream(raw, context, server_side=False, https_compatible=True)
@@ -89,7 +89,7 @@ class TlsSecurity(DatagramCipher):
         return await self._finish_handshake(ssl_stream, raw, "dialler")
 
     async def accept(self, raw: ByteStream) -> SecureSession:
-        contexts = await self._get_contexts()
+        contexts = await self._ensure_ssl_contexts()
         ssl_stream = trio.SSLStream(raw, contexts.server, server_side=True, https_compatible=True)
         await ssl_stream.do_handshake()
         return await self._finish_handshake(ssl_stream, raw, "acceptor")
@@ -111,27 +111,27 @@ class TlsSecurity(DatagramCipher):
             stream = await self._switch_to_aead(ssl_stream, raw, side)
         return SecureSession(stream, purpose, key, admitted)
 
-    async def _get_contexts(self) -> _SslContexts:
+    async def _ensure_ssl_contexts(self) -> _SslContexts:
         """Return the SSL contexts, creating them on first use."""
         async with self._lock:
             while self._contexts is None:
                 credentials = self._credentials
-                contexts = await self._workers.run(self._create_contexts)
+                contexts = await self._workers.run(self._create_ssl_contexts)
                 if credentials is self._credentials:  # they may have been renewed while we waited
                     self._contexts = contexts
         self._configure_alpn(self._contexts)
         return self._contexts
 
-    def _create_contexts(self) -> _SslContexts:
+    def _create_ssl_contexts(self) -> _SslContexts:
         credentials = self._credentials or loopback_credentials(self._identity)
         pem = credentials.chain + self._identity.private_pem()
-        server = _create_context(ssl.PROTOCOL_TLS_SERVER, credentials.root)
+        server = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, credentials.root)
         client, pieces, upload = (
-            _create_context(ssl.PROTOCOL_TLS_CLIENT, credentials.root) for _ in range(3)
+            _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, credentials.root) for _ in range(3)
         )
         server.verify_mode = ssl.CERT_OPTIONAL  # joining nodes have no certificate yet
         server.num_tickets = 0
-        with _create_in_memory_file(pem.encode()) as name:
+        with _memory_file_path(pem.encode()) as name:
             for context in (server, client, pieces, upload):
                 context.load_cert_chain(name)
         client.set_alpn_protocols([_ALPN_CONTROL])
@@ -157,11 +157,11 @@ class TlsSecurity(DatagramCipher):
 
         The result is an `AeadStream`, or the raw stream if ALPN negotiated cleartext.
         """
-        local_random = self._entropy(_SECRET_BYTES)
+        local_random = self._entropy(_KEY_MATERIAL_BYTES)
         await ssl_stream.send_all(local_random)
         # One read is enough, because the value arrives in a single TLS record.
-        remote_random = await ssl_stream.receive_some(_SECRET_BYTES)
-        if len(remote_random) < _SECRET_BYTES:
+        remote_random = await ssl_stream.receive_some(_KEY_MATERIAL_BYTES)
+        if len(remote_random) < _KEY_MATERIAL_BYTES:
             raise trio.BrokenResourceError("connection closed during key exchange")
         # The acceptor sends close_notify first because it also sends the next message. It then
         # waits for ours, so that message cannot end up in our TLS read buffer.
@@ -218,7 +218,7 @@ class TlsStream(ByteStream):
 
 
 @contextmanager
-def _create_in_memory_file(data: bytes) -> Iterator[str]:
+def _memory_file_path(data: bytes) -> Iterator[str]:
     """Yield the path of an in-memory file that contains `data`.
 
     The `ssl` module can only load a key from a path. We avoid a temporary file because the disk may
@@ -232,7 +232,7 @@ def _create_in_memory_file(data: bytes) -> Iterator[str]:
         os.close(descriptor)
 
 
-def _create_context(protocol: int, root: str) -> ssl.SSLContext:
+def _create_ssl_context(protocol: int, root: str) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False

@@ -27,7 +27,7 @@ from gossipcache.net.frames import (
     BINARY,
     CLOSE,
     MASK_BYTES,
-    MAX_HEADER_BYTES,
+    MAX_FRAME_HEADER_BYTES,
     FrameError,
     FrameLimits,
     FrameScanner,
@@ -55,7 +55,7 @@ MAX_CANCELLED_PIECES = 4096
 _READ_AHEAD_BYTES = 2 * 1024
 """Extra bytes to read with the end of a piece, to pick up the next piece's header."""
 _DISCARD_BUFFER_BYTES = 64 * 1024
-_FIN = 0x80
+_FIN_BIT = 0x80
 
 
 class WebSocketStream(trio.abc.Stream):
@@ -147,7 +147,7 @@ class WebSocketStream(trio.abc.Stream):
         """Send a complete frame or the HTTP head on behalf of trio-websocket."""
         async with self._send_lock:
             # trio-websocket writes one frame per call, so the first byte holds the opcode.
-            self._close_sent = data[:1] == bytes((_FIN | CLOSE,))
+            self._close_sent = data[:1] == bytes((_FIN_BIT | CLOSE,))
             await self._stream.send_all(self._take_send_buffer(data))
 
     async def receive_message(self) -> bytes:
@@ -189,7 +189,7 @@ class WebSocketStream(trio.abc.Stream):
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """Return the next bytes for trio-websocket, handling data frames along the way."""
         try:
-            return await self._receive_passthrough()
+            return await self._receive_until_passthrough_data()
         except FrameError as error:
             await self._close_with_error(error)
             raise trio.BrokenResourceError(str(error)) from error
@@ -236,7 +236,7 @@ class WebSocketStream(trio.abc.Stream):
         if self._current_piece is not None:
             self._current_piece[1].cancel()
 
-    def accept_small_piece(self, message: bytes) -> None:
+    def deliver_small_piece(self, message: bytes) -> None:
         """Deliver a piece that was small enough to arrive as an ordinary message.
 
         Raises `ProtocolError` if it is malformed or was not requested.
@@ -245,7 +245,7 @@ class WebSocketStream(trio.abc.Stream):
             prefix = parse_piece_prefix(message)
             if prefix is None or prefix.prefix_size + prefix.size != len(message):
                 raise ValueError("piece length does not match message length")
-            expected = self._pop_expected(prefix.request_id, prefix.size)
+            expected = self._pop_expected_piece(prefix.request_id, prefix.size)
         except (ValueError, FrameError) as error:
             raise ProtocolError(f"invalid piece: {error}") from error
         if expected is not None:
@@ -270,19 +270,23 @@ class WebSocketStream(trio.abc.Stream):
         """
         prefix = encode_piece_prefix(request_id, count)
         header = encode_frame_header(len(prefix) + count)
-        first = count
+        first_slice_bytes = count
         if throttle is not None:
-            first = min(THROTTLED_SLICE_BYTES, count)
+            first_slice_bytes = min(THROTTLED_SLICE_BYTES, count)
             # Wait before sending the header, because the peer times out partial messages.
-            await throttle(first)
+            await throttle(first_slice_bytes)
         async with self._send_lock:
             await self._stream.send_file(
-                file, offset, first, self._take_send_buffer(header, prefix)
+                file, offset, first_slice_bytes, self._take_send_buffer(header, prefix)
             )
             if throttle is not None:
-                await self._send_slices(file, offset + first, offset + count, throttle)
+                await self._send_throttled_slices(
+                    file, offset + first_slice_bytes, offset + count, throttle
+                )
 
-    async def _send_slices(self, file: DiskFile, start: int, end: int, throttle: Throttle) -> None:
+    async def _send_throttled_slices(
+        self, file: DiskFile, start: int, end: int, throttle: Throttle
+    ) -> None:
         for offset in range(start, end, THROTTLED_SLICE_BYTES):
             size = min(THROTTLED_SLICE_BYTES, end - offset)
             await throttle(size)
@@ -294,13 +298,13 @@ class WebSocketStream(trio.abc.Stream):
             async with self._send_lock:
                 self._close_sent = True
                 mask = bytes(MASK_BYTES) if self._is_client else b""
-                head = bytes((_FIN | CLOSE, (0x80 if self._is_client else 0) | 2))
+                head = bytes((_FIN_BIT | CLOSE, (0x80 if self._is_client else 0) | 2))
                 frame = self._take_send_buffer(head, mask, code.to_bytes(2, "big"))
                 await self._stream.send_all(frame)
 
     # Receive path
 
-    async def _receive_passthrough(self) -> bytes:
+    async def _receive_until_passthrough_data(self) -> bytes:
         while True:
             event = self._scanner.next_event(trio.current_time())
             if isinstance(event, MessageReceived):
@@ -319,17 +323,17 @@ class WebSocketStream(trio.abc.Stream):
             self._scanner.feed(data)
 
     async def _read_with_deadline(self) -> bytes | bytearray:
-        deadline = self._scanner.next_timeout()
+        deadline = self._scanner.message_deadline()
         if deadline is None:
             return await self._read_chunk()
         with trio.move_on_at(deadline):
             return await self._read_chunk()
-        self._scanner.handle_timeout(trio.current_time())
-        raise AssertionError("handle_timeout should have raised")
+        self._scanner.check_message_deadline(trio.current_time())
+        raise AssertionError("check_message_deadline should have raised")
 
     async def _read_chunk(self) -> bytes | bytearray:
         # Leave space for a partial header that the scanner may already have buffered.
-        data = await self._stream.receive_some(RECEIVE_BUFFER_BYTES - MAX_HEADER_BYTES)
+        data = await self._stream.receive_some(RECEIVE_BUFFER_BYTES - MAX_FRAME_HEADER_BYTES)
         self._received_bytes += len(data)
         return data
 
@@ -348,18 +352,20 @@ class WebSocketStream(trio.abc.Stream):
 
     async def _receive_piece(self, head: PieceStarted) -> None:
         """Receive a piece into its buffer, discarding the data if the piece is cancelled midway."""
-        expected = self._pop_expected(head.request_id, head.size)
+        expected = self._pop_expected_piece(head.request_id, head.size)
         if expected is not None:
             buffer, on_received = expected
             with trio.CancelScope() as scope:
                 self._current_piece = (head.request_id, scope)
-                await self._receive_body(buffer)
+                await self._receive_piece_body(buffer)
             if not scope.cancel_called:
                 on_received()
                 return
-        await self._discard_body()
+        await self._discard_piece_body()
 
-    def _pop_expected(self, request_id: int, size: int) -> tuple[memoryview, PieceCallback] | None:
+    def _pop_expected_piece(
+        self, request_id: int, size: int
+    ) -> tuple[memoryview, PieceCallback] | None:
         """Remove and return the buffer and callback for a piece, or None if it was cancelled."""
         if self._cancelled.get(request_id) == size:
             del self._cancelled[request_id]
@@ -373,7 +379,7 @@ class WebSocketStream(trio.abc.Stream):
             )
         return self._expected.pop(request_id)
 
-    async def _receive_body(self, buffer: memoryview) -> None:
+    async def _receive_piece_body(self, buffer: memoryview) -> None:
         scanner = self._scanner
         position = len(buffered := scanner.read_buffered_body())
         buffer[:position] = buffered
@@ -381,21 +387,21 @@ class WebSocketStream(trio.abc.Stream):
             count = await self._stream.receive_into(buffer[position:], self._read_ahead)
             extra = max(0, count - scanner.body_remaining_bytes)
             position += count
-            self._advance_body(count - extra)
+            self._advance_piece_body(count - extra)
             if extra:
                 self._received_bytes += extra
                 scanner.feed(self._read_ahead[:extra])
 
-    async def _discard_body(self) -> None:
+    async def _discard_piece_body(self) -> None:
         scanner = self._scanner
         scanner.read_buffered_body()
         scratch = memoryview(bytearray(min(scanner.body_remaining_bytes, _DISCARD_BUFFER_BYTES)))
         while scanner.body_remaining_bytes:
-            self._advance_body(
+            self._advance_piece_body(
                 await self._stream.receive_into(scratch[: scanner.body_remaining_bytes])
             )
 
-    def _advance_body(self, count: int) -> None:
+    def _advance_piece_body(self, count: int) -> None:
         if not count:
             raise trio.BrokenResourceError("connection closed in the middle of a piece")
         self._scanner.advance_body(count)
@@ -445,7 +451,7 @@ def _encode_frames(messages: Sequence[bytes], masks: Sequence[bytes]) -> list[by
 
 def encode_frame_header(payload_size: int) -> bytes:
     """Return the header of a final, unmasked binary frame (RFC 6455, section 5.2)."""
-    first = _FIN | BINARY
+    first = _FIN_BIT | BINARY
     if payload_size < 126:
         return bytes((first, payload_size))
     if payload_size < 2**16:

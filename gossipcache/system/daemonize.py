@@ -15,7 +15,7 @@ import sys
 import threading
 from contextlib import suppress
 
-DESIRED_OPEN_FILES = 65_536
+TARGET_OPEN_FILE_LIMIT = 65_536
 """Target for RLIMIT_NOFILE. The usual default of 1,024 is too low for a node with many peers."""
 THREAD_STACK_BYTES = 8 * 2**20
 """Linux's default stack size. We set it explicitly because threads would inherit RLIMIT_STACK."""
@@ -26,12 +26,12 @@ _RESOURCE_LIMITS = {
     "RLIMIT_CPU": (_NO_LIMIT, _NO_LIMIT),
     "RLIMIT_DATA": (_NO_LIMIT, _NO_LIMIT),
     "RLIMIT_FSIZE": (_NO_LIMIT, _NO_LIMIT),
-    "RLIMIT_NOFILE": (DESIRED_OPEN_FILES, 4096),
+    "RLIMIT_NOFILE": (TARGET_OPEN_FILE_LIMIT, 4096),
     "RLIMIT_NPROC": (_NO_LIMIT, 1024),
     "RLIMIT_STACK": (THREAD_STACK_BYTES, 2**20),
 }
 """The (desired, minimum) values of each resource limit."""
-_PROC_DEFAULTS = {"oom_score_adj": "0", "timerslack_ns": "50000"}
+_PROC_SELF_DEFAULTS = {"oom_score_adj": "0", "timerslack_ns": "50000"}
 """Default contents of files in /proc/self."""
 _SIGNALS_IGNORED_BY_PYTHON = frozenset((signal.SIGPIPE, signal.SIGXFSZ))
 SYSCALL_NUMBERS = {"x86_64": (251, 238), "aarch64": (30, 237)}
@@ -58,7 +58,7 @@ def detach() -> None:
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, 0)
     _reset_io_priority_and_memory_policy()
-    for name, value in _PROC_DEFAULTS.items():
+    for name, value in _PROC_SELF_DEFAULTS.items():
         with suppress(OSError), open(f"/proc/self/{name}", "w") as file:
             file.write(value)
     if os.fork():
@@ -67,10 +67,10 @@ def detach() -> None:
 
 
 def raise_open_file_limit() -> None:
-    """Raise RLIMIT_NOFILE towards `DESIRED_OPEN_FILES`, as far as permitted."""
+    """Raise RLIMIT_NOFILE towards `TARGET_OPEN_FILE_LIMIT`, as far as permitted."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != _NO_LIMIT and soft < DESIRED_OPEN_FILES:
-        _set_resource_limit(resource.RLIMIT_NOFILE, DESIRED_OPEN_FILES)
+    if soft != _NO_LIMIT and soft < TARGET_OPEN_FILE_LIMIT:
+        _set_resource_limit(resource.RLIMIT_NOFILE, TARGET_OPEN_FILE_LIMIT)
 
 
 def find_low_hard_limits() -> dict[str, int]:

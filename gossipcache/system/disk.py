@@ -34,7 +34,7 @@ from gossipcache.system.filesystem import (
 FILE_MODE = 0o600
 DIR_MODE = 0o700
 
-MAX_WRITE_BYTES = 256 * 1024
+WRITE_CHUNK_BYTES = 256 * 1024
 """The maximum size of one write.
 
 Larger writes make the page cache allocate large contiguous blocks. A virtual machine returns such
@@ -56,8 +56,8 @@ _CLONE_UNSUPPORTED_ERRNOS = frozenset(
 )
 # Without O_NONBLOCK, opening a path that turns out to be a FIFO would block the worker forever.
 _OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
-_DIR_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-_SYNC_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
+_OPEN_DIR_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_OPEN_FOR_SYNC_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
 _MAX_CONCURRENT_FSYNCS = 8
 _RENAMEAT2_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _LINK_UNSUPPORTED_ERRNOS = frozenset(
@@ -102,9 +102,9 @@ class OsFile:
 
     def write_at(self, offset: int, data: Buffer) -> None:
         view = memoryview(data).cast("B")
-        with _PathErrorContext(self._path), self._write_lock:
+        with _OsErrorTranslator(self._path), self._write_lock:
             while view:
-                count = os.pwrite(self._require_fd(), view[:MAX_WRITE_BYTES], offset)
+                count = os.pwrite(self._require_fd(), view[:WRITE_CHUNK_BYTES], offset)
                 offset += count
                 view = view[count:]
 
@@ -116,7 +116,7 @@ class OsFile:
         if descriptor is None:
             self.write_at(at, source.read_at(start, count))
             return
-        with _PathErrorContext(self._path), self._write_lock:
+        with _OsErrorTranslator(self._path), self._write_lock:
             while start < end:
                 try:
                     data = os.lseek(descriptor, start, os.SEEK_DATA)
@@ -138,7 +138,7 @@ class OsFile:
     def allocate(self, size: int) -> None:
         old_size = self.size()
         try:
-            with _PathErrorContext(self._path):
+            with _OsErrorTranslator(self._path):
                 if size > old_size:
                     os.posix_fallocate(self._require_fd(), 0, size)
         except NoSpace:
@@ -150,13 +150,13 @@ class OsFile:
         self.truncate(size)
 
     def truncate(self, size: int) -> None:
-        with _PathErrorContext(self._path):
+        with _OsErrorTranslator(self._path):
             os.ftruncate(self._require_fd(), size)
 
     def punch_hole(self, offset: int, count: int) -> bool:
         start, length = ctypes.c_int64(offset), ctypes.c_int64(count)
         try:
-            with _PathErrorContext(self._path):
+            with _OsErrorTranslator(self._path):
                 _call_libc("fallocate", self._require_fd(), _PUNCH_HOLE_FLAGS, start, length)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
@@ -171,7 +171,7 @@ class OsFile:
         return _to_file_stat(os.fstat(self._require_fd()))
 
     def sync(self) -> None:
-        with _PathErrorContext(self._path):
+        with _OsErrorTranslator(self._path):
             os.fdatasync(self._require_fd())
 
     def fileno(self) -> int:
@@ -196,15 +196,15 @@ class OsDisk:
         return _open_regular_file(path, mode)
 
     def open_dir(self, path: PurePath) -> OsDirHandle:
-        with _PathErrorContext(path):
-            return OsDirHandle(_open_dir_fd(path, _DIR_FLAGS), path)
+        with _OsErrorTranslator(path):
+            return OsDirHandle(_open_dir_fd(path, _OPEN_DIR_FLAGS), path)
 
     def stat(self, path: PurePath) -> FileStat | None:
         return _lstat(path)
 
     def make_dirs(self, path: PurePath) -> None:
         try:
-            with _PathErrorContext(path):
+            with _OsErrorTranslator(path):
                 os.mkdir(path, DIR_MODE)
         except FileExistsError:
             if not os.path.isdir(path):
@@ -221,7 +221,7 @@ class OsDisk:
         return sorted(os.listdir(path))
 
     def rename(self, old: PurePath, new: PurePath) -> None:
-        with _PathErrorContext(new):
+        with _OsErrorTranslator(new):
             os.replace(old, new)
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
@@ -253,9 +253,9 @@ class OsDisk:
             shutil.rmtree(path)
 
     def sync_dir(self, path: PurePath) -> None:
-        descriptor = os.open(path, _DIR_FLAGS)
+        descriptor = os.open(path, _OPEN_DIR_FLAGS)
         try:
-            with _PathErrorContext(path):
+            with _OsErrorTranslator(path):
                 os.fsync(descriptor)
         finally:
             os.close(descriptor)
@@ -295,8 +295,8 @@ class OsDirHandle:
         return _open_regular_file(self._path / name, mode, self._require_fd())
 
     def open_dir(self, name: str) -> OsDirHandle:
-        with _PathErrorContext(self._path, name):
-            descriptor = _open_dir_fd(name, _DIR_FLAGS | os.O_NOFOLLOW, self._require_fd())
+        with _OsErrorTranslator(self._path, name):
+            descriptor = _open_dir_fd(name, _OPEN_DIR_FLAGS | os.O_NOFOLLOW, self._require_fd())
         return OsDirHandle(descriptor, self._path / name)
 
     def make_dir(self, name: str) -> OsDirHandle:
@@ -306,11 +306,13 @@ class OsDirHandle:
         steps.
         """
         path = self._path / name
-        with _PathErrorContext(path):
+        with _OsErrorTranslator(path):
             os.mkdir(name, DIR_MODE, dir_fd=self._require_fd())
             created = self.open_dir(name)
             try:
-                _set_mode(created._require_fd(), DIR_MODE | _get_setgid_bit(created._require_fd()))
+                _fchmod_if_supported(
+                    created._require_fd(), DIR_MODE | _get_setgid_bit(created._require_fd())
+                )
                 if not created.is_owned_by_user() or _list_dir_fd(created._require_fd()):
                     raise PermissionError(errno.EPERM, "directory was modified by another user")
             except BaseException:
@@ -337,7 +339,7 @@ class OsDirHandle:
 
     def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
         assert isinstance(target_dir, OsDirHandle)
-        with _PathErrorContext(target_dir._path, new):
+        with _OsErrorTranslator(target_dir._path, new):
             source, target = self._require_fd(), target_dir._require_fd()
             if mode == "replace":
                 os.replace(name, new, src_dir_fd=source, dst_dir_fd=target)
@@ -350,7 +352,7 @@ class OsDirHandle:
                 _rename_without_replacing(source, name, target, new)
 
     def link(self, existing: DiskFile, name: str) -> None:
-        with _PathErrorContext(self._path, name):
+        with _OsErrorTranslator(self._path, name):
             # Linking through /proc needs no privileges; see O_TMPFILE in open(2).
             path = f"/proc/self/fd/{existing.fileno()}"
             os.link(path, name, dst_dir_fd=self._require_fd(), follow_symlinks=True)
@@ -361,7 +363,7 @@ class OsDirHandle:
             return False
         with closing(self.open(name, "create")) as copy:
             try:
-                with _PathErrorContext(self._path, name):
+                with _OsErrorTranslator(self._path, name):
                     fcntl.ioctl(copy.fileno(), _FICLONE, origin)
             except BaseException as error:
                 os.unlink(name, dir_fd=self._require_fd())
@@ -371,7 +373,7 @@ class OsDirHandle:
         return True
 
     def symlink(self, target: str, name: str) -> None:
-        with _PathErrorContext(self._path, name):
+        with _OsErrorTranslator(self._path, name):
             os.symlink(target, name, dir_fd=self._require_fd())
 
     def creation_mode(self, mode: int, umask: int) -> int:
@@ -386,23 +388,23 @@ class OsDirHandle:
         return mode & (permissions[_ACL_USER] << 6 | group << 3 | permissions[_ACL_OTHER])
 
     def set_mode(self, name: str, mode: int) -> None:
-        with _PathErrorContext(self._path, name):
+        with _OsErrorTranslator(self._path, name):
             flags = os.O_RDONLY | _OPEN_FLAGS
             descriptor = os.open(name, flags, dir_fd=self._require_fd())
             try:
-                _set_mode(descriptor, mode | _get_setgid_bit(descriptor))
+                _fchmod_if_supported(descriptor, mode | _get_setgid_bit(descriptor))
             finally:
                 os.close(descriptor)
 
     def set_mtime(self, name: str, mtime_ns: int) -> None:
         """Set both the access time and the modification time to `mtime_ns`."""
-        with _PathErrorContext(self._path, name):
+        with _OsErrorTranslator(self._path, name):
             os.utime(
                 name, ns=(mtime_ns, mtime_ns), dir_fd=self._require_fd(), follow_symlinks=False
             )
 
     def remove(self, name: str) -> None:
-        with _PathErrorContext(self._path, name):
+        with _OsErrorTranslator(self._path, name):
             if not _unlink_unless_dir(name, self._require_fd()):
                 os.rmdir(name, dir_fd=self._require_fd())
 
@@ -413,7 +415,7 @@ class OsDirHandle:
         nor the number of open descriptors grows with the depth of the tree.
         """
         pending, moved, suffix = _list_dir_fd(self._require_fd()), 0, os.urandom(4).hex()
-        with _PathErrorContext(self._path):
+        with _OsErrorTranslator(self._path):
             while pending:
                 name = pending.pop()
                 if _unlink_unless_dir(name, self._require_fd()):
@@ -431,7 +433,7 @@ class OsDirHandle:
 
     def sync(self) -> None:
         descriptor = self._require_fd()
-        with _PathErrorContext(self._path):
+        with _OsErrorTranslator(self._path):
             try:
                 os.fsync(descriptor)
             except OSError as error:
@@ -463,7 +465,7 @@ def _list_dir_fd(dir_fd: int) -> list[str]:
 
     The directory is reopened because Btrfs omits entries created after the descriptor was opened.
     """
-    descriptor = os.open(".", _DIR_FLAGS, dir_fd=dir_fd)
+    descriptor = os.open(".", _OPEN_DIR_FLAGS, dir_fd=dir_fd)
     try:
         return os.listdir(descriptor)
     finally:
@@ -473,7 +475,7 @@ def _list_dir_fd(dir_fd: int) -> list[str]:
 def _grant_owner_access(name: str, dir_fd: int) -> None:
     """Give the owner read, write and search permission on a directory."""
     if os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode & 0o700 != 0o700:
-        flags = _DIR_FLAGS | os.O_PATH | os.O_NOFOLLOW
+        flags = _OPEN_DIR_FLAGS | os.O_PATH | os.O_NOFOLLOW
         descriptor = os.open(name, flags, dir_fd=dir_fd)
         try:
             os.chmod(f"/proc/self/fd/{descriptor}", DIR_MODE)
@@ -486,7 +488,7 @@ def _open_regular_file(path: PurePath, mode: OpenMode, dir_fd: int | None = None
     access = {"read": os.O_RDONLY, "write": os.O_RDWR, "create": os.O_RDWR}[mode]
     if mode == "create":
         access |= os.O_CREAT | os.O_EXCL
-    with _PathErrorContext(path):
+    with _OsErrorTranslator(path):
         name = path if dir_fd is None else path.name
         descriptor = os.open(name, access | _OPEN_FLAGS, FILE_MODE, dir_fd=dir_fd)
     try:
@@ -494,7 +496,7 @@ def _open_regular_file(path: PurePath, mode: OpenMode, dir_fd: int | None = None
         if not stat.S_ISREG(file_mode):
             raise OSError(errno.EINVAL, "not a regular file", str(path))
         if mode == "create" and stat.S_IMODE(file_mode) != FILE_MODE:
-            _set_mode(descriptor, FILE_MODE)
+            _fchmod_if_supported(descriptor, FILE_MODE)
     except BaseException:
         os.close(descriptor)
         raise
@@ -524,7 +526,7 @@ def _to_file_stat(result: os.stat_result) -> FileStat:
     )
 
 
-def _set_mode(descriptor: int, mode: int) -> None:
+def _fchmod_if_supported(descriptor: int, mode: int) -> None:
     """Call fchmod(2), ignoring errors from file systems without per-file modes, such as FAT."""
     try:
         os.fchmod(descriptor, mode)
@@ -574,12 +576,12 @@ def _rename_without_replacing(source: int, name: str, target: int, new: str) -> 
 def _fsync_path(path: PurePath) -> None:
     """Fsync a file or directory, or its entire file system if the path is not readable."""
     try:
-        descriptor = os.open(path, _SYNC_FLAGS)
+        descriptor = os.open(path, _OPEN_FOR_SYNC_FLAGS)
     except PermissionError:
         _sync_file_system(path)
         return
     try:
-        with _PathErrorContext(path):
+        with _OsErrorTranslator(path):
             os.fsync(descriptor)
     finally:
         os.close(descriptor)
@@ -587,11 +589,11 @@ def _fsync_path(path: PurePath) -> None:
 
 def _sync_file_system(path: PurePath) -> None:
     try:
-        descriptor = os.open(path, _SYNC_FLAGS)
+        descriptor = os.open(path, _OPEN_FOR_SYNC_FLAGS)
     except PermissionError:
-        descriptor = os.open(path.parent, _SYNC_FLAGS)
+        descriptor = os.open(path.parent, _OPEN_FOR_SYNC_FLAGS)
     try:
-        with _PathErrorContext(path):
+        with _OsErrorTranslator(path):
             _call_libc("syncfs", descriptor)
     except OSError as error:
         if error.errno != errno.ENOSYS:
@@ -609,7 +611,7 @@ def _get_file_kind(mode: int) -> Literal["file", "directory", "link", "other"]:
     return "link" if stat.S_ISLNK(mode) else "other"
 
 
-class _PathErrorContext:
+class _OsErrorTranslator:
     """A context manager that adds the path to an `OSError` and maps a full disk to `NoSpace`."""
 
     __slots__ = ("_name", "_path")

@@ -49,8 +49,8 @@ _MAX_BODY_BYTES = _BODY_HEADER.size + MAX_KEY_BYTES + MAX_VALUE_BYTES
 _PUT, _DELETE = 0, 1
 MAX_READ_ATTEMPTS = 3
 """The log is treated as corrupt after this many reads fail with EIO."""
-_BLOCK_BYTES = 4096
-_CHUNK_BYTES = 4 * 2**20
+_DISK_BLOCK_BYTES = 4096
+_IO_CHUNK_BYTES = 4 * 2**20
 
 JournalChange = tuple[bytes, bytes | None]
 """A key and its new value, or None to delete the key."""
@@ -117,7 +117,7 @@ class Journal:
         if reserve:
             journal._reserve_path = _append_suffix(path, ".reserve")
             journal._has_reserve = disk.stat(journal._reserve_path) is not None
-            journal._ensure_reserve()
+            journal._ensure_reserve_file()
         return journal
 
     @classmethod
@@ -136,13 +136,13 @@ class Journal:
             journal = cls(disk, path, disk.open(path, "read"))
             journal._must_rewrite = True
         try:
-            journal._load(on_change)
+            journal._replay_log(on_change)
         except OSError as error:
             journal._file.close()
             if error.errno != errno.EIO:
                 raise
             if attempts == 1:
-                raise journal._quarantine(journal._end) from error
+                raise journal._quarantine_corrupt_file(journal._end) from error
             return cls._open_existing(disk, path, on_change, attempts - 1)
         except BaseException:
             journal._file.close()
@@ -161,7 +161,9 @@ class Journal:
         if span is None:
             return None
         offset, end = span
-        return self._parse_verified(self._file.read_at(offset, end - offset), offset, key).value
+        return self._parse_entry_or_raise(
+            self._file.read_at(offset, end - offset), offset, key
+        ).value
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield all (key, value) pairs, least recently written first.
@@ -202,7 +204,7 @@ class Journal:
             self._compaction_threshold_bytes, 2 * (self._live_bytes + len(_FILE_HEADER))
         ):
             self._try_compact()
-        self._ensure_reserve()
+        self._ensure_reserve_file()
 
     def _append(self, blob: bytes) -> None:
         try:
@@ -220,13 +222,13 @@ class Journal:
                 self._file.truncate(self._end)
             raise
 
-    def _ensure_reserve(self) -> None:
+    def _ensure_reserve_file(self) -> None:
         """Create the reserve file, shrinking it to fit if the disk is nearly full."""
         if self._reserve_path is None or self._has_reserve:
             return
         try:
             free_bytes = self._disk.free_bytes(self._path.parent)
-            size = min(RESERVE_BYTES, free_bytes - free_bytes % _BLOCK_BYTES)
+            size = min(RESERVE_BYTES, free_bytes - free_bytes % _DISK_BLOCK_BYTES)
             if size > 0:
                 with closing(self._disk.open(self._reserve_path, "create")) as file:
                     file.allocate(size)
@@ -329,10 +331,10 @@ class Journal:
             self._spans[key] = span
             self._live_bytes += span[1] - span[0]
 
-    def _load(self, on_change: Callable[[bytes, bytes | None], None]) -> None:
+    def _replay_log(self, on_change: Callable[[bytes, bytes | None], None]) -> None:
         header = self._file.read_at(0, len(_FILE_HEADER))
         if not header.startswith(_MAGIC) or len(header) < len(_FILE_HEADER):
-            raise self._quarantine(0)
+            raise self._quarantine_corrupt_file(0)
         if (version := int.from_bytes(header[len(_MAGIC) :], "big")) > FORMAT_VERSION:
             raise UnsupportedVersion(
                 f"cannot open {self._path}: format version {version} is not supported "
@@ -357,10 +359,10 @@ class Journal:
     def _truncate_torn_tail(self) -> None:
         for entry in _salvage_entries(self._file, self._end):
             if entry.durable > self._end:
-                raise self._quarantine(self._end)
+                raise self._quarantine_corrupt_file(self._end)
         self._file.truncate(self._end)
 
-    def _quarantine(self, offset: int) -> IntegrityError:
+    def _quarantine_corrupt_file(self, offset: int) -> IntegrityError:
         bad, number = _append_suffix(self._path, ".bad"), 1
         while self._disk.stat(bad) is not None:
             bad, number = _append_suffix(self._path, f".bad{number}"), number + 1
@@ -371,7 +373,7 @@ class Journal:
             f"the file was moved to {bad}; its contents will be rebuilt where possible",
         )
 
-    def _parse_verified(self, data: bytes, offset: int, key: bytes) -> _Entry:
+    def _parse_entry_or_raise(self, data: bytes, offset: int, key: bytes) -> _Entry:
         entry = _parse_entry(data, 0, offset)
         if entry is None or entry.key != key:
             raise IntegrityError(f"{self._path} is corrupt at byte {offset}")
@@ -381,10 +383,10 @@ class Journal:
         window, base = b"", 0
         for key, (offset, end) in self._spans.items():
             if end > base + len(window):
-                window = self._file.read_at(offset, max(_CHUNK_BYTES, end - offset))
+                window = self._file.read_at(offset, max(_IO_CHUNK_BYTES, end - offset))
                 base = offset
             raw = window[offset - base : end - base]
-            yield self._parse_verified(raw, offset, key), raw
+            yield self._parse_entry_or_raise(raw, offset, key), raw
 
     def _copy_live_entries(self, file: DiskFile) -> tuple[dict[bytes, tuple[int, int]], int]:
         spans: dict[bytes, tuple[int, int]] = {}
@@ -394,7 +396,7 @@ class Journal:
             # Re-encode the entry because `durable` is an offset into the old file.
             pending += _encode_entry(entry.key, entry.value, 0)
             spans[entry.key] = (offset, start + len(pending))
-            if len(pending) >= _CHUNK_BYTES:
+            if len(pending) >= _IO_CHUNK_BYTES:
                 file.write_at(start, pending)
                 start, pending = start + len(pending), bytearray()
         file.write_at(start, pending)
@@ -428,10 +430,10 @@ def _encode_entry(key: bytes, value: bytes | None, durable: int) -> bytes:
     kind = _DELETE if value is None else _PUT
     body = b"".join((_BODY_HEADER.pack(kind, len(key)), key, value or b""))
     fields = _CHECKSUMMED_FIELDS.pack(len(body), durable)
-    return b"".join((_ENTRY_MARKER, fields, _checksum(fields, body), body))
+    return b"".join((_ENTRY_MARKER, fields, _compute_checksum(fields, body), body))
 
 
-def _checksum(fields: bytes, body: bytes) -> bytes:
+def _compute_checksum(fields: bytes, body: bytes) -> bytes:
     return blake2b(fields + body, digest_size=8).digest()
 
 
@@ -445,7 +447,7 @@ def _parse_entry(window: bytes, at: int, offset: int) -> _Entry | None:
     body = window[at + _ENTRY_PREFIX_BYTES : end]
     if marker != _ENTRY_MARKER or len(body) != length or length < _BODY_HEADER_BYTES:
         return None
-    if _checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:
+    if _compute_checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:
         return None
     kind, key_length = _BODY_HEADER.unpack_from(body)
     value_at = _BODY_HEADER_BYTES + key_length
@@ -472,7 +474,7 @@ def _scan_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
             if at + entry_size <= len(window):
                 return
             base, at = base + at, 0
-            window = file.read_at(base, max(_CHUNK_BYTES, entry_size))
+            window = file.read_at(base, max(_IO_CHUNK_BYTES, entry_size))
             if len(window) >= _ENTRY_PREFIX.size and _peek_entry_size(window, 0) > len(window):
                 window = file.read_at(base, _peek_entry_size(window, 0))
             entry = _parse_entry(window, 0, base)
@@ -486,7 +488,7 @@ def _salvage_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
     """Yield every valid entry after `start`, skipping over invalid data."""
     size = file.size()
     while start < size:
-        window = file.read_at(start, _CHUNK_BYTES)
+        window = file.read_at(start, _IO_CHUNK_BYTES)
         at = window.find(_ENTRY_MARKER)
         while at >= 0:
             prefix = file.read_at(start + at, _ENTRY_PREFIX.size)

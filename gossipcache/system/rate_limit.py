@@ -175,7 +175,7 @@ class PerSourceRateLimiter:
         self._prune_threshold = _MIN_PRUNE_THRESHOLD
 
     @property
-    def has_charged_sources(self) -> bool:
+    def has_tracked_sources(self) -> bool:
         """Whether any source is being tracked. If not, all budgets are full."""
         return bool(self._debts)
 
@@ -190,13 +190,13 @@ class PerSourceRateLimiter:
         """Deduct `checks` from the budget of `source`."""
         self._debts[source] = (self._get_current_debt(source, now) + checks, now)
         if len(self._debts) > self._prune_threshold:
-            self._prune_debts(now)
+            self._prune_idle_sources(now)
 
     def penalize(self, source: Hashable, invalid_count: int, now: float) -> None:
         """Charge `source` extra for sending invalid signatures."""
         self.charge(source, invalid_count * INVALID_SIGNATURE_COST, now)
 
-    def _prune_debts(self, now: float) -> None:
+    def _prune_idle_sources(self, now: float) -> None:
         self._debts = {
             source: debt
             for source, debt in self._debts.items()

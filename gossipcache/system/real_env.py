@@ -22,7 +22,7 @@ from gossipcache.system.sockets import TrioNetwork
 
 R = TypeVar("R")
 
-MIN_WORKERS = 4
+MIN_WORKER_THREADS = 4
 
 
 class ThreadWorkerPool:
@@ -31,7 +31,9 @@ class ThreadWorkerPool:
     def __init__(self, limit: int | None = None) -> None:
         self._waiting = 0
         """The number of tasks that are waiting for a thread."""
-        self._limiter = trio.CapacityLimiter(limit or max(MIN_WORKERS, 2 * (os.cpu_count() or 1)))
+        self._limiter = trio.CapacityLimiter(
+            limit or max(MIN_WORKER_THREADS, 2 * (os.cpu_count() or 1))
+        )
 
     async def run(self, work: Callable[[], R]) -> R:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -75,21 +77,21 @@ class ThreadSerialWorker:
     """A `SerialWorker` whose thread starts when the first job is submitted."""
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(max_workers=1)
-        self._step: Future[object] | None = None
+        self._executor = ThreadPoolExecutor(max_workers=1)
+        self._last_job: Future[object] | None = None
 
     def submit(self, work: Callable[[], object]) -> None:
         self.wait()
-        self._step = self._thread.submit(work)
+        self._last_job = self._executor.submit(work)
 
     def wait(self) -> None:
-        step, self._step = self._step, None
-        if step is not None:
-            step.result()
+        job, self._last_job = self._last_job, None
+        if job is not None:
+            job.result()
 
     def close(self) -> None:
         """Wait for the last job and stop the thread."""
-        self._thread.shutdown()
+        self._executor.shutdown()
 
 
 def create_real_env() -> Env:

@@ -27,7 +27,7 @@ from gossipcache.system.fork_safety import close_in_forked_children
 R = TypeVar("R")
 _TCP_NOTSENT_LOWAT = 25
 """Missing from the socket module in conda's Python; see tcp(7)."""
-SEND_CHUNK_BYTES = 4 << 20
+SENDFILE_CHUNK_BYTES = 4 << 20
 """Maximum bytes per sendfile(2) call. The page cache is checked once per chunk."""
 READ_CHUNK_BYTES = 1 << 20
 """The read size when sendfile(2) is unavailable, and the stride for read-ahead."""
@@ -75,7 +75,7 @@ _DATAGRAM_BATCH_SIZE = 16
 
 Reading only one would delay acks on a busy event loop until other members suspect this node.
 """
-_MAX_QUEUED_REFUSALS = 1024
+_MAX_QUEUED_ICMP_ERRORS = 1024
 # From linux/in.h and linux/in6.h; not every build of the socket module defines them.
 _IP_RECVERR = 11
 _IPV6_RECVERR = 25
@@ -108,7 +108,7 @@ class TcpStream(ByteStream):
         self._threads_idle = trio.Event()
         self._threads_idle.set()
         self._receive_low_watermark = 1
-        self._unsent_bytes = 0
+        self._unsent_limit_bytes = 0
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         with self._send_guard:
@@ -198,8 +198,8 @@ class TcpStream(ByteStream):
             descriptor = file.fileno()
             end = offset + count
             self.set_unsent_limit(MAX_UNSENT_BYTES)
-            if head and (left := head[self._write(head) :]):
-                await self._stream.send_all(left)
+            if head and (unsent_head := head[self._write_nonblocking(head) :]):
+                await self._stream.send_all(unsent_head)
             if descriptor is not None:
                 offset = await self._sendfile(descriptor, offset, end)
             while offset < end:
@@ -213,9 +213,9 @@ class TcpStream(ByteStream):
 
     def send_nowait(self, data: bytes | bytearray) -> int:
         with self._send_guard:
-            return self._write(data)
+            return self._write_nonblocking(data)
 
-    def _write(self, data: bytes | bytearray) -> int:
+    def _write_nonblocking(self, data: bytes | bytearray) -> int:
         with _StreamErrorTranslator():
             try:
                 return os.write(self._require_fd(), data)
@@ -224,8 +224,8 @@ class TcpStream(ByteStream):
 
     def set_unsent_limit(self, size_bytes: int) -> None:
         """Set TCP_NOTSENT_LOWAT, which limits the unsent data that the kernel accepts."""
-        if size_bytes != self._unsent_bytes:
-            self._unsent_bytes = size_bytes
+        if size_bytes != self._unsent_limit_bytes:
+            self._unsent_limit_bytes = size_bytes
             self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
     async def _sendfile(self, descriptor: int, offset: int, end: int) -> int:
@@ -236,11 +236,11 @@ class TcpStream(ByteStream):
         checked_until = offset
         while offset < end:
             if offset >= checked_until:
-                checked_until = min(end, offset + SEND_CHUNK_BYTES)
+                checked_until = min(end, offset + SENDFILE_CHUNK_BYTES)
                 if not _is_in_page_cache(descriptor, offset, checked_until):
                     # sendfile would block the event loop on disk I/O.
-                    await trio.to_thread.run_sync(_read_ahead, descriptor, offset, end)
-            count = min(SEND_CHUNK_BYTES, end - offset)
+                    await trio.to_thread.run_sync(_load_into_page_cache, descriptor, offset, end)
+            count = min(SENDFILE_CHUNK_BYTES, end - offset)
             try:
                 sent = os.sendfile(self._require_fd(), descriptor, offset, count)
             except BlockingIOError:
@@ -398,7 +398,7 @@ def _is_in_page_cache(descriptor: int, start: int, end: int) -> bool:
     return True
 
 
-def _read_ahead(descriptor: int, start: int, end: int) -> None:
+def _load_into_page_cache(descriptor: int, start: int, end: int) -> None:
     """Load a range into the page cache without copying it to user space."""
     os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_WILLNEED)
     for offset in (*range(start, end, READ_CHUNK_BYTES), end - 1):
@@ -527,7 +527,7 @@ class UdpSocket(DatagramSocket):
 
     def __init__(self, bound: socket.socket) -> None:
         self._socket = bound
-        self._refusals: deque[Address] = deque(maxlen=_MAX_QUEUED_REFUSALS)
+        self._refusals: deque[Address] = deque(maxlen=_MAX_QUEUED_ICMP_ERRORS)
         self._received: deque[tuple[bytes, Address]] = deque()
 
     def send_to(self, data: bytes, address: Address) -> None:
@@ -547,12 +547,12 @@ class UdpSocket(DatagramSocket):
             if self._socket.fileno() < 0:
                 raise trio.ClosedResourceError("this socket is closed")
             await trio.lowlevel.wait_readable(self._socket)
-            self._read_batch()
+            self._read_datagram_batch()
         if self._refusals:
             raise DatagramRefused(self._refusals.popleft())
         return self._received.popleft()
 
-    def _read_batch(self) -> None:
+    def _read_datagram_batch(self) -> None:
         for _ in range(_DATAGRAM_BATCH_SIZE):
             try:
                 data, source = self._socket.recvfrom(_MAX_DATAGRAM_BYTES)

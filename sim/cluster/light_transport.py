@@ -153,7 +153,7 @@ class MessageStream(WebSocketStream):
         self._metrics.count("piece_arrived_bytes", len(part))
         try:
             piece = self._piece or _IncomingPiece(
-                part.request_id, self._pop_expected(part.request_id, part.piece_bytes)
+                part.request_id, self._pop_expected_piece(part.request_id, part.piece_bytes)
             )
         except FrameError as error:
             self.failure = ProtocolError(str(error))

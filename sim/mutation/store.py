@@ -58,7 +58,7 @@ STORE_MUTANTS = (
         name="torn-entry-believed",
         breaks="a node fails to start after a power loss",
         module="gossipcache.system.journal",
-        old="    if _checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:\n"
+        old="    if _compute_checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:\n"
         "        return None\n",
         new="",
         scenarios=("rotten-index",),

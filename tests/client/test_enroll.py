@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.auth.invites import TOKEN_BYTES, InviteToken
+from gossipcache.auth.invites import SIGNED_CLAIMS_BYTES, InviteToken
 from gossipcache.client import enroll
 from gossipcache.client.enroll import ENROLLMENT_ALPN, request_admission
 from gossipcache.errors import ClusterMismatch, NodeUnreachable
@@ -79,7 +79,7 @@ def test_enrollment_tries_next_address_after_unrelated_server(
     with unrelated_server(tmp_path, response, pause_s=pause_s) as address:
         with pytest.raises(NodeUnreachable) as caught:
             request_admission(
-                home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address, CLOSED_PORT))
+                home, InviteToken(b"r" * 16, bytes(SIGNED_CLAIMS_BYTES), (address, CLOSED_PORT))
             )
         assert reason in caught.value.message
         assert f"{CLOSED_PORT}: Connection refused" in caught.value.message
@@ -94,4 +94,4 @@ def test_enrollment_raises_cluster_mismatch_when_only_other_cluster_responds(
         unrelated_server(tmp_path, OTHER_CLUSTER_ROOT) as address,
         pytest.raises(ClusterMismatch, match=f"{address} belongs to another cluster"),
     ):
-        request_admission(home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address,)))
+        request_admission(home, InviteToken(b"r" * 16, bytes(SIGNED_CLAIMS_BYTES), (address,)))

@@ -133,7 +133,7 @@ def test_idle_connections_are_evicted_at_limit(
 
 def test_queued_call_gets_first_free_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 60.0)
     with run_fake_daemon(Home(tmp_path / "home")) as fake, ThreadPoolExecutor(1) as pool:
         waiting: list[Future[dict[str, object]]] = []
 
@@ -151,7 +151,7 @@ def test_call_raises_busy_when_all_slots_are_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 0.01)
     with run_fake_daemon(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:

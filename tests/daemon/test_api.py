@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from gossipcache.client.api import ControlClient, request_fields, task_path
-from gossipcache.daemon.listeners import FIRST_REQUEST_WAIT_S, ControlServer, TcpRequestGuard
+from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer, TcpRequestGuard
 from gossipcache.daemon.params import MAX_TIMEOUT_S
 from gossipcache.errors import (
     GossipcacheError,
@@ -71,7 +71,7 @@ def test_socket_is_accessible_only_to_owner(fake: FakeDaemon) -> None:
 def test_unprivileged_user_cannot_call_admin_routes(
     fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.daemon.api._unprivileged_uid", lambda _request: 1000)
+    monkeypatch.setattr("gossipcache.daemon.api._get_non_admin_uid", lambda _request: 1000)
     for path in ("status", "members", "tasks", "cluster", "limits"):
         client.call("GET", f"/v1/{path}")
     client.upload("/v1/tasks", query={"cid": "x"}, parts=[b"data"])
@@ -535,9 +535,9 @@ async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) ->
         assert client.is_listening()
         call = partial(client.call, "GET", "/health")
         nursery.start_soon(partial(trio.to_thread.run_sync, call))
-        assert not await server.try_retire_socket()
+        assert not await server.remove_socket_if_idle()
         assert ControlClient(home).is_listening()
-        assert await server.try_retire_socket()
+        assert await server.remove_socket_if_idle()
         assert not ControlClient(home).is_listening()
         nursery.cancel_scope.cancel()
 
@@ -549,7 +549,7 @@ async def test_shutdown_during_retirement_removes_socket(tmp_path: Path) -> None
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve, None)
         with trio.move_on_after(0.1):
-            await server.try_retire_socket()
+            await server.remove_socket_if_idle()
         nursery.cancel_scope.cancel()
     assert [path.name for path in home.path.iterdir()] == ["version"]
 
@@ -560,7 +560,7 @@ async def test_wait_idle_allows_extra_time_for_first_request(
     server = ControlServer(Home(tmp_path), FakeNode(), lambda: None)
     start = trio.current_time()
     await server.wait_idle(0.2)
-    assert trio.current_time() - start == pytest.approx(FIRST_REQUEST_WAIT_S)
+    assert trio.current_time() - start == pytest.approx(FIRST_REQUEST_GRACE_S)
 
 
 def test_batch_import_forwards_if_digest(fake: FakeDaemon, client: ControlClient) -> None:

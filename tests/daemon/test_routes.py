@@ -70,7 +70,7 @@ def test_new_route_requires_admin_by_default(
 ) -> None:
     monkeypatch.setattr(api, "ROUTES", (ApiRoute(method, "/v1/new", handlers.get_health),))
     assert client.call(method, "/v1/new") == {"status": "ok"}
-    monkeypatch.setattr(api, "_unprivileged_uid", lambda _request: 1000)
+    monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1000)
     with pytest.raises(NotPermitted, match=f"{method} /v1/new.*user 1000"):
         client.call(method, "/v1/new")
 
@@ -78,7 +78,7 @@ def test_new_route_requires_admin_by_default(
 def test_admin_routes_reject_ordinary_user(
     client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(api, "_unprivileged_uid", lambda _request: 1000)
+    monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1000)
     for route in ROUTES:
         if route.role == "admin":
             with pytest.raises(NotPermitted, match="user 1000"):
@@ -92,4 +92,4 @@ def test_route_requires_limit_for_numeric_field() -> None:
 
 def test_route_rejects_limit_for_unknown_field() -> None:
     with pytest.raises(TypeError, match="'timeout_s'"):
-        ApiRoute("GET", "/x", handlers.get_health, limits={"timeout_s": parse_seconds})
+        ApiRoute("GET", "/x", handlers.get_health, parsers={"timeout_s": parse_seconds})

@@ -402,7 +402,7 @@ def test_stalled_clients_are_evicted_for_new_clients(
         await stream.send_all(b"GET /1 HTTP/1.1\r\nHost: x\r\n\r\n")
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
 
-    monkeypatch.setattr("gossipcache.httpd.connection.STALL_GRACE_S", 0.0)
+    monkeypatch.setattr("gossipcache.httpd.connection.STALLED_CLIENT_GRACE_S", 0.0)
     serve(client)
 
 

@@ -16,7 +16,7 @@ import trio.testing
 
 from gossipcache.errors import GossipcacheError, Unauthenticated
 from gossipcache.home.directory import Home
-from gossipcache.httpd.connection import MAX_UNAUTHENTICATED
+from gossipcache.httpd.connection import MAX_UNAUTHENTICATED_CONNECTIONS
 from gossipcache.httpd.exchange import AUTH_FAILURE_DELAY_S, Exchange, status_for_error
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
@@ -57,7 +57,7 @@ class Connector:
 @asynccontextmanager
 async def run_server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connector]:
     """Serve `/public` to everybody and `/private` to the token "right", with small limits."""
-    monkeypatch.setattr("gossipcache.httpd.connection.MAX_UNAUTHENTICATED", LIMIT)
+    monkeypatch.setattr("gossipcache.httpd.connection.MAX_UNAUTHENTICATED_CONNECTIONS", LIMIT)
     monkeypatch.setattr("gossipcache.httpd.exchange.AUTH_FAILURE_DELAY_S", 2 * LIMIT_S)
     large = bytes(16 * 2**20)
 
@@ -118,8 +118,8 @@ async def test_server_drops_oldest_connection_of_busiest_address(
 async def test_server_reports_busy_when_authenticated_requests_take_all_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.0)
-    monkeypatch.setattr("gossipcache.httpd.connection.STALL_GRACE_S", LIMIT_S)
+    monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("gossipcache.httpd.connection.STALLED_CLIENT_GRACE_S", LIMIT_S)
     async with run_server(monkeypatch) as server:
         for _ in range(LIMIT):
             await server.connect(VALID[:-2] + b"Content-Length: 1\r\n\r\n")
@@ -143,7 +143,7 @@ def test_listeners_stay_available_when_unauthenticated_connections_stall(tmp_pat
                 stack.enter_context(closing(kept))
                 kept.request("GET", path, headers=bearer(token))
                 kept.getresponse().read()
-                for _ in range(MAX_UNAUTHENTICATED + 10):
+                for _ in range(MAX_UNAUTHENTICATED_CONNECTIONS + 10):
                     connection = socket.create_connection((host, int(port)), LIMIT_S)
                     stack.enter_context(connection).sendall(head.encode())
                 assert gateway("GET", path, headers=bearer(token)).status == 200

@@ -107,7 +107,7 @@ def make_tls(
     trust = load_saved_trust_state(credentials, TrustStore(cluster))
     tls = TlsSecurity(env or create_real_env(), identity, credentials, trust)
     # Create the contexts now, because a worker thread does not mix with a virtual clock.
-    tls._contexts = tls._create_contexts()
+    tls._contexts = tls._create_ssl_contexts()
     return tls
 
 

@@ -224,19 +224,19 @@ def test_oversized_http_head_is_rejected() -> None:
 )
 def test_partial_message_deadline_is_not_extended_by_pings(half: list[bytes]) -> None:
     found = make_scanner()
-    assert found.next_timeout() is None
+    assert found.message_deadline() is None
     scan(found, half)
-    assert found.next_timeout() == 10.0
-    found.handle_timeout(9.9)
+    assert found.message_deadline() == 10.0
+    found.check_message_deadline(9.9)
     with pytest.raises(FrameError) as caught:
-        found.handle_timeout(10.0)
+        found.check_message_deadline(10.0)
     assert caught.value.reason == "slow"
 
 
 def test_complete_message_clears_deadline() -> None:
     found = make_scanner()
     scan(found, [make_frame(b"part", 0x02), make_frame(b"end", 0x80)])
-    assert found.next_timeout() is None
+    assert found.message_deadline() is None
 
 
 def test_pings_beyond_burst_limit_are_rejected() -> None:
@@ -263,7 +263,7 @@ def test_piece_body_is_exempt_from_message_deadline() -> None:
     found.feed(sent[2:])
     assert found.next_event(1.0) == PieceStarted(7, len(OVERSIZED_PAYLOAD))
     found.read_buffered_body()
-    assert found.next_timeout() is None
+    assert found.message_deadline() is None
 
 
 def test_exceeding_frame_rate_pauses_reading() -> None:

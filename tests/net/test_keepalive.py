@@ -10,7 +10,7 @@ from gossipcache.net.pool import HandshakeLimiter, PendingHandshake
 from gossipcache.net.rpc import (
     KEEPALIVE_INTERVAL_S,
     OUTBOX_SIZE,
-    RESPONSIVE_WINDOW_S,
+    RECENT_TRAFFIC_WINDOW_S,
     WRITE_BATCH_BYTES,
 )
 from tests.net.harness import EchoRequest, EchoResponse, RpcNode, make_env, make_node, run_nodes
@@ -291,5 +291,5 @@ async def test_is_reachable_requires_outbound_connection_and_recent_response(
         assert not one.pool.is_reachable(two.node_id), "the last request timed out"
         await one.echo(two)
         assert one.pool.is_reachable(two.node_id)
-        await trio.sleep(2 * RESPONSIVE_WINDOW_S)
+        await trio.sleep(2 * RECENT_TRAFFIC_WINDOW_S)
         assert not one.pool.is_reachable(two.node_id), "the last response is too old"

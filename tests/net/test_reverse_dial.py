@@ -121,7 +121,7 @@ async def test_direct_dial_is_skipped_while_node_is_known_to_be_firewalled(
                 assert await channel.receive() == TaskRefused(code="not_found")
                 await channel.aclose()
             assert topology.network.rejected_dials == dials
-            await trio.sleep(pool.FIREWALLED_TTL_S)
+            await trio.sleep(pool.FIREWALL_STATUS_TTL_S)
 
 
 async def test_reverse_dial_is_repeated_after_disconnect(topology: FirewallTopology) -> None:
@@ -261,7 +261,7 @@ async def test_reverse_dial_notification_requires_scheduler_role(
         )
         peer = Peer(topology.client.node_id, b"", frozenset({"peer"}), 1, target.address)
         with pytest.raises(NotPermitted, match="only a scheduler"):
-            await dialler.pool._on_dial_node(peer, notification)
+            await dialler.pool._on_reverse_dial_notification(peer, notification)
         assert target.metrics.value("connections_opened") == 0
 
 

@@ -51,7 +51,7 @@ def test_inbound_call_holds_slot_until_finished() -> None:
         assert isinstance(rpc.receive(encode_request(number))[0], RequestReceived)
         assert decode_sent_response(rpc.send_response(number, EchoResponse(text="y"))).id == number
     assert rpc.receive(encode_request(1000))[0] == MessageDropped("busy")
-    rpc.finish_call(1)
+    rpc.finish_inbound_call(1)
     assert isinstance(rpc.receive(encode_request(1000))[0], RequestReceived)
 
 
@@ -65,7 +65,7 @@ def test_cancelled_call_holds_slot_until_finished() -> None:
     assert rpc.send_response(1, EchoResponse(text="y")) == []
     with pytest.raises(ProtocolError, match="duplicate request ID: 1"):
         rpc.receive(encode_request(1))
-    rpc.finish_call(1)
+    rpc.finish_inbound_call(1)
     assert isinstance(rpc.receive(encode_request(1))[0], RequestReceived)
 
 
@@ -116,7 +116,7 @@ def test_outbound_call_limit_is_enforced_and_released(
         assert isinstance(client.cancel_request(second)[0], SendData)
         assert client.cancel_request(first) == []
         assert not client.has_active_calls
-        server.finish_call(first)
+        server.finish_inbound_call(first)
     with pytest.raises(ProtocolError, match="limit"):
         client.start_request(EchoRequest(text="x" * 70_000), EchoResponse)
     assert not client.has_active_calls

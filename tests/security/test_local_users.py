@@ -71,7 +71,7 @@ def test_connection_limit_is_per_user(tmp_path: Path, monkeypatch: pytest.Monkey
     users = count(1000)
     monkeypatch.setattr("gossipcache.httpd.server.get_peer_uid", lambda _option: next(users))
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 0.01)
     with run_fake_daemon(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:

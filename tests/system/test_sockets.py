@@ -22,7 +22,7 @@ from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.sockets import (
     READ_CHUNK_BYTES,
-    SEND_CHUNK_BYTES,
+    SENDFILE_CHUNK_BYTES,
     THREADED_RECEIVE_MIN_BYTES,
     TrioNetwork,
     TrioPort,
@@ -169,7 +169,7 @@ async def test_send_file_completes_header_after_partial_writes(
 async def test_send_file_reads_uncached_pages_in_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data = os.urandom(2 * SEND_CHUNK_BYTES + 1000)
+    data = os.urandom(2 * SENDFILE_CHUNK_BYTES + 1000)
     (tmp_path / "file").write_bytes(data)
     file, pread = OsDisk().open(tmp_path / "file", "read"), os.pread
     read: list[int] = []

@@ -424,7 +424,7 @@ class SwimCore:
         """
         items: list[Signed | Accusation] = [*records, *accusations]
         is_throttled = (
-            self._verify_limiter.has_charged_sources
+            self._verify_limiter.has_tracked_sources
             and self._verify_limiter.is_exhausted(self._get_rate_limit_key(sender), now)
         )
         for item in items:
