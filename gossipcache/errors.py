@@ -213,6 +213,10 @@ class ProtocolError(GossipcacheError):
     default_hint = "check that both nodes run compatible versions"
 
 
+class EncodeError(ProtocolError):
+    """An outgoing message has a field that is out of bounds."""
+
+
 class SelfConnection(ProtocolError):
     """The node connected to its own address."""
 

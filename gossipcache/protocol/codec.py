@@ -19,7 +19,7 @@ import cbor2
 import msgspec
 import msgspec.inspect
 
-from gossipcache.errors import ProtocolError
+from gossipcache.errors import EncodeError, ProtocolError
 
 MIN_PROTOCOL_VERSION = 1
 MAX_PROTOCOL_VERSION = 1
@@ -87,7 +87,7 @@ def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
 def encode(message: msgspec.Struct) -> bytes:
     """Encode a message or record as canonical CBOR.
 
-    Raises `ProtocolError` if a field is out of bounds, since the receiver would reject it.
+    Raises `EncodeError` if a field is out of bounds, since the receiver would reject it.
     """
     return _encode_in_key_order(to_checked_builtins(message), _list_canonical_keys(type(message)))
 
@@ -144,13 +144,13 @@ def convert(plain: object, kind: type[T]) -> T:
 
 
 def to_checked_builtins(message: msgspec.Struct) -> Any:
-    """Convert `message` to built-in values, raising `ProtocolError` if a field is out of bounds."""
+    """Convert `message` to built-in values, raising `EncodeError` if a field is out of bounds."""
     plain = _to_builtins(message)
     try:
         # msgspec enforces constraints only when it builds a struct from untyped data.
         msgspec.convert(plain, type(message), builtin_types=(bytes,))
     except msgspec.ValidationError as error:
-        raise ProtocolError(f"cannot encode {type(message).__name__}: {error}") from error
+        raise EncodeError(f"cannot encode {type(message).__name__}: {error}") from error
     return plain
 
 

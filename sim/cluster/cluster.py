@@ -199,7 +199,7 @@ class SimCluster(Fleet):
         """Export `cid` on the named node and verify the output.
 
         A successful export must produce the imported content, and a failed one must leave no
-        output. With `sync`, the node becomes a holder that the record replicas can rely on.
+        output. If `sync` is set, wait until the node's copy is durable.
         """
         self._exports += 1
         path = DATA_DIR / f"export-{self._exports}"
@@ -338,7 +338,7 @@ class SimCluster(Fleet):
             if viewer != name and not self.node(viewer).services.membership.is_alive(node)
         ]
 
-    def sum_metric(self, metric: str) -> float:
+    def sum_metric(self, metric: str) -> int:
         """Sum a counter over all running nodes."""
         return sum(self.node(name).metrics.value(metric) for name in self.running_names())
 

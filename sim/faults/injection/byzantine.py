@@ -48,16 +48,15 @@ from sim.faults.injection import forged_gossip
 from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
 from sim.network.stream import SimStream
 
-RESPONSE_TIMEOUT_S = 5.0
 _DISCONNECT_TIMEOUT_S = 20.0
 """Time within which a victim must disconnect an attacker."""
 _CBOR_BOMBS = (
-    b"\x81" * 60_000 + b"\x00",  # an array in an array in an array …
-    b"\x9b\x7f" + b"\xff" * 7,  # an array of 2^63 items
-    b"\x5b\x7f" + b"\xff" * 7,  # a byte string of 2^63
-    b"\x9f" + b"\x00" * 60_000,  # an array without an end
-    b"\xa2\x61t\x61x\x61t\x61y",  # a map with one key twice
-    b"\xc2\x59\xea\x60" + b"\xff" * 60_000,  # a number of 480,000 bits
+    b"\x81" * 60_000 + b"\x00",  # Deeply nested arrays.
+    b"\x9b\x7f" + b"\xff" * 7,  # An array that claims 2^63 items.
+    b"\x5b\x7f" + b"\xff" * 7,  # A byte string that claims 2^63 bytes.
+    b"\x9f" + b"\x00" * 60_000,  # An unterminated indefinite-length array.
+    b"\xa2\x61t\x61x\x61t\x61y",  # A map with a duplicate key.
+    b"\xc2\x59\xea\x60" + b"\xff" * 60_000,  # A 480,000-bit integer.
 )
 
 
@@ -155,8 +154,8 @@ async def _inject_cbor_bomb(injection: Injection, fault: CborBomb) -> HitCounter
 
 @fault_handler(OversizedMessage)
 async def _inject_oversized_message(injection: Injection, fault: OversizedMessage) -> HitCounter:
-    sent = partial(_send_message, bytes(MAX_MESSAGE_BYTES + 1))
-    return await _expect_disconnects(injection, fault.node, fault.victim, sent)
+    attack = partial(_send_message, bytes(MAX_MESSAGE_BYTES + 1))
+    return await _expect_disconnects(injection, fault.node, fault.victim, attack)
 
 
 async def _send_raw_bytes(data: bytes, connection: NodeConnection) -> None:
@@ -223,12 +222,12 @@ async def _is_disconnected_after(
         return True
 
     async def enforce_timeout() -> None:
-        """Enforce the timeout, excluding time in which the victim is paused or unreachable."""
+        """Time out the attack, not counting time in which the victim is paused or unreachable."""
         left_s = _DISCONNECT_TIMEOUT_S
         while left_s > 0:
             await trio.sleep(1.0)
-            is_held = other.instance is not None and other.instance.process.is_suspended
-            left_s -= not is_held and injection.cluster.fabric.is_connected(
+            is_paused = other.instance is not None and other.instance.process.is_suspended
+            left_s -= not is_paused and injection.cluster.fabric.is_connected(
                 instance.host.ip, other.ip
             )
         timeout_scope.cancel()
@@ -252,16 +251,16 @@ async def _inject_bad_signature(injection: Injection, fault: BadSignature) -> Hi
     accusation = forged_gossip.accuse_dead(attacker, victim)
     if third is not None:
         accusation = forged_gossip.impersonate(cluster.machines[third], accusation)
-    before = _sum_metric(injection, "gossip_invalid_signatures")
+    before = cluster.sum_metric("gossip_invalid_signatures")
     await forged_gossip.broadcast(
         cluster, attacker, (forged_gossip.forge_address(victim),), (accusation,)
     )
-    return lambda: _sum_metric(injection, "gossip_invalid_signatures") - before
+    return lambda: cluster.sum_metric("gossip_invalid_signatures") - before
 
 
 @fault_handler(ForgedSuspicion)
 async def _inject_forged_suspicion(injection: Injection, fault: ForgedSuspicion) -> HitCounter:
-    refuted = _sum_metric(injection, "gossip_refutations", fault.victim)
+    before = _count_refutations(injection, fault.victim)
     for _ in range(fault.times):
         victim = _lookup_victim(injection, fault.node, fault.victim)
         if victim is None:
@@ -271,7 +270,7 @@ async def _inject_forged_suspicion(injection: Injection, fault: ForgedSuspicion)
             injection.cluster, attacker, (), (forged_gossip.accuse_dead(attacker, victim),)
         )
         await trio.sleep(1.0)
-    return lambda: _sum_metric(injection, "gossip_refutations", fault.victim) - refuted
+    return lambda: _count_refutations(injection, fault.victim) - before
 
 
 @fault_handler(FalseWitnesses)
@@ -284,13 +283,13 @@ async def _inject_false_witnesses(injection: Injection, fault: FalseWitnesses) -
     others = [
         cluster.machines[n] for n in cluster.running_names() if n not in (fault.node, fault.victim)
     ][:2]
-    before = _sum_metric(injection, "gossip_invalid_signatures")
+    before = cluster.sum_metric("gossip_invalid_signatures")
     accusation = forged_gossip.accuse_dead(attacker, victim)
     forged = tuple(forged_gossip.impersonate(other, accusation) for other in others)
     stale = tuple(forged_gossip.accuse_dead(other, victim, before=True) for other in others)
     await forged_gossip.broadcast(cluster, attacker, (), forged)
     await forged_gossip.broadcast(cluster, attacker, (), stale)
-    return lambda: _sum_metric(injection, "gossip_invalid_signatures") - before
+    return lambda: cluster.sum_metric("gossip_invalid_signatures") - before
 
 
 @fault_handler(ForgedIncarnation)
@@ -302,14 +301,14 @@ async def _inject_forged_incarnation(injection: Injection, fault: ForgedIncarnat
         return no_hits
     attacker = cluster.machines[fault.node]
     record = forged_gossip.sign_future_record(attacker.identity, me)
-    refuted = _sum_metric(injection, "gossip_refutations", fault.node)
+    before = _count_refutations(injection, fault.node)
     cluster.oracle.record_incarnation(
         me.node_id.hex(), me.incarnation + forged_gossip.INCARNATION_JUMP
     )
     await forged_gossip.broadcast(
         cluster, attacker, (record,), (forged_gossip.accuse_dead(attacker, victim, ahead=True),)
     )
-    return lambda: _sum_metric(injection, "gossip_refutations", fault.node) - refuted
+    return lambda: _count_refutations(injection, fault.node) - before
 
 
 def _lookup_victim(injection: Injection, attacker: str, victim: str) -> Member | None:
@@ -319,13 +318,10 @@ def _lookup_victim(injection: Injection, attacker: str, victim: str) -> Member |
     return forged_gossip.lookup_member(injection.cluster, attacker, victim)
 
 
-def _sum_metric(injection: Injection, metric: str, name: str | None = None) -> int:
-    """Return a counter's value on one node, or its sum over all running nodes."""
-    names = injection.cluster.running_names() if name is None else [name]
-    instances = [injection.running_instance(node_name) for node_name in names]
-    return sum(
-        int(instance.node.metrics.value(metric)) for instance in instances if instance is not None
-    )
+def _count_refutations(injection: Injection, name: str) -> int:
+    """Return how many accusations the named node has refuted, or 0 if it is not running."""
+    instance = injection.running_instance(name)
+    return 0 if instance is None else instance.node.metrics.value("gossip_refutations")
 
 
 class _ByzantineChannel:
@@ -344,7 +340,7 @@ class _TruncatingChannel(_ByzantineChannel):
     """A channel that closes halfway through each piece."""
 
     async def send_piece(
-        self, request_id: int, file: DiskFile, offset: int, count: int, *_pay: Any
+        self, request_id: int, file: DiskFile, offset: int, count: int, *_args: Any
     ) -> None:
         self.misbehaviors.append(f"truncated piece at offset {offset}")
         prefix = encode_piece_prefix(request_id, count)
@@ -359,10 +355,10 @@ class _ShortPieceChannel(_ByzantineChannel):
     """A channel that sends each piece one byte short."""
 
     async def send_piece(
-        self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
+        self, request_id: int, file: DiskFile, offset: int, count: int, *args: Any
     ) -> None:
         self.misbehaviors.append(f"short piece at offset {offset}")
-        await self.inner.send_piece(request_id, file, offset, count - 1, *pay)
+        await self.inner.send_piece(request_id, file, offset, count - 1, *args)
 
 
 class _FalseHaveChannel(_ByzantineChannel):
@@ -374,13 +370,13 @@ class _FalseHaveChannel(_ByzantineChannel):
         await self.inner.send(message)
 
     async def send_piece(
-        self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
+        self, request_id: int, file: DiskFile, offset: int, count: int, *args: Any
     ) -> None:
         if request_id % 2:
             self.misbehaviors.append(f"refused piece at offset {offset}")
             await self.inner.send(PieceRefused(request_id=request_id))
         else:
-            await self.inner.send_piece(request_id, file, offset, count, *pay)
+            await self.inner.send_piece(request_id, file, offset, count, *args)
 
 
 class _StalledChannel(_ByzantineChannel):
@@ -415,5 +411,5 @@ class _EndlessQueueChannel(_ByzantineChannel):
 
 def _get_connection_manager(node: SimNode) -> Any:
     """Return the node's private connection manager, so that its handlers can be replaced."""
-    links: Any = node.services.transport
-    return links._transport
+    transport: Any = node.services.transport
+    return transport._transport

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import EncodeError, GossipcacheError
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeInstance, NodeKilled
 from sim.faults import Fault
@@ -39,10 +39,10 @@ class Injection:
         for_s: float,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """Add `condition` to `conditions` for `for_s` seconds, calling `on_change` both times.
+        """Keep `condition` in `conditions` for `for_s` seconds.
 
-        A machine's behavior derives from all its active conditions, so overlapping faults expire
-        independently.
+        `on_change` is called after it is added and after it is removed. A machine's behavior is
+        derived from all its active conditions, so overlapping faults expire independently.
         """
         conditions.append(condition)
         on_change()
@@ -98,11 +98,17 @@ def handled_fault_types() -> set[type[Fault]]:
 
 
 async def apply_fault(injection: Injection, fault: Fault) -> HitCounter:
-    """Call the handler for `fault` and return its hit counter."""
+    """Call the handler for `fault` and return its hit counter.
+
+    Raises `EncodeError` if the handler builds an invalid message, because that is a bug in the
+    handler rather than a fault that missed its target.
+    """
     try:
         return await _HANDLERS[type(fault)](injection, fault)
+    except EncodeError:
+        raise
     except (NodeKilled, GossipcacheError):
-        return no_hits  # another fault was faster
+        return no_hits  # Another fault killed or disconnected the target first.
 
 
 def no_hits() -> int:

@@ -7,7 +7,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import MemberProfile, sign_accusation
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import EncodeError, GossipcacheError
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest, sign_manifest, sign_tombstone
@@ -55,10 +55,10 @@ async def _inject_minted_keys(injection: Injection, fault: MintedKeys) -> HitCou
             for key in keys
         ),
     )
-    before = _sum_metric(injection, "members_unauthorized")
+    before = cluster.sum_metric("members_unauthorized")
     for target in _other_node_ids(injection, attacker):
         await cluster.run_on(fault.node, partial(_send_notification, target, push))
-    return lambda: _sum_metric(injection, "members_unauthorized") - before
+    return lambda: cluster.sum_metric("members_unauthorized") - before
 
 
 @fault_handler(RivalManifest)
@@ -116,17 +116,10 @@ async def _inject_forged_policy(injection: Injection, fault: ForgedPolicy) -> Hi
     keys = cluster.node(fault.node).services.policy.trust.signed_keys
     assert keys is not None
     update = PolicyUpdate(signing_keys=keys, policy=sign_policy(forged, attacker.identity))
-    before = _sum_metric(injection, "policy_invalid_signatures")
+    before = cluster.sum_metric("policy_invalid_signatures")
     for target in _other_node_ids(injection, attacker):
         await cluster.run_on(fault.node, partial(_send_notification, target, update))
-    return lambda: _sum_metric(injection, "policy_invalid_signatures") - before
-
-
-def _sum_metric(injection: Injection, metric: str) -> int:
-    instances = [injection.running_instance(name) for name in injection.cluster.running_names()]
-    return sum(
-        int(instance.node.metrics.value(metric)) for instance in instances if instance is not None
-    )
+    return lambda: cluster.sum_metric("policy_invalid_signatures") - before
 
 
 async def _send_requests_to_all(
@@ -172,6 +165,8 @@ async def _is_request_accepted(
         response = await node.services.transport.request(
             target, message, response_type, REQUEST_TIMEOUT_S
         )
+    except EncodeError:
+        raise  # The request was never sent, so this is not a rejection.
     except GossipcacheError:
         return False
     return not isinstance(response, WriteRecordsResponse) or not response.results[0].code
