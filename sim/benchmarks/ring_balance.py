@@ -60,16 +60,15 @@ def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
     for _ in range(rings):
         ring = Ring(NodeId(rng.randbytes(NODE_ID_BYTES)) for _ in range(schedulers))
         tasks = [TaskId(rng.randbytes(TASK_ID_BYTES)) for _ in range(_TASKS_PER_RING)]
-        leaver = rng.choice(ring.members)
+        removed = rng.choice(ring.members)
         peaks.append(max(ring.compute_ownership().values()) * schedulers)
         started = time.process_time()
-        without = _build_ring(ring, [node for node in ring.members if node != leaver])
-        left = time.process_time()
-        restored = _build_ring(without, ring.members)
-        changes_s += [left - started, time.process_time() - left]
-        strayed += _count_needless_moves(ring, without, leaver, tasks) + _count_needless_moves(
-            restored, without, leaver, tasks
-        )
+        without = _build_ring([node for node in ring.members if node != removed])
+        removed_at = time.process_time()
+        restored = _build_ring(ring.members)
+        changes_s += [removed_at - started, time.process_time() - removed_at]
+        strayed += _count_needless_moves(ring, without, removed, tasks)
+        strayed += _count_needless_moves(restored, without, removed, tasks)
         started = time.process_time()
         for task_id in tasks:
             ring.replicas(task_id, _REPLICA_COUNT)
@@ -84,11 +83,11 @@ def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
     )
 
 
-def _build_ring(ring: Ring, members: Iterable[NodeId]) -> Ring:
+def _build_ring(members: Iterable[NodeId]) -> Ring:
     """Build a ring and perform one lookup, which forces its points to be computed."""
-    changed = Ring(members)
-    changed.replicas(TaskId(bytes(TASK_ID_BYTES)), _REPLICA_COUNT)
-    return changed
+    ring = Ring(members)
+    ring.replicas(TaskId(bytes(TASK_ID_BYTES)), _REPLICA_COUNT)
+    return ring
 
 
 def _count_needless_moves(larger: Ring, smaller: Ring, node: NodeId, tasks: list[TaskId]) -> int:

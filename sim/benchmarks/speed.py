@@ -1,8 +1,7 @@
 """Measure simulator speed in virtual seconds per CPU second on one core.
 
-Each case runs in its own process so that peak memory can be attributed to it. The fastest sample is
-reported along with the overall rate, because other load on the machine inflates even CPU time
-through memory stalls.
+Each case runs in its own process so that peak memory can be attributed to it. We report the fastest
+sample as well as the overall rate, because on a busy machine memory stalls inflate even CPU time.
 """
 
 from __future__ import annotations

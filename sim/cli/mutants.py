@@ -40,7 +40,7 @@ from sim.runner.discovery import find_scenario
     type=click.FloatRange(0),
     default=0.0,
     metavar="SECONDS",
-    help="Shrink each failing run for up to this much CPU time, and report the result.",
+    help="Spend up to this much CPU time shrinking each failing run.",
 )
 @jobs_option
 @json_option

@@ -60,7 +60,7 @@ def exit_on_usage_error() -> Iterator[None]:
 
 
 def plan_runs(names: tuple[str, ...], seeds: str, nodes: int | None) -> list[RunSpec]:
-    """Return a run for each combination of scenario and seed. No names means all scenarios."""
+    """Return one run per scenario and seed. If `names` is empty, use all scenarios."""
     with exit_on_usage_error():
         chosen = [find_scenario(name).name for name in names] or list(load_scenarios())
         return [RunSpec(name, seed, nodes) for name in chosen for seed in parse_seed_range(seeds)]

@@ -24,7 +24,7 @@ from sim.runner.recording import replay as replay_recording
 def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
     """List scenarios by topic.
 
-    With WORDs, list only the scenarios whose name, summary or topic contains all of them.
+    If any WORD is given, list only the scenarios whose name, summary or topic contains every word.
     """
     matching = [
         scenario for scenario in load_scenarios().values() if _matches_words(scenario, words)

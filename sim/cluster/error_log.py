@@ -19,7 +19,7 @@ EXPECTED_ERRORS: tuple[tuple[str, str], ...] = (
     (r"NoSpace", "full disk"),
     (r"DiskCrashed", "process killed during a disk operation"),
 )
-"""Patterns for the exceptions that injected faults can cause, each with its cause."""
+"""Pairs of (pattern, cause) for the errors that injected faults are expected to produce."""
 
 
 class ErrorLogHandler(logging.Handler):

@@ -65,8 +65,8 @@ class Fleet:
     ) -> None:
         """Create an empty fleet.
 
-        With `light`, connections pass messages directly, without encryption or framing. With
-        `members_only`, which implies `light`, nodes run only the membership protocol.
+        If `light` is set, connections pass messages directly, without encryption or framing. If
+        `members_only` is set, nodes run only the membership protocol; this implies `light`.
         """
         self.is_light = light = light or members_only
         self.members_only = members_only
@@ -79,9 +79,9 @@ class Fleet:
         """Machine names by hex node ID."""
         self._background_scopes: list[trio.CancelScope] = []
         self.violations: list[Violation] = []
-        self.on_violation: Callable[[str], None] = lambda what: None
+        self.on_violation: Callable[[str], None] = lambda message: None
         """Called for each violation as it is reported."""
-        self.on_start: Callable[[NodeInstance], None] = lambda life: None
+        self.on_start: Callable[[NodeInstance], None] = lambda instance: None
         """Called when a node process has finished starting."""
         self.view_listeners: list[Callable[[str, str, Member], None]] = []
         """Called with (viewer name, member name, member) on every membership change."""

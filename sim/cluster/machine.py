@@ -82,7 +82,7 @@ class NodeInstance:
         self.is_stopping = False
         """True once the scenario has stopped the node. Later errors are not violations."""
         self.has_served = False
-        """True if startup succeeded. From then on, disk faults must not crash the node."""
+        """True if startup succeeded. After that, disk faults must not crash the node."""
         self.byzantine_handlers: list[ChannelHandler] = []
         """Handlers through which a Byzantine node serves bad pieces."""
         self._nursery: trio.Nursery | None = None

@@ -153,7 +153,8 @@ def _describe_segment(segment: bytes) -> tuple[str, int, str, bool]:
         return "piece", len(segment), "", True
     if isinstance(segment, ControlFrame):
         return segment.decode(), len(segment), "", True
-    if segment[:1] in (b"\0", b""):  # No message starts with 0, but a hello's length does.
+    # A hello starts with the zero byte of its length prefix; no other message does.
+    if segment[:1] in (b"\0", b""):
         return "hello", len(segment), "", True
     return _describe_message(segment)
 

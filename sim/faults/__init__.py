@@ -90,7 +90,7 @@ from sim.faults.process import (
 AnyFault = NodeFault | NetworkFault | ClockFault | DiskFault | ByzantineFault
 
 FAULT_TYPES: dict[str, type[Fault]] = {
-    str(each.__struct_config__.tag): each for each in get_args(AnyFault)
+    str(fault_type.__struct_config__.tag): fault_type for fault_type in get_args(AnyFault)
 }
 """All fault types, by their JSON tag."""
 

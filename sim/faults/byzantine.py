@@ -118,8 +118,8 @@ class RivalManifest(Fault, frozen=True, kw_only=True, tag="rival-manifest"):
 class ForgedDeletion(Fault, frozen=True, kw_only=True, tag="forged-deletion"):
     """A node deletes another publisher's task, in a cluster where only publishers may delete.
 
-    It tries both the genuine and a re-signed manifest, under the current, an old and a nonexistent
-    policy.
+    It tries the genuine manifest and a re-signed one, each with the current policy number, an old
+    one and one that does not exist yet.
     """
 
     node: str
@@ -133,9 +133,9 @@ class ForgedPolicy(Fault, frozen=True, kw_only=True, tag="forged-policy"):
 
 
 class ExtremeValues(Fault, frozen=True, kw_only=True, tag="extreme-values"):
-    """An attacker joins `keys` peers that fuzz a fraction (`share`) of their messages.
+    """An attacker adds `keys` peers, each of which fuzzes a fraction `share` of its messages.
 
-    One field of such a message becomes zero, negative, huge, NaN, empty or too long.
+    Fuzzing makes one field of the message zero, negative, huge, NaN, empty or too long.
     """
 
     keys: int

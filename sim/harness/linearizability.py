@@ -1,4 +1,4 @@
-"""Check client histories of records for linearizability (Herlihy and Wing, 1990).
+"""Check histories of record operations for linearizability (Herlihy and Wing, 1990).
 
 Used by both the record model tests and the simulated clusters.
 """

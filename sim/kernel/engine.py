@@ -100,11 +100,11 @@ def run(
 def _describe_waiting_tasks() -> list[str]:
     """Return each task's process name and innermost stack frames."""
     found: list[str] = []
-    nurseries = [current_runner().main_task] if current_runner().main_task else []
-    for task in nurseries:  # grows while it is walked
+    tasks = [current_runner().main_task] if current_runner().main_task else []
+    for task in tasks:  # The list grows as we iterate.
         frames = [f"{f.f_code.co_name}:{n}" for f, n in task.iter_await_frames()]
         process = task.context.get(CURRENT_PROCESS)
         found.append(f"{process.name if process else '-'} {'>'.join(frames[-9:])}")
         for nursery in task.child_nurseries:
-            nurseries.extend(sorted(nursery.child_tasks, key=lambda child: child._counter))
+            tasks.extend(sorted(nursery.child_tasks, key=lambda child: child._counter))
     return found

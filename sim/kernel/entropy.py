@@ -78,7 +78,7 @@ def patch_nondeterminism(
     state = random.getstate()
     random.seed(streams.get("world/global").getrandbits(64))
     was_collecting = gc.isenabled()
-    gc.disable()  # a finaliser that runs at another point of the run could schedule a task
+    gc.disable()  # Finalizers run at unpredictable times and can schedule tasks.
     try:
         with (
             mock.patch.object(os, "urandom", urandom),

@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-# Trio has no public handle on its run loop; `sim.kernel.engine` asserts that it is as expected.
+# Trio does not expose its run loop. `sim.kernel.engine` checks the internals that we use.
 from trio._core import _run as trio_run
 
 from sim.kernel.clock import SimClock

@@ -53,6 +53,6 @@ class Trace:
             self._log.write(json.dumps(line) + "\n")
 
     def close(self) -> str:
-        """Return the hex digest and ignore later events, which belong to teardown."""
+        """Return the hex digest and stop recording, so that teardown does not affect it."""
         self._closed = True
         return self._state.hexdigest()

@@ -40,7 +40,7 @@ RELAY_CRASH_FRACTION = 0.1
 ZONES = ("a", "b", "c", "d", "e")
 MAX_COPIES_INTO_ZONE = 1.2
 CROWD_BYTES_PER_S = 1e9
-"""The receive rate of one process on a shared host. The seed only sends, so it is faster."""
+"""The receive rate of one process on a shared host. The seed is faster because it only sends."""
 CROWD_PIECE_COUNT = 128
 CROWD_STAGGER_S = 0.06
 MAX_CROWD_SEED_COPIES = 1.5

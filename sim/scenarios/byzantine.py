@@ -165,7 +165,7 @@ def _distinct_rings(cluster: SimCluster) -> list[set[NodeId]]:
 
 @scenario("false-accuser")
 async def false_accuser(ctx: ScenarioContext) -> None:
-    """Falsely declare a member dead, alone and with forged witnesses; it must stay alive."""
+    """Accuse a member of being dead, then forge confirmations; it must stay alive."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     victim, attacker, *others = cluster.machines

@@ -20,7 +20,7 @@ FILE_BYTES = 2000
 FAILURE_MODES = ("spared", "partitioned", "paused", "offline", "wiped", "wiped", "rolled back")
 CHECK_INTERVAL_S = 0.3
 STORM_DURATION_S = 11.0
-"""The period during which faults are injected."""
+"""Length of the period in which faults are injected."""
 DELETE_TIMEOUT_S = 5.0
 PROPAGATION_TIMEOUT_S = 8.0
 """Time allowed after convergence for a deletion to reach a node that was offline."""

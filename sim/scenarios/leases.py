@@ -8,7 +8,6 @@ from sim.faults import Kill, PowerLoss, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 NODES_PER_SCHEDULER = 40
-"""The number of nodes per scheduler."""
 IDLE_WINDOW_S = 20.0
 
 

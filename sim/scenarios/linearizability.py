@@ -93,9 +93,10 @@ async def _run_client(
 def _find_history_entry(
     record: TaskRecord | None, own_digest: str | None
 ) -> tuple[int, bytes, bytes] | None:
-    """Return the version, digest and previous digest of the write `own_digest`, or of the latest.
+    """Return (version, digest, previous digest) for one write in the record's history.
 
-    Returns None if the record's history does not contain that write.
+    Looks up the write with `own_digest`, or the latest write if that is None. Returns None if the
+    history does not contain it.
     """
     if record is None:
         return (0, b"", b"") if own_digest is None else None

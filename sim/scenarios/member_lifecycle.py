@@ -30,7 +30,7 @@ FILE_BYTES = 5 * PIECE_BYTES + 3
 
 @scenario("leave")
 async def leave(ctx: ScenarioContext) -> None:
-    """Stop a node gracefully; all others must promptly mark it as left, never as dead."""
+    """Stop a node gracefully; the others must promptly mark it as left rather than dead."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     await cluster.import_content("n0", CID, FILE_BYTES)

@@ -144,7 +144,7 @@ async def stale_ring(ctx: ScenarioContext) -> None:
 
 @scenario("replica-away")
 async def replica_away(ctx: ScenarioContext) -> None:
-    """Pause a replica during a deletion; the replica must catch up immediately on resuming."""
+    """Pause a replica during a deletion; it must catch up as soon as it resumes."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     _, replicas, (importer, *_) = await cluster.locate_record("n0", CID)

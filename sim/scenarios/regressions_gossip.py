@@ -22,9 +22,9 @@ from sim.faults.injection.forged_gossip import accuse_dead, broadcast
 from sim.harness.scenario import ScenarioContext, scenario
 
 MAX_IDLE_DATAGRAMS_PER_S = 2.5
-"""The limit per node per second when idle: about one ping and one ack."""
+"""Per-node limit for an idle cluster, in which a node sends about one ping and one ack a second."""
 MAX_SETTLED_DATAGRAMS_PER_S = 4.0
-"""The limit per node per second when there are also dead members to retry."""
+"""Per-node limit for an idle cluster that also has dead members to retry."""
 MAX_BUSY_DATAGRAMS_PER_S = 12.0
 MAX_BYTES_PER_DEPARTURE = 4000.0
 """The most a node may send per departed member, including detection and retransmits."""

@@ -41,11 +41,11 @@ SLOW_SWIM_CONFIG = SwimConfig(
 
 @scenario("memberlist-311-stale-dead-after-mass-restart", nodes=8, members_only=True)
 async def stale_dead_after_mass_restart(ctx: ScenarioContext) -> None:
-    """Correct fast clocks and restart all nodes but one, which considers them all dead.
+    """Restart all nodes but one with their clocks set back, while that one considers them dead.
 
     In memberlist (issue 311), stale reports of death had higher incarnations than the restarted
-    nodes, which were then lost permanently. Here a node that sees a higher incarnation of its own
-    key exceeds it by a boot epoch (`MembershipState.refute`), and dead members are retried
+    nodes, which were then lost permanently. Here a node that sees a higher incarnation of itself
+    jumps a full boot epoch past it (`MembershipState.refute`), and dead members are retried
     (`AntiEntropy.on_reconnect_tick`).
     """
     cluster = ctx.cluster

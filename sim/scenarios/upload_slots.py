@@ -19,11 +19,11 @@ SLOW_BYTES_PER_S = 1e6
 PIECE_COUNT = 8
 PIECES_PER_DISTINCT_FILE = 2
 DISTINCT_FILES_TIMEOUT_FACTOR = 1.1
-"""The export timeout, as a multiple of the minimum time that the seed's link needs."""
+"""The export timeout, as a multiple of the time that the seed needs to send every file once."""
 SHARED_FILE_TIMEOUT_FACTOR = 2.0
-"""The multiple for a shared file, where starved children may request duplicates from the seed."""
+"""A shared file gets more time, because starved children may request duplicates from the seed."""
 MAX_WASTED_PERCENT = 3.0
-"""Allows for a piece that is partly sent when the child cancels its request."""
+"""Allows for pieces that are already partly sent when a child cancels its request."""
 
 
 @scenario("broadcast-one-slot", nodes=60, light=True, profile=GIGABIT_LINK)

@@ -4,7 +4,7 @@ A change is *pending* until its file or directory is synced. After a power loss,
 synced data plus an arbitrary subset of its pending writes, possibly torn at a sector boundary. A
 directory keeps its synced entries plus a prefix of its pending changes.
 
-This is no more than POSIX guarantees, so a new file survives only if its directory is synced. The
+This models only what POSIX guarantees, so a new file survives only if its directory is synced. The
 one exception is that renames across directories are atomic, as on every journaling file system.
 """
 

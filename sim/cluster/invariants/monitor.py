@@ -23,7 +23,7 @@ LARGE_CLUSTER_CHECK_INTERVAL_S = 1.0
 SAMPLE_TASK_IDS = tuple(derive_task_id(f"sample {number}", "") for number in range(64))
 """Task IDs used to compare replica placement between nodes."""
 MAX_STREAMS_BASE, MAX_STREAMS_PER_MACHINE = 128, 16
-"""Allowances for unauthenticated connections, and for each peer's control and piece channels."""
+"""A node may hold a fixed number of streams, plus a few more for each machine in the cluster."""
 MAX_QUEUED_DATAGRAMS = 512
 _STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 """Within one incarnation, a member's state may only advance in this order."""

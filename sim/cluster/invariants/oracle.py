@@ -45,7 +45,7 @@ class ExportOutput:
 
 @dataclass
 class ExpectedState:
-    """The state that clients are entitled to observe."""
+    """The state that clients should observe, given the operations so far."""
 
     contents: dict[TaskKey, bytes] = field(default_factory=dict)
     """The content of each imported task. Directories are represented as tar archives."""
@@ -102,10 +102,6 @@ class Oracle:
     def acknowledge_delete(self, task: TaskKey, confirmed: set[str]) -> None:
         """Record that a deletion succeeded and which machines confirmed it."""
         self.model.deleted[task] = confirmed - self._rolled_back.pop(task, set())
-
-    def mark_contested(self, task: TaskKey) -> None:
-        """Stop requiring a task to be retrievable, because it has conflicting manifests."""
-        self.model.acknowledged.pop(task, None)
 
     def record_disk_rollback(self, name: str) -> None:
         """Record a disk rollback, which may temporarily resurrect deleted tasks on the machine."""

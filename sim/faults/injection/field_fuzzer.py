@@ -169,7 +169,7 @@ def _fuzz_value(value: Any, identity: Identity, rng: Random) -> Any:
 
 
 def _fuzz_and_resign(value: list[Any], identity: Identity, rng: Random) -> list[bytes] | None:
-    """Fuzz and re-sign `value`, or return None unless it is a statement signed by `identity`."""
+    """Fuzz and re-sign a statement signed by `identity`. Return None for any other value."""
     if len(value) != 3 or value[1] != identity.public_key or len(value[2]) != SIGNATURE_BYTES:
         return None
     for domain in _SIGNATURE_DOMAINS:

@@ -41,7 +41,7 @@ async def broadcast(
         try:
             port.datagrams.send_to(datagram, Address(other.ip, listen.port))
         except OSError:
-            pass  # that one is down
+            pass  # The attacker's socket is closed.
     return len(others)
 
 

@@ -1,7 +1,7 @@
 """Inject faults into a cluster and count those that take effect.
 
-An injected fault scores a *hit* each time it takes effect, that is, whenever it affects a
-packet, a write or another operation. A run in which some fault has no hit is reported as vacuous.
+A fault scores a *hit* each time it affects a packet, a write or another operation. A run is
+reported as vacuous if any of its faults has no hits.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class FaultCount:
 
 @dataclass(slots=True, eq=False)
 class _RequestedFault:
-    """A requested fault. `fault` is None if the request is pending or not in the plan."""
+    """A fault that the scenario requested. `fault` is None until applied, or if it is skipped."""
 
     injection: Injection
     fault: AnyFault | None = None

@@ -50,7 +50,7 @@ async def kill_node(cluster: SimCluster, name: str, *, power_loss: str = "") -> 
 
 
 async def start_node(cluster: SimCluster, name: str) -> None:
-    """Start a node, unless another fault is keeping the node down and will restart it later."""
+    """Start a node, unless an ongoing outage is keeping it down and will restart it later."""
     if not cluster.machines[name].outages:
         await cluster.start(name)
 
@@ -84,7 +84,7 @@ async def _inject_old_snapshot(injection: Injection, fault: OldSnapshot) -> HitC
         return no_hits
     image = cluster.machines[name].disk.medium.snapshot()
     await trio.sleep(fault.after_s)
-    while cluster.machines[name].is_up:  # another fault may start it at this instant
+    while cluster.machines[name].is_up:  # Another fault may restart it at the same instant.
         await cluster.kill(name)
     cluster.machines[name].disk = SimDisk(medium=image)
     cluster.oracle.record_disk_rollback(name)

@@ -107,10 +107,6 @@ class FaultPicker:
         """Return all running permanent nodes."""
         return tuple(self._eligible_nodes())
 
-    def cid(self) -> str:
-        """Pick a task whose import was acknowledged."""
-        return self._choose([cid for cid, _ in self._cluster.oracle.model.acknowledged])
-
     def data_path(self, name: str) -> str:
         """Pick a data file from the named node's store."""
         store = self._cluster.node(name).services.store

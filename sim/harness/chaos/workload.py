@@ -25,7 +25,7 @@ class Workload:
     """One simulated client per node.
 
     Failed operations are counted but not retried, since failures are expected on faulty nodes. The
-    oracle holds the cluster only to operations that succeeded.
+    oracle checks only the guarantees of operations that succeeded.
     """
 
     def __init__(self, cluster: SimCluster, rng: random.Random) -> None:

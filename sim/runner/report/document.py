@@ -71,7 +71,7 @@ def _split_timestamp(violation: str, ended_s: float) -> tuple[float, str]:
 
 
 def _initial_view_start_s(faults: list[AnyFault], focus_s: float) -> float:
-    """Return the start of the initial viewport: the first fault before the violation."""
+    """Return the time of the first fault before the violation, where the diagram opens."""
     before = [fault.at_s for fault in faults if fault.at_s < focus_s]
     return min(before, default=max(0.0, focus_s - _VIOLATION_LEAD_IN_S))
 

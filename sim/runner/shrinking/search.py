@@ -17,12 +17,12 @@ from sim.runner.shrinking.signature import violation_signature
 
 _TIME_LIMIT_FACTOR = 1.5
 _TIME_LIMIT_SLACK_S = 10.0
-"""A case times out at the last failure's time multiplied by `_TIME_LIMIT_FACTOR`, plus this."""
+"""A case may run `_TIME_LIMIT_FACTOR` times as long as the last failing run, plus this margin."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShrinkBudget:
-    """Limits on a search. Only the limit on runs gives reproducible results."""
+    """Limits on a search. The result is reproducible only if the time limit is not reached."""
 
     seconds: float = 60.0
     runs: int = 10_000
