@@ -18,7 +18,7 @@ from sim.cli.options import (
     parse_seed_range,
     seeds_option,
 )
-from sim.mutation.campaign import MutantResult, run_controls, run_mutants
+from sim.mutation.campaign import MutantResult, run_mutants, run_unmutated_controls
 from sim.mutation.mutant import Mutant
 from sim.mutation.registry import MUTANTS
 from sim.mutation.worker import RunOutcome, ShrinkStats
@@ -65,11 +65,11 @@ def mutants(
     for result in run_mutants(chosen, wanted, jobs, scenarios=scenarios, shrink_s=shrink_s):
         results.append(result)
         _print_progress(result)
-    control = run_controls(results, jobs)
+    control = run_unmutated_controls(results, jobs)
     broken = [run for run in control if run.violation is not None]
     for run in broken:
         click.echo(f"control failed: {run.scenario} seed {run.seed}: {run.violation}", err=True)
-    found = sum(result.found is not None for result in results)
+    found = sum(result.detecting_run is not None for result in results)
     if as_json:
         click.echo(json.dumps(_to_json(results, control)))
     else:
@@ -88,10 +88,10 @@ def _select_mutants(names: tuple[str, ...]) -> list[Mutant]:
 
 
 def _print_progress(result: MutantResult) -> None:
-    found = result.found
+    found = result.detecting_run
     where = "NOT FOUND" if found is None else f"{found.scenario}: {found.violation}"
     name = result.mutant.name
-    click.echo(f"{name:38} {result.seeds:3} seeds {result.cpu_s:6.1f} s  {where}", err=True)
+    click.echo(f"{name:38} {result.seed_count:3} seeds {result.cpu_s:6.1f} s  {where}", err=True)
     if found is not None and (stats := found.shrinkage) is not None:
         click.echo(
             f"{'':38} {stats.before} faults → {stats.after} in {stats.runs} runs, "
@@ -106,18 +106,23 @@ def _format_table(results: list[MutantResult]) -> Iterator[str]:
     yield "|---|---|---|---|---|---|"
     for result in results:
         scenario, violation = "**not found**", ""
-        if result.found is not None and result.found.violation is not None:
-            scenario, violation = result.found.scenario, result.found.violation.replace("|", "/")
+        if result.detecting_run is not None and result.detecting_run.violation is not None:
+            scenario, violation = (
+                result.detecting_run.scenario,
+                result.detecting_run.violation.replace("|", "/"),
+            )
         mutant = result.mutant
         yield (
             f"| {mutant.name} | {mutant.breaks} | {scenario} | {violation} "
-            f"| {result.seeds} | {result.cpu_s} |"
+            f"| {result.seed_count} | {result.cpu_s} |"
         )
 
 
 def _print_shrink_summary(results: list[MutantResult]) -> None:
     shrunk = [
-        result.found.shrinkage for result in results if result.found and result.found.shrinkage
+        result.detecting_run.shrinkage
+        for result in results
+        if result.detecting_run and result.detecting_run.shrinkage
     ]
     if shrunk:
         before, after, runs, cpu_s = (
@@ -135,14 +140,14 @@ def _to_json(results: list[MutantResult], control: list[RunOutcome]) -> dict[str
             {
                 "name": result.mutant.name,
                 "breaks": result.mutant.breaks,
-                "found": result.found is not None,
-                "scenario": result.found and result.found.scenario,
-                "violation": result.found and result.found.violation,
-                "seeds": result.seeds,
+                "found": result.detecting_run is not None,
+                "scenario": result.detecting_run and result.detecting_run.scenario,
+                "violation": result.detecting_run and result.detecting_run.violation,
+                "seeds": result.seed_count,
                 "cpu_s": result.cpu_s,
-                "shrinkage": result.found
-                and result.found.shrinkage
-                and asdict(result.found.shrinkage),
+                "shrinkage": result.detecting_run
+                and result.detecting_run.shrinkage
+                and asdict(result.detecting_run.shrinkage),
             }
             for result in results
         ],

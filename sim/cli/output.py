@@ -9,16 +9,21 @@ from pathlib import Path
 import click
 
 from sim.harness.registry import RunReport
-from sim.runner.recording import record_run, replay_command, report_command, shrink_command
+from sim.runner.recording import (
+    format_replay_command,
+    format_report_command,
+    format_shrink_command,
+    save_recording,
+)
 
 
 def save_failure(report: RunReport, directory: Path) -> None:
     """Record a failing run, and print the commands to replay, shrink and render it."""
     if report.violations:
-        path = record_run(report, directory)
-        click.echo(f"to replay: {replay_command(path)}", err=True)
-        click.echo(f"to minimize: {shrink_command(path)}", err=True)
-        click.echo(f"to visualize: {report_command(path)}", err=True)
+        path = save_recording(report, directory)
+        click.echo(f"to replay: {format_replay_command(path)}", err=True)
+        click.echo(f"to minimize: {format_shrink_command(path)}", err=True)
+        click.echo(f"to visualize: {format_report_command(path)}", err=True)
 
 
 def print_report(report: RunReport, as_json: bool) -> None:

@@ -27,7 +27,7 @@ def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
     If any WORD is given, list only the scenarios whose name, summary or topic contains every word.
     """
     matching = [
-        scenario for scenario in load_scenarios().values() if _matches_words(scenario, words)
+        scenario for scenario in load_scenarios().values() if _matches_search_words(scenario, words)
     ]
     if as_json:
         listed = [
@@ -51,7 +51,7 @@ def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
         click.echo(f"no scenarios match {' '.join(words)!r}", err=True)
 
 
-def _matches_words(scenario: Scenario, words: tuple[str, ...]) -> bool:
+def _matches_search_words(scenario: Scenario, words: tuple[str, ...]) -> bool:
     text = f"{scenario.name} {scenario.summary} {scenario.topic}".lower()
     return all(word.lower() in text for word in words)
 

@@ -13,10 +13,10 @@ import msgspec
 from sim.cli.options import exit_on_usage_error, json_option
 from sim.cluster.event_log import EventLog
 from sim.runner.recording import (
+    format_replay_command,
+    format_report_command,
     read_recording,
     replay,
-    replay_command,
-    report_command,
     write_recording,
 )
 from sim.runner.report.document import render_report
@@ -105,8 +105,8 @@ def _print_result(result: ShrinkResult, path: Path) -> None:
         f"{result.before} faults → {result.after}, {result.recording.nodes} nodes, "
         f"in {result.runs} runs and {result.seconds:.1f} s; {ending}"
     )
-    click.echo(f"to visualize: {report_command(path)}")
-    click.echo(f"to replay: {replay_command(path)}")
+    click.echo(f"to visualize: {format_report_command(path)}")
+    click.echo(f"to replay: {format_replay_command(path)}")
 
 
 def _to_builtins(result: ShrinkResult) -> dict[str, object]:

@@ -54,7 +54,7 @@ def swarm(
     for report in run_in_parallel(runs, jobs):
         progress.record_run(is_failed=bool(report.violations))
         summary = summaries.setdefault(report.scenario, ScenarioSummary(report.scenario))
-        summary.add(report)
+        summary.add_report(report)
         digests.append([report.scenario, report.seed, report.digest])
         if summary.runs == len(runs) // len({item.scenario for item in runs}) and not as_json:
             _print_summary(summary)
@@ -96,16 +96,16 @@ class ProgressLine:
     def show(self) -> None:
         now = time.monotonic()
         if self._is_terminal:
-            click.echo(self.format(now - self._started_at), err=True, nl=False)
+            click.echo(self.format_status(now - self._started_at), err=True, nl=False)
         elif now >= self._shown_at + PROGRESS_INTERVAL_S:
             self._shown_at = now
-            click.echo(self.format(now - self._started_at), err=True)
+            click.echo(self.format_status(now - self._started_at), err=True)
 
     def clear(self) -> None:
         if self._is_terminal:
             click.echo("\r\x1b[K", err=True, nl=False)
 
-    def format(self, elapsed_s: float) -> str:
+    def format_status(self, elapsed_s: float) -> str:
         text = f"{self._done}/{self._total} runs, {self._failed} failed"
         if not self._done:
             return text

@@ -40,8 +40,8 @@ EXPORT_TIMEOUT_S = 120.0
 class SimCluster(Fleet):
     """A `Fleet` with client operations whose results are checked by the oracle."""
 
-    _exports = 0
-    _imports = 0
+    _export_count = 0
+    _import_count = 0
 
     async def start_cluster(self, count: int, **overrides: object) -> None:
         """Start `count` nodes and wait until they have converged and all joined the ring.
@@ -101,7 +101,7 @@ class SimCluster(Fleet):
             machine.config = replace(machine.config, join=join)
 
     @property
-    def contents(self) -> dict[TaskKey, bytes]:
+    def expected_contents(self) -> dict[TaskKey, bytes]:
         """The expected content of every imported task."""
         return self.oracle.model.contents
 
@@ -112,7 +112,7 @@ class SimCluster(Fleet):
     ) -> R:
         started, failure = self.clock.now, ""
         try:
-            return await self.run_on(name, work)
+            return await self.run_on_node(name, work)
         except BaseException as error:
             failure = format_error(error)
             raise
@@ -136,8 +136,8 @@ class SimCluster(Fleet):
         The default content is `size` pseudorandom bytes derived from the seed, `cid` and `tag`.
         """
         content = self._generate_content(cid, tag, size) if content is None else content
-        self._imports += 1
-        path = self.machines[name].put_file(f"import-{self._imports}", content)
+        self._import_count += 1
+        path = self.machines[name].write_user_file(f"import-{self._import_count}", content)
         request = ImportRequest(path=path, cid=cid, tag=tag, **options)  # type: ignore[arg-type]
         self.oracle.begin_import((cid, tag), content)
         result = await self._run_operation(
@@ -175,7 +175,7 @@ class SimCluster(Fleet):
             name, "import", cid, lambda node: node.import_file(request)
         )
         self.oracle.record_tree_import(
-            (cid, ""), tree, *await self.run_on(name, partial(_read_tree, cid))
+            (cid, ""), tree, *await self.run_on_node(name, partial(_read_tree, cid))
         )
         self.oracle.acknowledge_import((cid, ""))
         return result
@@ -201,8 +201,8 @@ class SimCluster(Fleet):
         A successful export must produce the imported content, and a failed one must leave no
         output. If `sync` is set, wait until the node's copy is durable.
         """
-        self._exports += 1
-        path = DATA_DIR / f"export-{self._exports}"
+        self._export_count += 1
+        path = DATA_DIR / f"export-{self._export_count}"
         machine = self.machines[name]
         with machine.disk.suspend_faults():
             machine.disk.make_dirs(DATA_DIR)
@@ -232,8 +232,8 @@ class SimCluster(Fleet):
         requests: list[ImportRequest] = []
         for cid in cids:
             content = self._generate_content(cid, "", size)
-            self._imports += 1
-            path = self.machines[name].put_file(f"import-{self._imports}", content)
+            self._import_count += 1
+            path = self.machines[name].write_user_file(f"import-{self._import_count}", content)
             self.oracle.begin_import((cid, ""), content)
             requests.append(ImportRequest(path=path, cid=cid))
         outcomes: dict[str, BatchItemResult] = {}
@@ -259,8 +259,8 @@ class SimCluster(Fleet):
         with ExitStack() as stack:
             outputs: list[ExportOutput] = []
             for cid in cids:
-                self._exports += 1
-                path = DATA_DIR / f"export-{self._exports}"
+                self._export_count += 1
+                path = DATA_DIR / f"export-{self._export_count}"
                 requests.append(ExportRequest(task=TaskQuery(cid), path=path))
                 outputs.append(stack.enter_context(self.oracle.track_output(name, path, (cid, ""))))
 
@@ -297,7 +297,7 @@ class SimCluster(Fleet):
     def _generate_content(self, cid: str, tag: str, size: int) -> bytes:
         return self.streams.create(f"content/{cid}/{tag}").randbytes(size)
 
-    async def locate_record(self, name: str, cid: str) -> tuple[str, list[str], list[str]]:
+    async def find_record_replicas(self, name: str, cid: str) -> tuple[str, list[str], list[str]]:
         """Return a task's owner, its replicas and the other running nodes, as seen by `name`."""
 
         async def query_ring(node: SimNode) -> tuple[str, list[str], list[str]]:
@@ -308,7 +308,7 @@ class SimCluster(Fleet):
             others = [other for other in self.running_names() if other not in (owner, *replicas)]
             return owner, replicas, others
 
-        return await self.run_on(name, query_ring)
+        return await self.run_on_node(name, query_ring)
 
     def alive_members(self, name: str) -> set[str]:
         """Return the names of the members that the given node considers alive."""
@@ -329,7 +329,7 @@ class SimCluster(Fleet):
         live = [member.node_id.hex() for member in views[0].members() if member.is_live]
         return sorted(map(self.name_of, live)) == sorted(up)
 
-    def nodes_not_seeing(self, name: str) -> list[str]:
+    def nodes_considering_down(self, name: str) -> list[str]:
         """Return the running nodes that consider `name` neither alive nor suspect."""
         node = self.machines[name].identity.node_id
         return [

@@ -92,7 +92,7 @@ class Fleet:
         self.event_log = event_log
         if event_log is not None:
             trace.tap = Wiretap(event_log, self.name_of, is_light=light)
-        self._moves = 0
+        self._address_change_count = 0
         self.killed_machines: list[SimMachine] = []
 
     def add_machine(
@@ -146,7 +146,7 @@ class Fleet:
             return
         host = self.fabric.add_host(machine.ip)
         host.on_serve = partial(self._check_served_bytes, name)
-        instance = machine.boot(host)
+        instance = machine.create_instance(host)
         self._log_process_event(name, is_up=True)
         with instance.process_context():
             self._nursery.start_soon(instance.run, partial(self._on_node_failure, name))
@@ -167,7 +167,7 @@ class Fleet:
 
         def kill_now() -> None:
             if power_loss:
-                self.lose_power(name, lose_all=lose_all)
+                self.cut_power(name, lose_all=lose_all)
             else:
                 self._terminate_process(name, silent=False)
             killed.set()
@@ -175,11 +175,11 @@ class Fleet:
         self.clock.call_at(self.clock.now, kill_now)
         await killed.wait()
 
-    def lose_power(self, name: str, *, lose_all: bool = False) -> None:
+    def cut_power(self, name: str, *, lose_all: bool = False) -> None:
         """Cut the machine's power immediately, even in the middle of a task step."""
         rng = None if lose_all else self.streams.get(f"disk/{name}")
         if self._terminate_process(name, silent=True):
-            self.machines[name].disk.lose_unsynced(rng)
+            self.machines[name].disk.discard_unsynced(rng)
 
     def _terminate_process(self, name: str, *, silent: bool) -> bool:
         machine = self.machines[name]
@@ -205,9 +205,9 @@ class Fleet:
     def change_address(self, name: str) -> None:
         """Move a stopped node's machine to a previously unused IP address."""
         machine = self.machines[name]
-        self._moves += 1
-        old, machine.ip = machine.ip, f"10.9.0.{self._moves}"
-        self.fabric.readdress(old, machine.ip)
+        self._address_change_count += 1
+        old, machine.ip = machine.ip, f"10.9.0.{self._address_change_count}"
+        self.fabric.extend_impairments_to_address(old, machine.ip)
         machine.config = replace(machine.config, listen=Address(machine.ip, PORT))
 
     async def stop(self, name: str) -> None:
@@ -266,7 +266,7 @@ class Fleet:
                 return name
         raise KeyError(f"unknown node: {node}")
 
-    async def run_on(self, name: str, work: Callable[[SimNode], Awaitable[R]]) -> R:
+    async def run_on_node(self, name: str, work: Callable[[SimNode], Awaitable[R]]) -> R:
         """Run `work` as a task inside the named node's process."""
         instance = self.machines[name].instance
         assert instance is not None, f"{name} was never started"

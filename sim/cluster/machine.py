@@ -54,7 +54,7 @@ class SimWorkers:
             return work()
         finally:
             with trio.CancelScope(shield=True):
-                await trio.sleep(self._disk.take_cost_s())
+                await trio.sleep(self._disk.pop_elapsed_io_s())
 
     async def drain_queue(
         self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
@@ -102,7 +102,7 @@ class NodeInstance:
                 on_failure(error)
         finally:
             self.is_stopping = True
-            self.fail_calls()
+            self.fail_pending_calls()
             self.started.set()
             self.exited.set()
 
@@ -113,7 +113,7 @@ class NodeInstance:
         call = _PendingCall()
         self._calls[call] = None
         with self.process_context():
-            self._nursery.start_soon(call.perform, work, self.node)
+            self._nursery.start_soon(call.run, work, self.node)
         try:
             await call.done.wait()
         except trio.Cancelled:
@@ -140,10 +140,10 @@ class NodeInstance:
         self.is_stopping = True
         self.process.suspend()
         self.host.kill(silent=silent)
-        self.fail_calls()
+        self.fail_pending_calls()
         self.started.set()  # Wake anyone waiting for startup.
 
-    def fail_calls(self) -> None:
+    def fail_pending_calls(self) -> None:
         """Fail all pending calls with `NodeKilled`."""
         for call in list(self._calls):
             call.fail(NodeKilled(f"{self.process.name} died"))
@@ -174,7 +174,7 @@ class _PendingCall:
         self.scope = trio.CancelScope()
         self.result: outcome.Outcome[Any] = outcome.Error(NodeKilled("call never completed"))
 
-    async def perform(self, work: Callable[[SimNode], Awaitable[Any]], node: SimNode) -> None:
+    async def run(self, work: Callable[[SimNode], Awaitable[Any]], node: SimNode) -> None:
         with self.scope:
             try:
                 self.result = outcome.Value(await work(node))
@@ -239,7 +239,7 @@ class SimMachine:
     """Whether the node runs only the membership protocol."""
     step_delays_s: list[float] = field(default_factory=list)
     """Extra time per task step, with one entry for each active slow-CPU fault."""
-    outages: int = 0
+    active_outages: int = 0
     """Number of active faults that keep the node down."""
     is_temporary: bool = False
     """True if a fault added this machine, so it need not be running at the end."""
@@ -254,7 +254,7 @@ class SimMachine:
         """Whether the node is up and has finished starting."""
         return self.is_up and self.instance is not None and self.instance.has_served
 
-    def boot(self, host: SimHost) -> NodeInstance:
+    def create_instance(self, host: SimHost) -> NodeInstance:
         """Create a new node process without running it."""
         stream = random.Random(self.rng.getrandbits(128))
         env = Env(
@@ -292,14 +292,14 @@ class SimMachine:
     def _load_credentials(self) -> Credentials:
         """Return the credentials saved on disk, falling back to the initial ones."""
         path = self.config.home / CREDENTIALS_FILE_NAME
-        content = self.get_file(path)
+        content = self.read_file(path)
         return decode_credentials(content, str(path)) if content else self.credentials
 
-    def put_file(self, name: str, content: bytes) -> PurePath:
+    def write_user_file(self, name: str, content: bytes) -> PurePath:
         """Durably create a file in `DATA_DIR` and return its path."""
-        self.disk.put(DATA_DIR / name, content)
+        self.disk.put_file(DATA_DIR / name, content)
         return DATA_DIR / name
 
-    def get_file(self, path: PurePath) -> bytes | None:
+    def read_file(self, path: PurePath) -> bytes | None:
         """Return the content of the file at `path`, or None if it does not exist."""
-        return self.disk.get(path)
+        return self.disk.get_file(path)

@@ -84,7 +84,7 @@ class Wiretap:
 def describe_gossip(message: Gossip, name_of: Callable[[NodeId], str]) -> tuple[str, str, bool]:
     """Return a gossip message's kind, a summary of its updates, and whether it is routine."""
     kind = _format_kind(message)
-    updates = [_describe_record(record) for record in message.records]
+    updates = [_describe_member_record(record) for record in message.records]
     updates += [
         f"{name_of(NodeId(accusation.subject))} {accusation.verdict}, "
         f"reported by {name_of(NodeId(accusation.accuser))}"
@@ -100,7 +100,7 @@ def _format_kind(message: Gossip) -> str:
     return re.sub(r"\B([A-Z])", r" \1", type(message).__name__).lower()
 
 
-def _describe_record(record: Signed) -> str:
+def _describe_member_record(record: Signed) -> str:
     try:
         member = decode(record.payload, MemberRecord)
     except ProtocolError:

@@ -27,7 +27,9 @@ class HistoryEntry:
     is_deletion: bool = False
 
 
-def check_linearizable(history: list[HistoryEntry], *, may_be_deleted: bool = False) -> str | None:
+def find_linearizability_violation(
+    history: list[HistoryEntry], *, may_be_deleted: bool = False
+) -> str | None:
     """Return a description of the first anomaly in one record's history, or None.
 
     Each version identifies the write that it replaced, so no search is needed: the writes must form

@@ -92,7 +92,7 @@ _log = logging.getLogger(__name__)
 SCENARIOS: dict[str, Scenario] = {}
 
 
-def register(
+def register_scenario(
     name: str, nodes: int, docstring: str | None, execute: Callable[[RunContext], None]
 ) -> Scenario:
     """Register a scenario, using the first line of `docstring` as its summary.

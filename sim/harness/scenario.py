@@ -24,7 +24,7 @@ from sim.harness.registry import (
     RunContext,
     RunReport,
     StopCondition,
-    register,
+    register_scenario,
 )
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
@@ -67,16 +67,18 @@ def scenario(
     """
 
     def execute(run: RunContext, body: ScenarioBody) -> None:
-        run_body(body, run, limit_s, light=light, members_only=members_only, profile=profile)
+        run_scenario_body(
+            body, run, limit_s, light=light, members_only=members_only, profile=profile
+        )
 
     def decorate(body: ScenarioBody) -> ScenarioBody:
-        register(name, nodes, body.__doc__, partial(execute, body=body))
+        register_scenario(name, nodes, body.__doc__, partial(execute, body=body))
         return body
 
     return decorate
 
 
-def run_body(
+def run_scenario_body(
     body: ScenarioBody,
     run: RunContext,
     limit_s: float = DEFAULT_TIME_LIMIT_S,
@@ -147,9 +149,9 @@ def _fill_report(
     report.faults = {kind: asdict(count) for kind, count in counts.items()}
     report.vacuous = any(count.bit < count.armed for count in counts.values())
     report.metrics = dict(sorted(cluster.metrics.items()))
-    report.schedule = _to_builtins(injector.schedule())
+    report.schedule = _serialize_schedule(injector.recorded_schedule())
 
 
-def _to_builtins(schedule: list[AnyFault | None]) -> list[Any]:
+def _serialize_schedule(schedule: list[AnyFault | None]) -> list[Any]:
     plain: list[Any] = msgspec.to_builtins(schedule)
     return plain

@@ -34,7 +34,7 @@ class SimClock(trio.abc.Clock):
         self._runner: TrioRunner | None = None
         self._root: trio.CancelScope | None = None
         self._on_stop: Callable[[], None] = lambda: None
-        self.stopped_by: str | None = None
+        self.abort_reason: str | None = None
         """"deadlock" or "time limit" if the run was aborted, otherwise None."""
 
     def attach(
@@ -82,7 +82,7 @@ class SimClock(trio.abc.Clock):
         # it, or an endless stream of events would starve them.
         if runner.entry_queue.size():
             return 0.0
-        while self._heap.has_event(deadline):
+        while self._heap.has_event_due(deadline):
             when, callback, args = self._heap.pop()
             if self._stop_if_past_limit(when):
                 return 0.0
@@ -108,7 +108,7 @@ class SimClock(trio.abc.Clock):
 
     def _stop(self, reason: str) -> None:
         if self._root is None or self._root.cancel_called:
-            raise RuntimeError(f"simulation failed to shut down ({self.stopped_by or reason})")
-        self.stopped_by = reason
+            raise RuntimeError(f"simulation failed to shut down ({self.abort_reason or reason})")
+        self.abort_reason = reason
         self._on_stop()
         self._root.cancel()

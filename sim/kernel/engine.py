@@ -82,7 +82,8 @@ def run(
             finally:
                 clock.detach()
         raise SimulationAborted(
-            f"{clock.stopped_by} at {clock.now:.3f} virtual seconds; waiting: " + "; ".join(waiting)
+            f"{clock.abort_reason} at {clock.now:.3f} virtual seconds; waiting: "
+            + "; ".join(waiting)
         )
 
     order = trio_run._r.getstate()

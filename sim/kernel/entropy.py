@@ -59,19 +59,19 @@ def patch_nondeterminism(
     fallback = streams.get("world/urandom")
 
     def urandom(count: int) -> bytes:
-        guard.check("os.urandom")
+        guard.check_caller("os.urandom")
         return (CURRENT_STREAM.get() or fallback).randbytes(count)
 
     def wall_time() -> float:
-        guard.check("time.time")
+        guard.check_caller("time.time")
         return WALL_EPOCH_S + clock.now
 
     def wall_time_ns() -> int:
-        guard.check("time.time_ns")
+        guard.check_caller("time.time_ns")
         return int((WALL_EPOCH_S + clock.now) * 1e9)
 
     async def inline(work: Callable[..., R], *args: Any, **_: Any) -> R:
-        guard.check("a thread")
+        guard.check_caller("a thread")
         await trio.lowlevel.checkpoint()
         return work(*args)
 

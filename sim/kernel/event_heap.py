@@ -69,7 +69,7 @@ class EventHeap:
         self.push(when, timer.fire)
         return timer
 
-    def has_event(self, until: float) -> bool:
+    def has_event_due(self, until: float) -> bool:
         """Return whether an event is due by `until`, loading the next slot if necessary."""
         while not self.events:
             if not self._slots or self._slots[0] > until * _SLOTS_PER_S:

@@ -58,7 +58,7 @@ class LeakGuard:
         self.leaks: list[str] = []
         self.on_leak: Callable[[str], None] = lambda leak: None
 
-    def check(self, resource: str) -> None:
+    def check_caller(self, resource: str) -> None:
         """Raise `NondeterminismLeak` if the caller is production code in a simulated node."""
         process = CURRENT_PROCESS.get()
         caller = None if process is None else _find_project_caller()
@@ -73,13 +73,13 @@ class LeakGuard:
         """Wrap each forbidden call with `check` for the duration of the context."""
         with ExitStack() as stack:
             for owner, name, resource in _FORBIDDEN_CALLS:
-                checked = self._wrap(getattr(owner, name), resource)
+                checked = self._wrap_with_check(getattr(owner, name), resource)
                 stack.enter_context(mock.patch.object(owner, name, checked))
             yield
 
-    def _wrap(self, real: Callable[..., Any], resource: str) -> Callable[..., Any]:
+    def _wrap_with_check(self, real: Callable[..., Any], resource: str) -> Callable[..., Any]:
         def checked(*args: Any, **options: Any) -> Any:
-            self.check(resource)
+            self.check_caller(resource)
             return real(*args, **options)
 
         return checked
@@ -109,5 +109,5 @@ class ForbiddenSocketFactory(trio.abc.SocketFactory):
         self._guard = guard
 
     def socket(self, *_: object, **__: object) -> trio.socket.SocketType:
-        self._guard.check("a real socket")
+        self._guard.check_caller("a real socket")
         raise NondeterminismLeak("simulated code opened a real socket")

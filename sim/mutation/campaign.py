@@ -22,13 +22,13 @@ class MutantResult:
     outcomes: tuple[RunOutcome, ...]
 
     @property
-    def found(self) -> RunOutcome | None:
+    def detecting_run(self) -> RunOutcome | None:
         """The run that detected the mutant, if any."""
         last = self.outcomes[-1] if self.outcomes else None
         return last if last is not None and last.violation is not None else None
 
     @property
-    def seeds(self) -> int:
+    def seed_count(self) -> int:
         """The number of seeds tried."""
         return len({outcome.seed for outcome in self.outcomes})
 
@@ -61,7 +61,7 @@ def run_mutants(
         yield from pool.map(run_mutant, mutants)
 
 
-def run_controls(results: Iterable[MutantResult], jobs: int) -> list[RunOutcome]:
+def run_unmutated_controls(results: Iterable[MutantResult], jobs: int) -> list[RunOutcome]:
     """Repeat the runs in `results` on unmodified code."""
     runs: set[RunSpec] = {(run.scenario, run.seed) for result in results for run in result.outcomes}
     ordered = sorted(runs)

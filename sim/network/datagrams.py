@@ -44,9 +44,9 @@ class SimDatagramSocket(DatagramSocket):
         fabric = self._fabric
         if fabric.is_blocked(packet):
             return
-        for echo_s in (0.0, *fabric.duplicate_delays(packet)):
-            lost = fabric.is_lost(packet)
-            arrives = fabric.reserve_transmission(self._host, packet) + echo_s
+        for extra_delay_s in (0.0, *fabric.sample_duplicate_delays(packet)):
+            lost = fabric.should_drop(packet)
+            arrives = fabric.reserve_transmission(self._host, packet) + extra_delay_s
             if not lost:
                 arrived = fabric.maybe_corrupt(packet, bytes(data))
                 fabric.clock.call_at(arrives, self._deliver, arrived, address, fabric.clock.now)
@@ -66,23 +66,23 @@ class SimDatagramSocket(DatagramSocket):
         return arrived
 
     @property
-    def queued(self) -> int:
+    def queued_count(self) -> int:
         """Number of unread datagrams."""
         return len(self._arrived)
 
     def close(self) -> None:
         self._closed = True
-        self._wake()
+        self._wake_receiver()
 
-    def offer(self, arrived: tuple[bytes, Address] | DatagramRefused) -> bool:
+    def try_enqueue(self, arrived: tuple[bytes, Address] | DatagramRefused) -> bool:
         """Queue a datagram or ICMP error. Return False if the socket is full or closed."""
         if self._closed or len(self._arrived) >= _RECEIVE_QUEUE_CAPACITY:
             return False
         self._arrived.append(arrived)
-        self._wake()
+        self._wake_receiver()
         return True
 
-    def _wake(self) -> None:
+    def _wake_receiver(self) -> None:
         receiver, self._receiver = self._receiver, None
         if receiver is not None:
             trio.lowlevel.reschedule(receiver)
@@ -95,21 +95,21 @@ class SimDatagramSocket(DatagramSocket):
         target = self._fabric.find_reachable_host(address.host)
         if target is None:
             return
-        self._fabric.trace.record_delivery("datagram", self._label(address), data, sent_s)
+        self._fabric.trace.record_delivery("datagram", self._trace_label(address), data, sent_s)
         port = target.ports.get(address.port)
         if port is None:
             target.missed_packets += 1
             refuse = partial(self._on_port_unreachable, address)
             self._fabric.send_control_packet(target, self._host.ip, refuse, "datagram")
             return
-        if not port.inbox.offer((data, self._address)):
+        if not port.inbox.try_enqueue((data, self._address)):
             self._fabric.trace.record("overflow", str(address))
 
-    def _label(self, address: Address) -> str:
+    def _trace_label(self, address: Address) -> str:
         label = self._labels.get(address)
         if label is None:
             label = self._labels[address] = f"{self._address}>{address}"
         return label
 
     def _on_port_unreachable(self, address: Address) -> None:
-        self.offer(DatagramRefused(address))
+        self.try_enqueue(DatagramRefused(address))

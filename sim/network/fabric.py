@@ -80,7 +80,7 @@ class Fabric:
         self._streams = streams
         self.sent_bytes = 0
         """Total bytes sent, including headers."""
-        self.datagrams = 0
+        self.sent_datagrams = 0
         """Total number of datagrams sent."""
         self._impairments: list[Impairment] = []
         self._stalled: dict[Pipe, None] = {}
@@ -90,7 +90,7 @@ class Fabric:
         """Attach a host at `ip`, replacing any previous host with that address."""
         host = SimHost(self, ip)
         self.hosts[ip] = host
-        self.retry_stalled()
+        self.retry_stalled_pipes()
         return host
 
     def add_impairment(self, impairment: Impairment) -> None:
@@ -99,9 +99,9 @@ class Fabric:
     def remove_impairment(self, impairment: Impairment) -> None:
         """Remove an impairment and retransmit stalled segments."""
         self._impairments.remove(impairment)
-        self.retry_stalled()
+        self.retry_stalled_pipes()
 
-    def readdress(self, old: str, new: str) -> None:
+    def extend_impairments_to_address(self, old: str, new: str) -> None:
         """Extend the impairments that match address `old` to address `new`."""
         for impairment in self._impairments:
             if impairment.sources is not None and old in impairment.sources:
@@ -112,7 +112,7 @@ class Fabric:
     def should_drop_syn(self, source: str, target: str) -> bool:
         """Return whether a full-backlog impairment drops a SYN from `source` to `target`."""
         full = [impairment for impairment in self._impairments if impairment.full_backlog]
-        matching = [impairment for impairment in full if impairment.covers(source, target)]
+        matching = [impairment for impairment in full if impairment.matches_link(source, target)]
         for impairment in matching:
             impairment.hits += 1
         return bool(matching)
@@ -120,7 +120,7 @@ class Fabric:
     def should_reset(self, source: str, target: str) -> bool:
         """Return whether to reset the connection during the current send."""
         for impairment in self._impairments:
-            if impairment.resets and impairment.covers(source, target):
+            if impairment.resets and impairment.matches_link(source, target):
                 impairment.resets -= 1
                 impairment.hits += 1
                 return True
@@ -143,7 +143,7 @@ class Fabric:
             for segment in segments
         )
 
-    def is_lost(self, packet: Packet) -> bool:
+    def should_drop(self, packet: Packet) -> bool:
         """Decide whether to drop `packet` at random. Call only once per packet."""
         for impairment in self._impairments:
             if impairment.applies_to(packet) and impairment.should_drop(
@@ -153,7 +153,7 @@ class Fabric:
                 return True
         return False
 
-    def duplicate_delays(self, packet: Packet) -> list[float]:
+    def sample_duplicate_delays(self, packet: Packet) -> list[float]:
         """Return the extra delay of each duplicate of a datagram."""
         found: list[float] = []
         for impairment in self._impairments:
@@ -178,7 +178,7 @@ class Fabric:
         draw = self._sampler(packet)
         source.sent_bytes[packet.carrier] += packet.size
         self.sent_bytes += packet.size
-        self.datagrams += packet.carrier == "datagram"
+        self.sent_datagrams += packet.carrier == "datagram"
         lane = packet.size > _BULK_PACKET_BYTES
         sent_at = max(self.clock.now, source.uplink_free_at[lane])
         sent_at += packet.size / source.up_bytes_per_s
@@ -212,7 +212,7 @@ class Fabric:
     ) -> None:
         """Send a SYN, RST or ICMP packet and call `work` if it arrives."""
         packet = Packet(source.ip, target_ip, _CONTROL_PACKET_BYTES, carrier)
-        if not self.is_blocked(packet) and not self.is_lost(packet):
+        if not self.is_blocked(packet) and not self.should_drop(packet):
             self.clock.call_at(self.reserve_transmission(source, packet), work)
 
     def find_reachable_host(self, ip: str) -> SimHost | None:
@@ -227,13 +227,13 @@ class Fabric:
         """Register `pipe` for retransmission when connectivity changes."""
         self._stalled[pipe] = None
 
-    def retry_stalled(self) -> None:
+    def retry_stalled_pipes(self) -> None:
         """Schedule a retransmission on each stalled pipe after a randomized timeout."""
         pipes, self._stalled = list(self._stalled), {}
         for pipe in pipes:
             delay_s = self.profile.retransmission_s
             delay_s *= 1 + 4 * self._link_rng(pipe.source.ip, pipe.target_ip).random()
-            self.clock.call_later(delay_s, pipe.retry)
+            self.clock.call_later(delay_s, pipe.retransmit_stalled)
 
     def _sampler(self, packet: Packet) -> Sampler:
         return self._link_rng(packet.source, packet.target).random
@@ -316,7 +316,7 @@ class SimHost:
                 attempt.send_syn()
                 with trio.move_on_after(wait_s):
                     await attempt.responded.wait()
-                    return attempt.outcome()
+                    return attempt.stream_or_raise()
         except BaseException:
             attempt.abandon()
             raise
@@ -351,7 +351,7 @@ class _ConnectAttempt:
     def send_syn(self) -> None:
         self._fabric.send_control_packet(self._source, self._remote.host, self._on_syn)
 
-    def outcome(self) -> SimStream:
+    def stream_or_raise(self) -> SimStream:
         if self._source.is_dead:
             raise ConnectionAbortedError(errno.ECONNABORTED, "the simulated process is dead")
         if self._stream is None:
@@ -378,10 +378,10 @@ class _ConnectAttempt:
             self._fabric.should_drop_syn(self._source.ip, target.ip) or not port.has_backlog_space
         )
         if not is_full and not self._fabric.is_blocked(back):
-            self._stream, accepted = SimStream.pair(
+            self._stream, accepted = SimStream.create_pair(
                 self._fabric, self._source, self._local, target, self._remote
             )
-            port.offer(accepted)
+            port.enqueue_connection(accepted)
             self._fabric.clock.call_at(
                 self._fabric.reserve_transmission(target, back), self.responded.set
             )
@@ -402,7 +402,7 @@ class SimPort:
         """Whether the accept queue can hold another connection."""
         return self._offered.statistics().current_buffer_used < _LISTEN_BACKLOG
 
-    def offer(self, stream: SimStream) -> None:
+    def enqueue_connection(self, stream: SimStream) -> None:
         """Add an inbound stream to the accept queue."""
         self._offered.send_nowait(stream)
 

@@ -80,7 +80,7 @@ class Impairment:
     _in_bad_state: dict[tuple[str, str], bool] = field(default_factory=dict)
     _free_at: dict[Carrier, float] = field(default_factory=dict)
 
-    def covers(self, source: str, target: str) -> bool:
+    def matches_link(self, source: str, target: str) -> bool:
         """Return whether the impairment matches traffic from `source` to `target`."""
         return (self.sources is None or source in self.sources) and (
             self.targets is None or target in self.targets
@@ -88,7 +88,9 @@ class Impairment:
 
     def applies_to(self, packet: Packet) -> bool:
         """Return whether the impairment matches the packet's link and carrier."""
-        return self.carrier in (None, packet.carrier) and self.covers(packet.source, packet.target)
+        return self.carrier in (None, packet.carrier) and self.matches_link(
+            packet.source, packet.target
+        )
 
     def blocks(self, packet: Packet) -> bool:
         """Return whether the packet is always dropped, so that retransmitting cannot help."""

@@ -72,16 +72,16 @@ class Pipe:
     def free_window_bytes(self) -> int:
         return WINDOW_BYTES - self._outstanding_bytes
 
-    def push(self, data: bytes) -> None:
+    def send_segment(self, data: bytes) -> None:
         """Send one segment."""
         self._outstanding_bytes += wire_size(data)
         self._transmit(data)
 
-    def push_end(self) -> None:
+    def send_fin(self) -> None:
         """Send a FIN."""
         self._transmit(None)
 
-    def push_reset(self, work: Callable[[], None]) -> None:
+    def send_reset(self, work: Callable[[], None]) -> None:
         """Send a RST after the segments in flight, and call `work` when it arrives."""
         packet = self._make_packet(b"")
         if not self.is_blackholed and not self._fabric.is_blocked(packet):
@@ -93,7 +93,7 @@ class Pipe:
         while not (self._arrived or self._ended or self.is_reset or self.is_reader_closed):
             await self._readable.park()
 
-    def pull(self, count: int) -> bytes:
+    def read_buffered(self, count: int) -> bytes:
         """Read up to `count` buffered bytes. Returns b"" at EOF."""
         if not self._arrived:
             return b""
@@ -111,7 +111,7 @@ class Pipe:
         self._writable.unpark_all()
         return data
 
-    def pull_segment(self) -> bytes:
+    def read_segment(self) -> bytes:
         """Return the next segment as the same object that was sent, or b"" at EOF."""
         if not self._arrived:
             return b""
@@ -124,14 +124,14 @@ class Pipe:
     def reset(self) -> None:
         """Mark the pipe as reset. Data that has already arrived remains readable."""
         self.is_reset = True
-        self.wake()
+        self.wake_waiters()
 
-    def wake(self) -> None:
+    def wake_waiters(self) -> None:
         """Wake all blocked readers and writers."""
         self._readable.unpark_all()
         self._writable.unpark_all()
 
-    def retry(self) -> None:
+    def retransmit_stalled(self) -> None:
         """Retransmit the stalled segments."""
         segments, self._stalled = self._stalled, deque()
         for segment in segments:
@@ -140,7 +140,7 @@ class Pipe:
     def _transmit(self, segment: bytes | None) -> None:
         self._sent_s.append(self._fabric.clock.now)
         packet = self._make_packet(segment)
-        lost = self._fabric.is_lost(packet)
+        lost = self._fabric.should_drop(packet)
         arrives = self._fabric.reserve_transmission(self.source, packet)
         if lost:
             arrives += self._fabric.profile.retransmission_s

@@ -33,14 +33,14 @@ class SimStream(ByteStream):
         self._outbound = outbound
         self._inbound = inbound
         self._closed = False
-        self._ended = False
+        self._eof_sent = False
         self._sending = ConflictDetector("sending to this stream")
         self._receiving = ConflictDetector("receiving from this stream")
         outbound.on_reset_needed = self._on_reset
         host.streams[self] = None
 
     @classmethod
-    def pair(
+    def create_pair(
         cls, fabric: Fabric, source: SimHost, local: Address, target: SimHost, remote: Address
     ) -> tuple[SimStream, SimStream]:
         """Create a connection and return its (client, server) ends."""
@@ -67,9 +67,9 @@ class SimStream(ByteStream):
         with self._sending:
             await trio.lowlevel.checkpoint()
             self._check_open()
-            if not self._ended:
-                self._ended = True
-                self._outbound.push_end()
+            if not self._eof_sent:
+                self._eof_sent = True
+                self._outbound.send_fin()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """Receive up to `max_bytes` bytes. Returns b"" at EOF."""
@@ -81,7 +81,7 @@ class SimStream(ByteStream):
             self._check_open()
             await self._inbound.wait_readable()
             self._check_open()
-            data = self._inbound.pull(limit)
+            data = self._inbound.read_buffered(limit)
             if not data:
                 self._check_not_reset()
             return data
@@ -106,7 +106,7 @@ class SimStream(ByteStream):
         self._check_sendable()
         if self._outbound.free_window_bytes() <= 0:
             return False
-        self._outbound.push(segment)
+        self._outbound.send_segment(segment)
         return True
 
     async def wait_writable(self) -> None:
@@ -117,7 +117,7 @@ class SimStream(ByteStream):
         """Return the next segment as the same object that was sent, or b"" at EOF."""
         await self._inbound.wait_readable()
         self._check_open()
-        segment = self._inbound.pull_segment()
+        segment = self._inbound.read_segment()
         if not segment:
             self._check_not_reset()
         return segment
@@ -145,9 +145,9 @@ class SimStream(ByteStream):
         """Close the stream. Idempotent."""
         if not self._closed:
             self._closed = self._outbound.is_writer_closed = True
-            self._hang_up()
-            self._inbound.wake()
-            self._outbound.wake()
+            self._send_fin_or_reset()
+            self._inbound.wake_waiters()
+            self._outbound.wake_waiters()
         await trio.lowlevel.checkpoint()
 
     def abort(self) -> None:
@@ -155,25 +155,25 @@ class SimStream(ByteStream):
         self._closed = True
         self._host.streams.pop(self, None)
         self._inbound.is_reader_closed = True
-        self._ended = True
-        self._outbound.push_reset(self._on_reset)
+        self._eof_sent = True
+        self._outbound.send_reset(self._on_reset)
 
     def on_process_killed(self, *, silent: bool) -> None:
         """Close the stream as the kernel would, or just abandon it if `silent` is set."""
         if silent:
             self._host.streams.pop(self, None)
         else:
-            self._hang_up()
+            self._send_fin_or_reset()
 
-    def _hang_up(self) -> None:
+    def _send_fin_or_reset(self) -> None:
         if self._inbound.has_unread:  # close(2) sends a RST if there is unread data.
             self.abort()
             return
         self._host.streams.pop(self, None)
         self._inbound.is_reader_closed = True
-        if not self._ended and not self._outbound.is_reset:
-            self._ended = True
-            self._outbound.push_end()
+        if not self._eof_sent and not self._outbound.is_reset:
+            self._eof_sent = True
+            self._outbound.send_fin()
 
     async def _send(self, view: memoryview) -> None:
         while view:
@@ -182,14 +182,14 @@ class SimStream(ByteStream):
             if len(view) > 1 and self._host.fabric.should_reset(self._host.ip, self.remote.host):
                 self._send_then_reset(bytes(view[: len(view) // 2]))
             size = min(SEGMENT_BYTES, self._outbound.free_window_bytes(), len(view))
-            self._outbound.push(bytes(view[:size]))
+            self._outbound.send_segment(bytes(view[:size]))
             view = view[size:]
 
     def _send_then_reset(self, data: bytes) -> None:
         """Send the partial message `data`, then reset the connection."""
-        self._outbound.push(data)
-        self._ended = True
-        self._outbound.push_reset(self._on_reset)
+        self._outbound.send_segment(data)
+        self._eof_sent = True
+        self._outbound.send_reset(self._on_reset)
         raise trio.BrokenResourceError("the simulated connection was reset")
 
     def blackhole(self) -> Callable[[], int]:
@@ -214,7 +214,7 @@ class SimStream(ByteStream):
 
     def _check_sendable(self) -> None:
         self._check_open()
-        if self._ended:
+        if self._eof_sent:
             raise trio.ClosedResourceError("cannot send after EOF")
         if self._outbound.is_reset:
             raise trio.BrokenResourceError("the simulated connection was reset")

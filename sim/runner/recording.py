@@ -39,7 +39,7 @@ class Recording(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     faults: list[AnyFault | None] | None = None
 
 
-def record_run(report: RunReport, directory: Path) -> Path:
+def save_recording(report: RunReport, directory: Path) -> Path:
     """Save a run in `directory` and return the path of the recording."""
     recording = Recording(
         scenario=report.scenario,
@@ -83,16 +83,16 @@ def replay(recording: Recording, event_log: EventLog | None = None) -> RunReport
     )
 
 
-def replay_command(path: Path) -> str:
+def format_replay_command(path: Path) -> str:
     """Return the shell command that replays a recording."""
     return f"python -m sim replay {path}"
 
 
-def shrink_command(path: Path) -> str:
+def format_shrink_command(path: Path) -> str:
     """Return the shell command that minimizes a recording."""
     return f"python -m sim shrink {path}"
 
 
-def report_command(path: Path) -> str:
+def format_report_command(path: Path) -> str:
     """Return the shell command that renders a recording as HTML."""
     return f"python -m sim report {path}"

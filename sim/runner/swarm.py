@@ -39,7 +39,7 @@ class ScenarioSummary:
     metrics: dict[str, list[float]] = field(default_factory=dict)
     """The values of each metric, one per run."""
 
-    def add(self, report: RunReport) -> None:
+    def add_report(self, report: RunReport) -> None:
         self.runs += 1
         if report.violations:
             self.failed.append(report.seed)

@@ -39,11 +39,11 @@ CRASH_FRACTION = 0.2
 RELAY_CRASH_FRACTION = 0.1
 ZONES = ("a", "b", "c", "d", "e")
 MAX_COPIES_INTO_ZONE = 1.2
-CROWD_BYTES_PER_S = 1e9
+SHARED_HOST_BYTES_PER_S = 1e9
 """The receive rate of one process on a shared host. The seed is faster because it only sends."""
-CROWD_PIECE_COUNT = 128
-CROWD_STAGGER_S = 0.06
-MAX_CROWD_SEED_COPIES = 1.5
+STAGGERED_PIECE_COUNT = 128
+STAGGER_INTERVAL_S = 0.06
+MAX_STAGGERED_SEED_COPIES = 1.5
 MAX_WASTED_PERCENT = 1.0
 WARMUP_S = 3.0
 EXPORT_TIMEOUT_S = 300.0
@@ -63,11 +63,11 @@ def min_broadcast_time_s(pieces: int, nodes: int, bytes_per_s: float = LINK_BYTE
 @scenario("broadcast", nodes=1000, light=True, profile=GIGABIT_LINK)
 async def broadcast(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB from one seed to all other nodes over 1 Gbit/s links."""
-    await _Broadcast(ctx).run()
+    await _BroadcastTrial(ctx).run()
 
 
 @scenario("broadcast-slow", nodes=1000, light=True, profile=GIGABIT_LINK)
-async def broadcast_slow(ctx: ScenarioContext) -> None:
+async def broadcast_with_slow_nodes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB while 10% of the nodes have a tenth of the bandwidth.
 
     A slow node needs at least ten times as long as the others. It must not delay them, and should
@@ -77,7 +77,7 @@ async def broadcast_slow(ctx: ScenarioContext) -> None:
     chosen = ctx.cluster.streams.get("scenario").sample(
         names, round(SLOW_NODE_FRACTION * ctx.nodes)
     )
-    trial = _Broadcast(ctx, rates=dict.fromkeys(chosen, SLOW_BYTES_PER_S))
+    trial = _BroadcastTrial(ctx, rates=dict.fromkeys(chosen, SLOW_BYTES_PER_S))
     await trial.run()
     trial.record_slow_node_metrics(chosen)
 
@@ -85,14 +85,14 @@ async def broadcast_slow(ctx: ScenarioContext) -> None:
 @scenario("broadcast-crashes", nodes=1000, light=True, profile=GIGABIT_LINK)
 async def broadcast_crashes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB while killing 20% of the nodes at random times, sparing the seed."""
-    trial = _Broadcast(ctx)
-    await trial.run(during=trial.make_killer(CRASH_FRACTION))
+    trial = _BroadcastTrial(ctx)
+    await trial.run(during=trial.make_crash_injector(CRASH_FRACTION))
 
 
 @scenario("broadcast-zones", nodes=60, light=True, profile=GIGABIT_LINK)
 async def broadcast_zones(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones and measure the cross-zone traffic."""
-    trial = _Broadcast(ctx, zones=ZONES)
+    trial = _BroadcastTrial(ctx, zones=ZONES)
     await trial.run()
     trial.check_cross_zone_traffic()
 
@@ -103,42 +103,42 @@ async def broadcast_zones_crashes(ctx: ScenarioContext) -> None:
 
     Other nodes must take over the stripes that the killed zone relays were fetching.
     """
-    trial = _Broadcast(ctx, zones=ZONES)
-    await trial.run(during=trial.make_killer(RELAY_CRASH_FRACTION))
+    trial = _BroadcastTrial(ctx, zones=ZONES)
+    await trial.run(during=trial.make_crash_injector(RELAY_CRASH_FRACTION))
     trial.check_cross_zone_traffic()
 
 
 @scenario("broadcast-zone-dies", nodes=60, light=True, profile=GIGABIT_LINK)
 async def broadcast_zone_dies(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones and kill one entire zone halfway through."""
-    trial = _Broadcast(ctx, zones=ZONES)
+    trial = _BroadcastTrial(ctx, zones=ZONES)
     await trial.run(during=trial.kill_zone)
     trial.check_cross_zone_traffic()
 
 
 @scenario("broadcast-crowd", nodes=9, light=True, profile=GIGABIT_LINK)
-async def broadcast_crowd(ctx: ScenarioContext) -> None:
+async def broadcast_with_staggered_starts(ctx: ScenarioContext) -> None:
     """Stagger the downloads and check that even a fast seed uploads only about one copy."""
-    rates = {f"n{number}": CROWD_BYTES_PER_S for number in range(ctx.nodes)}
+    rates = {f"n{number}": SHARED_HOST_BYTES_PER_S for number in range(ctx.nodes)}
     rates[SEED_NODE] *= 8
-    trial = _Broadcast(ctx, rates=rates, pieces=CROWD_PIECE_COUNT)
-    await trial.run(stagger_s=CROWD_STAGGER_S)
+    trial = _BroadcastTrial(ctx, rates=rates, pieces=STAGGERED_PIECE_COUNT)
+    await trial.run(stagger_s=STAGGER_INTERVAL_S)
     copies = trial.count_copies_sent(SEED_NODE)
-    if copies > MAX_CROWD_SEED_COPIES:
+    if copies > MAX_STAGGERED_SEED_COPIES:
         ctx.cluster.report_violation(f"the seed uploaded {copies:.2f} copies")
 
 
 @scenario("broadcast-owner-dies", nodes=100, light=True, profile=GIGABIT_LINK)
 async def broadcast_owner_dies(ctx: ScenarioContext) -> None:
     """Kill the owner mid-broadcast and check that no download restarts or refetches pieces."""
-    trial = _Broadcast(ctx)
+    trial = _BroadcastTrial(ctx)
     await trial.run(during=trial.kill_owner)
     wasted = ctx.cluster.metrics["wasted %"]
     if wasted > MAX_WASTED_PERCENT:
         ctx.cluster.report_violation(f"{wasted:.2f}% of the data was fetched twice")
 
 
-class _Broadcast:
+class _BroadcastTrial:
     def __init__(
         self,
         ctx: ScenarioContext,
@@ -182,11 +182,11 @@ class _Broadcast:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(during)
                 for name in self._children:
-                    nursery.start_soon(self._fetch, name)
+                    nursery.start_soon(self._run_timed_export, name)
                     await trio.sleep(stagger_s)
         self._record_metrics()
 
-    async def _fetch(self, name: str) -> None:
+    async def _run_timed_export(self, name: str) -> None:
         try:
             result = await self._cluster.export(name, CID, timeout_s=EXPORT_TIMEOUT_S)
         except NodeKilled:
@@ -194,7 +194,7 @@ class _Broadcast:
         self._results[name] = result
         self._durations_s[name] = self._cluster.clock.now - self._started_at
 
-    def make_killer(self, fraction: float) -> Callable[[], Awaitable[None]]:
+    def make_crash_injector(self, fraction: float) -> Callable[[], Awaitable[None]]:
         """Return a coroutine function that kills a fraction of the nodes at random times."""
 
         async def inject_fault() -> None:
@@ -209,7 +209,7 @@ class _Broadcast:
     async def kill_owner(self) -> None:
         """Kill the owner after half of the minimum broadcast time."""
         await trio.sleep(self._bound_s / 2)
-        owner, *_ = await self._cluster.locate_record(SEED_NODE, CID)
+        owner, *_ = await self._cluster.find_record_replicas(SEED_NODE, CID)
         if owner != SEED_NODE:  # The broadcast cannot finish without the seed.
             await self._ctx.faults.inject(Kill(node=owner))
 

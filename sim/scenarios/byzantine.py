@@ -32,12 +32,12 @@ from sim.faults import (
     RivalManifest,
 )
 from sim.harness.scenario import ScenarioContext, scenario
-from sim.scenarios.helpers.member_views import assert_never_dead
+from sim.scenarios.helpers.member_views import expect_never_marked_dead
 
 CID = "index.db"
 FILE_BYTES = 80 * PIECE_BYTES + 9
 MAX_HONEST_EXPORT_S = 5.0
-MAX_QUEUED_S = 260.0
+STALLED_PARENT_DROP_TIMEOUT_S = 260.0
 """Upper bound on the time to drop a parent whose upload queue makes no progress."""
 
 
@@ -53,12 +53,12 @@ async def lying_parent(ctx: ScenarioContext) -> None:
         result = await cluster.export(child, CID)
         final_checks.check_no_duplicate_fetch(cluster, result, FILE_BYTES)
         honest = {"n0", *(("n2",) if child == "n3" else ())}
-        final_checks.check_sources(cluster, result, honest)
+        final_checks.check_download_sources(cluster, result, honest)
         cluster.metrics["bad pieces"] = cluster.node(child).metrics.value("pieces_rejected")
 
 
 @scenario("endless-promise", nodes=6)
-async def endless_promise(ctx: ScenarioContext) -> None:
+async def parent_queues_forever(ctx: ScenarioContext) -> None:
     """Make a parent queue every piece request without ever serving it.
 
     A child with an honest parent must not wait for the stalling parent. A child with no other
@@ -78,11 +78,13 @@ async def endless_promise(ctx: ScenarioContext) -> None:
         await ctx.faults.inject(Kill(node=name))
     child = cluster.node("n3")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(cluster.export, "n3", CID, timeout_s=2 * MAX_QUEUED_S))
+        nursery.start_soon(
+            partial(cluster.export, "n3", CID, timeout_s=2 * STALLED_PARENT_DROP_TIMEOUT_S)
+        )
         await cluster.expect_eventually(
             "the malicious parent is dropped",
             lambda: child.metrics.value("parents_dropped") > 0,
-            MAX_QUEUED_S,
+            STALLED_PARENT_DROP_TIMEOUT_S,
         )
         await ctx.faults.inject(Restart(node="n0"))
 
@@ -114,7 +116,7 @@ async def malicious_member(ctx: ScenarioContext) -> None:
     async with AsyncExitStack() as stack:
         for name in names:
             others = [other for other in names if other != name]
-            await stack.enter_async_context(assert_never_dead(cluster, name, others))
+            await stack.enter_async_context(expect_never_marked_dead(cluster, name, others))
         for attack in attacks:
             await ctx.faults.inject(attack)
             await trio.sleep(rng.uniform(0.0, 2.0))
@@ -139,7 +141,7 @@ async def _start_publisher_only_cluster(
         for machine in machines:
             nursery.start_soon(cluster.start, machine.name)
     await cluster.wait_converged(count)
-    await cluster.run_on(
+    await cluster.run_on_node(
         machines[0].name, lambda node: node.change_cluster_policy(write="publisher")
     )
     await cluster.expect_eventually(
@@ -169,7 +171,7 @@ async def false_accuser(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     victim, attacker, *others = cluster.machines
-    async with assert_never_dead(cluster, victim, others):
+    async with expect_never_marked_dead(cluster, victim, others):
         await ctx.faults.inject(ForgedSuspicion(node=attacker, victim=victim, times=1))
         await trio.sleep(3.0)
         await ctx.faults.inject(FalseWitnesses(node=attacker, victim=victim))
@@ -185,7 +187,7 @@ async def forged_records(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(BadSignature(node=attacker, victim=victim))
     await trio.sleep(1.0)
     await cluster.import_content(victim, CID, FILE_BYTES)
-    final_checks.check_sources(cluster, await cluster.export(others[0], CID), (victim,))
+    final_checks.check_download_sources(cluster, await cluster.export(others[0], CID), (victim,))
 
 
 @scenario("forged-announcements")
@@ -220,8 +222,12 @@ async def forged_announcements(ctx: ScenarioContext) -> None:
         return True
 
     for kind, request in forgeries.items():
-        if await cluster.run_on(attacker.name, partial(is_accepted, request)):
+        if await cluster.run_on_node(attacker.name, partial(is_accepted, request)):
             cluster.report_violation(f"{replica.name} accepted an announcement that was {kind}")
-    if not await cluster.run_on(attacker.name, partial(is_accepted, AnnounceRequest(signed=valid))):
+    if not await cluster.run_on_node(
+        attacker.name, partial(is_accepted, AnnounceRequest(signed=valid))
+    ):
         cluster.report_violation(f"{replica.name} rejected a valid announcement")
-    final_checks.check_sources(cluster, await cluster.export(reader.name, CID), (holder.name,))
+    final_checks.check_download_sources(
+        cluster, await cluster.export(reader.name, CID), (holder.name,)
+    )

@@ -19,8 +19,8 @@ from sim.faults import (
 )
 from sim.harness.chaos.generators import FAULT_GENERATORS
 from sim.harness.chaos.nemesis import run_chaos
-from sim.harness.registry import register
-from sim.harness.scenario import ScenarioContext, run_body, scenario
+from sim.harness.registry import register_scenario
+from sim.harness.scenario import ScenarioContext, run_scenario_body, scenario
 
 NODE_COUNT = 7
 FAULT_COUNT = 8
@@ -53,7 +53,7 @@ async def chaos_disk(ctx: ScenarioContext) -> None:
 
 
 @scenario("chaos-liars", nodes=NODE_COUNT)
-async def chaos_liars(ctx: ScenarioContext) -> None:
+async def chaos_byzantine(ctx: ScenarioContext) -> None:
     """Inject random Byzantine faults and node crashes under load."""
     await _run_random_faults(ctx, (*_BYZANTINE_FAULTS, Kill, Restart))
 
@@ -62,14 +62,16 @@ async def chaos_liars(ctx: ScenarioContext) -> None:
 async def chaos(ctx: ScenarioContext) -> None:
     """Inject faults from a random subset of all fault types (swarm testing)."""
     rng = ctx.cluster.streams.get("chaos/kinds")
-    await _run_random_faults(ctx, rng.sample(_choose_compatible_types(rng), _FAULT_TYPES_PER_RUN))
+    await _run_random_faults(
+        ctx, rng.sample(_choose_compatible_fault_types(rng), _FAULT_TYPES_PER_RUN)
+    )
 
 
 @scenario("chaos-one-machine", nodes=4, light=True)
 async def chaos_one_machine(ctx: ScenarioContext) -> None:
     """Inject overlapping faults of all categories into a single machine."""
     rng = ctx.cluster.streams.get("chaos/kinds")
-    kinds = rng.sample(_choose_compatible_types(rng), _FAULT_TYPES_PER_RUN)
+    kinds = rng.sample(_choose_compatible_fault_types(rng), _FAULT_TYPES_PER_RUN)
     await run_chaos(
         ctx, kinds, mean_interval_s=1.0, cooldown_s=SHORT_COOLDOWN_S, repeat_probability=1.0
     )
@@ -86,7 +88,7 @@ async def _run_random_faults(ctx: ScenarioContext, kinds: Sequence[type[Fault]])
     )
 
 
-def _choose_compatible_types(rng: random.Random) -> list[type[Fault]]:
+def _choose_compatible_fault_types(rng: random.Random) -> list[type[Fault]]:
     """Return all fault types except either the Byzantine or the disk faults.
 
     A malicious node plus a bad disk would make two of three replicas faulty, which is more than a
@@ -96,7 +98,7 @@ def _choose_compatible_types(rng: random.Random) -> list[type[Fault]]:
     return [kind for kind in FAULT_GENERATORS if kind not in excluded]
 
 
-def _register_single_fault(name: str, kind: type[Fault]) -> None:
+def _register_single_fault_scenario(name: str, kind: type[Fault]) -> None:
     """Register the scenario `fault-NAME`, which injects a single type of fault."""
 
     async def body(ctx: ScenarioContext) -> None:
@@ -108,9 +110,9 @@ def _register_single_fault(name: str, kind: type[Fault]) -> None:
         )
 
     summary = f"Inject one fault and check recovery. {(kind.__doc__ or '').splitlines()[0]}"
-    register(f"fault-{name}", 3, summary, lambda run: run_body(body, run))
+    register_scenario(f"fault-{name}", 3, summary, lambda run: run_scenario_body(body, run))
 
 
 for _name, _kind in FAULT_TYPES.items():
     if _kind in FAULT_GENERATORS:
-        _register_single_fault(_name, _kind)
+        _register_single_fault_scenario(_name, _kind)

@@ -15,11 +15,11 @@ FILE_BYTES = 40 * PIECE_BYTES + 5
 
 
 @scenario("delete-partition", nodes=6)
-async def delete_partition(ctx: ScenarioContext) -> None:
+async def delete_with_partitioned_holder(ctx: ScenarioContext) -> None:
     """Delete a task while a holder is partitioned; it must drop its copy on rejoining."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, _, (offline, *_) = await cluster.locate_record("n0", CID)
+    owner, _, (offline, *_) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content("n0" if offline != "n0" else owner, CID, FILE_BYTES)
     await cluster.export(offline, CID)
     injected_at = await ctx.faults.inject(Partition(island=(offline,), for_s=60.0))
@@ -37,11 +37,11 @@ async def delete_partition(ctx: ScenarioContext) -> None:
 
 
 @scenario("delete-dead-holder", nodes=6)
-async def delete_dead_holder(ctx: ScenarioContext) -> None:
+async def delete_with_dead_holder(ctx: ScenarioContext) -> None:
     """Delete a task while a holder is down; its restart must not resurrect the task."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, _, (dead, *_) = await cluster.locate_record("n0", CID)
+    owner, _, (dead, *_) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content(dead, CID, FILE_BYTES)
     await ctx.faults.inject(Kill(node=dead))
     await trio.sleep(30.0)
@@ -56,7 +56,7 @@ async def delete_dead_holder(ctx: ScenarioContext) -> None:
 
 
 @scenario("import-again", nodes=3)
-async def import_again(ctx: ScenarioContext) -> None:
+async def reimport_after_delete(ctx: ScenarioContext) -> None:
     """Delete a task, then immediately re-import and export it."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -93,11 +93,11 @@ async def delete_last_copies(ctx: ScenarioContext) -> None:
         cluster.report_violation(f"expected 1 refused deletion, got {len(refused)}: {refused}")
     child = await cluster.export("n2", CID)
     final_checks.check_no_duplicate_fetch(cluster, child, FILE_BYTES)
-    final_checks.check_sources(cluster, child, refused)
+    final_checks.check_download_sources(cluster, child, refused)
 
 
 @scenario("one-to-many", nodes=10)
-async def one_to_many(ctx: ScenarioContext) -> None:
+async def concurrent_exports_from_one_seed(ctx: ScenarioContext) -> None:
     """Export a task on all nodes concurrently and measure the seed's share of the traffic."""
     cluster = ctx.cluster
     size = 64 * PIECE_BYTES + 5

@@ -96,7 +96,7 @@ async def deliver_gossip(
 ) -> None:
     """Deliver records and accusations to a node as if they came from a push/pull."""
     push = SyncPush(records=tuple(records), accusations=tuple(accusations))
-    await cluster.run_on(name, lambda node: node.services.transport.notify(node.node_id, push))
+    await cluster.run_on_node(name, lambda node: node.services.transport.notify(node.node_id, push))
 
 
 def build_death_report(

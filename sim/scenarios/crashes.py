@@ -28,7 +28,7 @@ async def owner_death(ctx: ScenarioContext) -> None:
     owner, _, (holder, *_) = await _import_on_non_replica(ctx, FILE_BYTES)
     await ctx.faults.inject(Kill(node=owner))
     for name in [node for node in cluster.running_names() if node != holder][:2]:
-        await _check_available(cluster, name, FILE_BYTES)
+        await _check_stat_and_export(cluster, name, FILE_BYTES)
 
 
 @scenario("owner-power-loss")
@@ -39,10 +39,10 @@ async def owner_power_loss(ctx: ScenarioContext) -> None:
     owner, _, (holder, *_) = await _import_on_non_replica(ctx, FILE_BYTES)
     await ctx.faults.inject(PowerLoss(node=owner))
     child = next(node for node in cluster.running_names() if node != holder)
-    await _check_available(cluster, child, FILE_BYTES)
+    await _check_stat_and_export(cluster, child, FILE_BYTES)
     await ctx.faults.inject(Restart(node=owner))
     await cluster.wait_converged(ctx.nodes)
-    await _check_available(cluster, owner, FILE_BYTES)
+    await _check_stat_and_export(cluster, owner, FILE_BYTES)
 
 
 @scenario("owner-and-replica-death", nodes=6)
@@ -54,7 +54,7 @@ async def owner_and_replica_death(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(Kill(node=owner))
     await ctx.faults.inject(Kill(node=replicas[0]))
     child = next(node for node in cluster.running_names() if node != holder)
-    await _check_available(cluster, child, FILE_BYTES)
+    await _check_stat_and_export(cluster, child, FILE_BYTES)
 
 
 @scenario("owner-death-during-export", nodes=6)
@@ -86,7 +86,7 @@ async def parent_death(ctx: ScenarioContext) -> None:
 
     result = await export_with_fault(cluster, child, CID, inject_fault)
     final_checks.check_no_duplicate_fetch(cluster, result, LARGE_FILE_BYTES)
-    final_checks.check_sources(cluster, result, (holder, second))
+    final_checks.check_download_sources(cluster, result, (holder, second))
 
 
 @scenario("owner-death-while-forming")
@@ -113,10 +113,10 @@ async def owner_death_while_forming(ctx: ScenarioContext) -> None:
     holder = cluster.streams.get("scenario").choice(non_owners)
     cluster.metrics["schedulers"] = len(cluster.node(holder).describe_ring(None).schedulers)
     await cluster.import_content(holder, CID, FILE_BYTES)
-    owner, replicas, _ = await cluster.locate_record(holder, CID)
+    owner, replicas, _ = await cluster.find_record_replicas(holder, CID)
     await ctx.faults.inject(Kill(node=owner if owner != holder else replicas[0]))
     for name in [node for node in cluster.running_names() if node != holder][:2]:
-        await _check_available(cluster, name, FILE_BYTES)
+        await _check_stat_and_export(cluster, name, FILE_BYTES)
 
 
 @scenario("parents-die-in-turn", nodes=6)
@@ -150,7 +150,7 @@ async def parents_die_in_turn(ctx: ScenarioContext) -> None:
             await ctx.faults.inject(Kill(node=name))
             nursery.start_soon(_restart_later, ctx, name)
     final_checks.check_no_duplicate_fetch(cluster, done[0], LARGE_FILE_BYTES)
-    final_checks.check_sources(cluster, done[0], parents)
+    final_checks.check_download_sources(cluster, done[0], parents)
 
 
 async def _restart_later(ctx: ScenarioContext, name: str) -> None:
@@ -172,11 +172,11 @@ async def cluster_power_loss(ctx: ScenarioContext) -> None:
         for name in names:
             nursery.start_soon(ctx.faults.inject, Restart(node=name))
     await cluster.wait_converged(ctx.nodes)
-    await _check_available(cluster, names[-1], FILE_BYTES)
+    await _check_stat_and_export(cluster, names[-1], FILE_BYTES)
 
 
 @scenario("import-death")
-async def import_death(ctx: ScenarioContext) -> None:
+async def importer_death(ctx: ScenarioContext) -> None:
     """Kill a node during an import; it must list no incomplete task after restarting."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -193,7 +193,7 @@ async def import_death(ctx: ScenarioContext) -> None:
     if any(not task.complete for task in cluster.node(victim).list_tasks()):
         cluster.report_violation(f"{victim} lists an incomplete task")
     await cluster.import_content(victim, CID, LARGE_FILE_BYTES)
-    await _check_available(cluster, other, LARGE_FILE_BYTES)
+    await _check_stat_and_export(cluster, other, LARGE_FILE_BYTES)
 
 
 async def _import_until_killed(cluster: SimCluster, victim: str) -> None:
@@ -216,14 +216,14 @@ async def _import_on_non_replica(
     importer.
     """
     cluster = ctx.cluster
-    owner, replicas, others = await cluster.locate_record("n0", CID)
+    owner, replicas, others = await cluster.find_record_replicas("n0", CID)
     others = others or replicas[-1:]
     done = await cluster.import_content(others[0], CID, size)
     cluster.metrics["record copies"] = done.record_copies
     return owner, replicas, others
 
 
-async def _check_available(cluster: SimCluster, name: str, size: int) -> None:
+async def _check_stat_and_export(cluster: SimCluster, name: str, size: int) -> None:
     """Check that stat and export succeed on a node, and record how long they take."""
     started = cluster.clock.now
     found = await cluster.stat(name, CID)

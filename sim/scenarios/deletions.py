@@ -37,7 +37,7 @@ class _DeleteStormState:
     healthy: list[str]
     """Nodes that suffer no faults. They perform the deletions, so they retain the tombstones."""
     faulty: list[str]
-    dead_generation: int = 0
+    deleted_generation: int = 0
     """The highest generation whose deletion was acknowledged."""
     is_deleted: bool = False
     """Whether the task was deleted and no import has been attempted since."""
@@ -61,7 +61,7 @@ class _DeleteStormState:
         now = self.cluster.clock.now
         return any(
             isinstance(fault, OldSnapshot) and now >= fault.at_s + fault.after_s
-            for fault in self.ctx.faults.schedule()
+            for fault in self.ctx.faults.recorded_schedule()
         )
 
 
@@ -97,7 +97,7 @@ async def delete_storm(ctx: ScenarioContext) -> None:
     await trio.sleep(PROPAGATION_TIMEOUT_S)
     for name in names:
         await _check_final_state(storm, name)
-    cluster.metrics["dead generation"] = storm.dead_generation
+    cluster.metrics["dead generation"] = storm.deleted_generation
     cluster.metrics["healthy nodes"] = len(storm.healthy)
 
 
@@ -109,7 +109,7 @@ async def _plan_storm(ctx: ScenarioContext, rng: random.Random) -> _DeleteStormS
     content = rng.randbytes(FILE_BYTES)
     cid = rng.choice(("report", f"sha256:{hashlib.sha256(content).hexdigest()}"))
     names = sorted(ctx.cluster.machines)
-    owner, replicas, _ = await ctx.cluster.locate_record(names[0], cid)
+    owner, replicas, _ = await ctx.cluster.find_record_replicas(names[0], cid)
     rng.shuffle(names)
     faulty = rng.choice(([owner, *replicas], names[2:]))
     healthy = [name for name in names if name not in faulty]
@@ -139,7 +139,7 @@ async def _delete_and_reimport(storm: _DeleteStormState) -> None:
             await cluster.delete(name, storm.cid, timeout_s=DELETE_TIMEOUT_S)
         except GossipcacheError:
             continue  # The deletion was not acknowledged, so it guarantees nothing.
-        storm.dead_generation = cluster.node(name).services.store.dead_generation(storm.task_id)
+        storm.deleted_generation = cluster.node(name).services.store.dead_generation(storm.task_id)
         storm.is_deleted = True
         await trio.sleep(rng.uniform(0.0, 4.0))
         if rng.random() < 0.4 and not storm.has_rolled_back_node():
@@ -218,11 +218,11 @@ async def _check_stays_deleted(storm: _DeleteStormState, scope: trio.CancelScope
 
 
 async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
-    dead = storm.dead_generation
+    dead = storm.deleted_generation
     if not dead or storm.has_rolled_back_node():
         return
     with suppress(GossipcacheError, NodeKilled):
-        found = await storm.cluster.run_on(
+        found = await storm.cluster.run_on_node(
             name, lambda node: node.services.records.read(storm.task_id, timeout_s=0.5)
         )
         if found is not None and found.manifest is not None and found.generation <= dead:
@@ -235,7 +235,7 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
     """Check that a node neither stores nor finds a deleted generation after recovery."""
     cluster = storm.cluster
     stored = cluster.node(name).services.store.find(storm.task_id)
-    if stored is not None and stored.generation <= storm.dead_generation:
+    if stored is not None and stored.generation <= storm.deleted_generation:
         cluster.report_violation(f"{name} still holds generation {stored.generation}")
     try:
         await cluster.stat(name, storm.cid)
@@ -246,7 +246,7 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
             )
         return
     record = cluster.node(name).services.records.get_local(storm.task_id)
-    if record is not None and record.generation <= storm.dead_generation:
+    if record is not None and record.generation <= storm.deleted_generation:
         cluster.report_violation(f"{name} still finds deleted generation {record.generation}")
     elif storm.is_deleted:
         cluster.report_violation(f"{name} still finds the deleted task")

@@ -19,11 +19,11 @@ CHUNK_BYTES = 100_000
 
 
 @scenario("tree", nodes=6)
-async def tree(ctx: ScenarioContext) -> None:
+async def directory_export_after_owner_death(ctx: ScenarioContext) -> None:
     """Import a directory, kill the owner, and check that the export is identical."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (importer, *_) = await cluster.locate_record("n0", CID)
+    owner, replicas, (importer, *_) = await cluster.find_record_replicas("n0", CID)
     imported = await cluster.import_tree(importer, CID, _build_tree(cluster))
     await ctx.faults.inject(Kill(node=owner))
     result = await cluster.export(replicas[0], CID)
@@ -31,7 +31,7 @@ async def tree(ctx: ScenarioContext) -> None:
 
 
 @scenario("stream-import")
-async def stream_import(ctx: ScenarioContext) -> None:
+async def stream_import_interrupted(ctx: ScenarioContext) -> None:
     """Kill a node during a stream import; no partial task may remain and a retry must work."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)

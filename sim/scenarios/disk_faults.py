@@ -68,15 +68,15 @@ async def child_power_loss(ctx: ScenarioContext) -> None:
     machine.disk.sync_dir(DATA_DIR.parent)
     path = DATA_DIR / "weights"
     request = ExportRequest(task=TaskQuery(CID), path=path, sync=True)
-    await cluster.run_on("n1", lambda node: node.export(request))
+    await cluster.run_on_node("n1", lambda node: node.export(request))
     await ctx.faults.inject(PowerLoss(node="n1"))
-    if machine.get_file(path) != cluster.contents[CID, ""]:
+    if machine.read_file(path) != cluster.expected_contents[CID, ""]:
         cluster.report_violation("the synced export on n1 is damaged after a power loss")
     await ctx.faults.inject(Restart(node="n1"))
     await cluster.wait_converged(ctx.nodes)
     await ctx.faults.inject(Kill(node="n0"))
     await final_checks.check_store(cluster, "n1")
-    final_checks.check_sources(cluster, await cluster.export("n2", CID), ("n1",))
+    final_checks.check_download_sources(cluster, await cluster.export("n2", CID), ("n1",))
 
 
 @scenario("child-killed-after-export")
@@ -95,7 +95,7 @@ async def child_killed_after_export(ctx: ScenarioContext) -> None:
     await cluster.wait_converged(ctx.nodes)
     await ctx.faults.inject(Kill(node="n0"))
     await final_checks.check_store(cluster, "n1")
-    final_checks.check_sources(cluster, await cluster.export("n2", CID), ("n1",))
+    final_checks.check_download_sources(cluster, await cluster.export("n2", CID), ("n1",))
 
 
 @scenario("child-power-loss-midway")

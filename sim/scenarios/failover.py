@@ -152,16 +152,16 @@ async def all_replicas_killed(ctx: ScenarioContext) -> None:
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, others = await cluster.locate_record("n0", "report")
+    owner, replicas, others = await cluster.find_record_replicas("n0", "report")
     await cluster.import_content(others[0], "report", FILE_BYTES)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_assert_never_missing, cluster, others[1])
+        nursery.start_soon(_monitor_task_never_missing, cluster, others[1])
         await _kill_and_expect_repair(ctx, [owner, *replicas], ["report"], RESTORE_TIMEOUT_S)
         await cluster.export(others[2], "report")
         nursery.cancel_scope.cancel()
 
 
-async def _assert_never_missing(cluster: SimCluster, name: str) -> None:
+async def _monitor_task_never_missing(cluster: SimCluster, name: str) -> None:
     while True:
         try:
             await cluster.stat(name, "report", timeout_s=2.0)
@@ -202,7 +202,7 @@ async def _find_cids_owned_by(cluster: SimCluster, victim: str, wanted: int) -> 
     found: list[str] = []
     for number in count():
         cid = f"task-{number}"
-        if (await cluster.locate_record(victim, cid))[0] == victim:
+        if (await cluster.find_record_replicas(victim, cid))[0] == victim:
             found.append(cid)
         if len(found) == wanted:
             return found

@@ -91,7 +91,7 @@ async def stalled_nodes(ctx: ScenarioContext) -> None:
 
 
 @scenario("bad-links", nodes=1000, members_only=True)
-async def bad_links(ctx: ScenarioContext) -> None:
+async def lossy_and_flapping_links(ctx: ScenarioContext) -> None:
     """Make a few links lossy or flapping in one direction; no healthy node may be evicted."""
     cluster, for_s = ctx.cluster, 600.0
     await cluster.add_converged_nodes(ctx.nodes)
@@ -134,7 +134,7 @@ async def _measure_detection_times(
             await cluster.wait_for(
                 f"all nodes detect the failure of {victim}",
                 lambda name=victim, count=running_count: (
-                    len(cluster.nodes_not_seeing(name)) == count
+                    len(cluster.nodes_considering_down(name)) == count
                 ),  # type: ignore[misc]
                 60.0,
             )

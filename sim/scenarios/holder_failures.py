@@ -32,7 +32,7 @@ async def wiped_holder(ctx: ScenarioContext) -> None:
     holders = [cluster.name_of(holder.node) for holder in found.holders]
     if holders != ["n0"]:
         cluster.report_violation(f"expected holders ['n0'], got {holders}")
-    final_checks.check_sources(cluster, await cluster.export("n1", CID), ("n0",))
+    final_checks.check_download_sources(cluster, await cluster.export("n1", CID), ("n0",))
 
 
 @scenario("two-parents")
@@ -87,7 +87,7 @@ async def owner_then_parent_death(ctx: ScenarioContext) -> None:
     """Kill the owner and the only parent during an export, then restart another holder."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, _, (parent, second, child, *_) = await cluster.locate_record("n0", CID)
+    owner, _, (parent, second, child, *_) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content(parent, CID, LARGE_FILE_BYTES)
     await cluster.export(second, CID)
     await ctx.faults.inject(Kill(node=second))

@@ -9,7 +9,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 
 
 @scenario("thousand-idle", nodes=1000, members_only=True)
-async def thousand_idle(ctx: ScenarioContext) -> None:
+async def large_cluster_idle(ctx: ScenarioContext) -> None:
     """Measure the idle traffic of a large cluster and check that its views stay stable."""
     cluster = ctx.cluster
     await cluster.add_converged_nodes(ctx.nodes)
@@ -24,7 +24,7 @@ async def thousand_idle(ctx: ScenarioContext) -> None:
 
 
 @scenario("thousand-churn", nodes=1000, members_only=True)
-async def thousand_churn(ctx: ScenarioContext) -> None:
+async def large_cluster_churn(ctx: ScenarioContext) -> None:
     """Kill and restart nodes in a large cluster with 2% packet loss."""
     cluster = ctx.cluster
     await cluster.add_converged_nodes(ctx.nodes)

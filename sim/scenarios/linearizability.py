@@ -16,7 +16,7 @@ from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
 from sim.faults import AnyFault, Kill, Loss, Partition, Pause, PowerLoss, Restart
-from sim.harness.linearizability import HistoryEntry, check_linearizable
+from sim.harness.linearizability import HistoryEntry, find_linearizability_violation
 from sim.harness.scenario import ScenarioContext, scenario
 
 CIDS = ("first", "second")
@@ -41,7 +41,9 @@ async def record_histories(ctx: ScenarioContext) -> None:
     cluster.metrics["operations"] = len(history)
     for cid in CIDS:
         key = derive_task_id(cid, "")
-        if failure := check_linearizable([entry for entry in history if entry.key == key]):
+        if failure := find_linearizability_violation(
+            [entry for entry in history if entry.key == key]
+        ):
             cluster.report_violation(f"{cid!r}: {failure}")
 
 
@@ -78,9 +80,9 @@ async def _run_client(
         content = rng.randbytes(8).hex()
         with suppress(GossipcacheError, NodeKilled, KeyError, AssertionError):
             if writes:
-                await cluster.run_on(name, partial(_write_record, cid=cid, content=content))
+                await cluster.run_on_node(name, partial(_write_record, cid=cid, content=content))
             end = cluster.clock.now
-            record = await cluster.run_on(name, partial(_read_record, cid=cid))
+            record = await cluster.run_on_node(name, partial(_read_record, cid=cid))
             if not writes:
                 end = cluster.clock.now
             seen = _find_history_entry(record, f"blake3:{content:0>64}" if writes else None)

@@ -22,20 +22,24 @@ from sim.faults import (
     PowerLoss,
 )
 from sim.harness.scenario import ScenarioContext, scenario
-from sim.scenarios.helpers.member_views import assert_never_dead, get_member_state, is_on_ring
+from sim.scenarios.helpers.member_views import (
+    expect_never_marked_dead,
+    get_member_state,
+    is_on_ring,
+)
 
 CID = "notes.txt"
 FILE_BYTES = 5 * PIECE_BYTES + 3
 
 
 @scenario("leave")
-async def leave(ctx: ScenarioContext) -> None:
+async def graceful_leave(ctx: ScenarioContext) -> None:
     """Stop a node gracefully; the others must promptly mark it as left rather than dead."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     await cluster.import_content("n0", CID, FILE_BYTES)
     others = [name for name in cluster.machines if name != "n1"]
-    async with assert_never_dead(cluster, "n1", others):
+    async with expect_never_marked_dead(cluster, "n1", others):
         await ctx.faults.inject(Leave(node="n1"))
         await cluster.expect_eventually(
             "all nodes see n1 as left",
@@ -76,7 +80,7 @@ async def suspect_stays_on_ring(ctx: ScenarioContext) -> None:
 
 
 @scenario("moved-node")
-async def moved_node(ctx: ScenarioContext) -> None:
+async def node_address_change(ctx: ScenarioContext) -> None:
     """Restart a node at a new address and export a task from it."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -84,7 +88,9 @@ async def moved_node(ctx: ScenarioContext) -> None:
     await cluster.import_content(moving, CID, FILE_BYTES)
     await ctx.faults.inject(AddressChange(node=moving))
     await cluster.wait_converged(ctx.nodes, within_s=20.0)
-    final_checks.check_sources(cluster, await cluster.export("n1", CID, timeout_s=20), (moving,))
+    final_checks.check_download_sources(
+        cluster, await cluster.export("n1", CID, timeout_s=20), (moving,)
+    )
 
 
 @scenario("partition-without-seeds", nodes=6)
@@ -111,7 +117,7 @@ async def partition_without_seeds(ctx: ScenarioContext) -> None:
 
 
 @scenario("power-loss-everywhere", nodes=7)
-async def power_loss_everywhere(ctx: ScenarioContext) -> None:
+async def rejoin_after_total_power_loss(ctx: ScenarioContext) -> None:
     """Retire the seeds, cut all power, and restart the nodes without any seed address.
 
     The nodes must rejoin from their member snapshots, even though one has changed its address.
@@ -147,11 +153,13 @@ async def clock_behind(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(Pause(node="n1", for_s=3.0))
     await trio.sleep(15.0)
     await cluster.wait_converged(ctx.nodes, within_s=1.0)
-    final_checks.check_sources(cluster, await cluster.export("n2", CID, timeout_s=20), ("n1",))
+    final_checks.check_download_sources(
+        cluster, await cluster.export("n2", CID, timeout_s=20), ("n1",)
+    )
 
 
 @scenario("clock-month-off")
-async def clock_month_off(ctx: ScenarioContext) -> None:
+async def clock_off_by_one_month(ctx: ScenarioContext) -> None:
     """Set a node's clock a month back, then ahead, and isolate it; files must not expire early."""
     cluster, day_s = ctx.cluster, 24 * 3600.0
     await cluster.start_cluster(ctx.nodes)
@@ -159,10 +167,12 @@ async def clock_month_off(ctx: ScenarioContext) -> None:
     await cluster.import_content("n1", CID, FILE_BYTES, ttl_s=7 * day_s)
     await trio.sleep(6.0)
     await ctx.faults.inject(ClockStepForward(node="n1", by_s=30 * day_s, for_s=120.0))
-    await cluster.run_on("n1", lambda node: node.gc(dry_run=False))
+    await cluster.run_on_node("n1", lambda node: node.gc(dry_run=False))
     await ctx.faults.inject(Isolation(node="n1", for_s=40.0))
     await trio.sleep(30.0)
-    await cluster.run_on("n1", lambda node: node.gc(dry_run=False))
+    await cluster.run_on_node("n1", lambda node: node.gc(dry_run=False))
     await trio.sleep(10.0)
     await cluster.wait_converged(ctx.nodes)
-    final_checks.check_sources(cluster, await cluster.export("n2", CID, timeout_s=20), ("n1",))
+    final_checks.check_download_sources(
+        cluster, await cluster.export("n2", CID, timeout_s=20), ("n1",)
+    )

@@ -99,7 +99,7 @@ async def lossy_network(ctx: ScenarioContext) -> None:
 
 
 @scenario("pause")
-async def pause(ctx: ScenarioContext) -> None:
+async def paused_node_rejoins(ctx: ScenarioContext) -> None:
     """Pause a node for 30 s; the other members must drop and later readmit the node."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)

@@ -32,7 +32,7 @@ PARTITION_DURATION_S = 2.2
 """Long enough for a node to join, but too short for one to be declared dead."""
 RESTORE_TIMEOUT_S = 10.0
 """Includes the time to detect the deaths and agree on a new ring."""
-OWNER_WAIT_S = WRITE_HEDGE_DELAY_S
+REPLICA_FALLBACK_DELAY_S = WRITE_HEDGE_DELAY_S
 """How long a writer waits for one replica before trying the next."""
 CONFLICT_COUNT = 12
 _CIDS = tuple(f"name-{number}" for number in range(200))
@@ -43,7 +43,7 @@ async def replicas_die(ctx: ScenarioContext) -> None:
     """Kill all three replicas of a task; the holder must restore the record elsewhere."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (holder, child, *_) = await cluster.locate_record("n0", CID)
+    owner, replicas, (holder, child, *_) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content(holder, CID, FILE_BYTES)
     for replica in (owner, *replicas):
         await ctx.faults.inject(Kill(node=replica))
@@ -64,7 +64,7 @@ async def stat_during_recovery(ctx: ScenarioContext) -> None:
     """Kill all replicas of an unused name; stat must report it missing, not time out."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (reader, *_) = await cluster.locate_record("n0", CID)
+    owner, replicas, (reader, *_) = await cluster.find_record_replicas("n0", CID)
     for replica in (owner, *replicas):
         await ctx.faults.inject(Kill(node=replica))
     started = cluster.clock.now
@@ -78,14 +78,14 @@ async def stat_during_recovery(ctx: ScenarioContext) -> None:
 
 
 @scenario("import-cut-off")
-async def import_cut_off(ctx: ScenarioContext) -> None:
+async def import_during_partition(ctx: ScenarioContext) -> None:
     """Isolate the owner and the importer; the import must wait for a write quorum."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (importer, *_) = await cluster.locate_record("n0", CID)
+    owner, replicas, (importer, *_) = await cluster.find_record_replicas("n0", CID)
     await ctx.faults.inject(Partition(island=(owner, importer), for_s=2.0))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_assert_unpublished_hidden, cluster, importer)
+        nursery.start_soon(_monitor_unpublished_tasks_hidden, cluster, importer)
         result = await cluster.import_content(importer, CID, FILE_BYTES)
         nursery.cancel_scope.cancel()
     if result.record_copies < WRITE_QUORUM:
@@ -96,7 +96,7 @@ async def import_cut_off(ctx: ScenarioContext) -> None:
     await cluster.export(replicas[-1], CID)
 
 
-async def _assert_unpublished_hidden(cluster: SimCluster, name: str) -> None:
+async def _monitor_unpublished_tasks_hidden(cluster: SimCluster, name: str) -> None:
     """Check continuously that a node lists no task whose record is unpublished."""
     node = cluster.node(name)
     while True:
@@ -109,7 +109,7 @@ async def _assert_unpublished_hidden(cluster: SimCluster, name: str) -> None:
 
 
 @scenario("old-view")
-async def stale_ring(ctx: ScenarioContext) -> None:
+async def stat_redirected_from_stale_ring(ctx: ScenarioContext) -> None:
     """Stat from a node with a stale ring; it must be redirected to the new replicas."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -143,11 +143,11 @@ async def stale_ring(ctx: ScenarioContext) -> None:
 
 
 @scenario("replica-away")
-async def replica_away(ctx: ScenarioContext) -> None:
+async def replica_paused_during_delete(ctx: ScenarioContext) -> None:
     """Pause a replica during a deletion; it must catch up as soon as it resumes."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    _, replicas, (importer, *_) = await cluster.locate_record("n0", CID)
+    _, replicas, (importer, *_) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content(importer, CID, FILE_BYTES)
     injected_at = await ctx.faults.inject(Pause(node=replicas[-1], for_s=2.0))
     await cluster.delete(importer, CID)
@@ -158,7 +158,7 @@ async def replica_away(ctx: ScenarioContext) -> None:
 
 
 @scenario("differing-views", nodes=7)
-async def differing_views(ctx: ScenarioContext) -> None:
+async def read_with_outdated_ring(ctx: ScenarioContext) -> None:
     """Read every record from a peer whose ring is missing two joins and two deaths."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -194,7 +194,7 @@ async def differing_views(ctx: ScenarioContext) -> None:
 async def _check_record_readable(cluster: SimCluster, reader: str, cid: str) -> None:
     started = cluster.clock.now
     try:
-        found = await cluster.run_on(
+        found = await cluster.run_on_node(
             reader, lambda node: node.services.records.read(derive_task_id(cid, ""), timeout_s=5.0)
         )
     except TimedOut:
@@ -232,7 +232,7 @@ async def replicas_power_loss(ctx: ScenarioContext) -> None:
     """Cut power to all replicas right after an import; the record must be durable."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (holder, *_) = await cluster.locate_record("n0", CID)
+    owner, replicas, (holder, *_) = await cluster.find_record_replicas("n0", CID)
     imported = await cluster.import_content(holder, CID, FILE_BYTES)
     await ctx.faults.inject(Kill(node=holder))  # Otherwise it would restore the record.
     replicas = cluster.running_names()
@@ -261,7 +261,7 @@ async def conflicting_imports(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, cut_off, near, *_ = cluster.machines
-    cids = [cid for cid in _CIDS if (await cluster.locate_record(owner, cid))[0] == owner][
+    cids = [cid for cid in _CIDS if (await cluster.find_record_replicas(owner, cid))[0] == owner][
         :CONFLICT_COUNT
     ]
     await ctx.faults.inject(PartialPartition(one=cut_off, other=owner, for_s=20.0))
@@ -293,16 +293,16 @@ async def _race_imports(
 
     async def import_after(name: str, delay_s: float) -> None:
         await trio.sleep(delay_s)
-        path = cluster.machines[name].put_file(f"{cid}.rival", _content_for(name, cid))
+        path = cluster.machines[name].write_user_file(f"{cid}.rival", _content_for(name, cid))
         with suppress(Conflict, NotReady, TimedOut):
-            await cluster.run_on(
+            await cluster.run_on_node(
                 name, lambda node: node.import_file(ImportRequest(path=path, cid=cid))
             )
             done.append(name)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(import_after, cut_off, 0.0)
-        nursery.start_soon(import_after, near, OWNER_WAIT_S - 0.03 + 0.05 * jitter)
+        nursery.start_soon(import_after, near, REPLICA_FALLBACK_DELAY_S - 0.03 + 0.05 * jitter)
     if len(done) > 1:
         cluster.report_violation(f"conflicting imports both succeeded on {done}")
 

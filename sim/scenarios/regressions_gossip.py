@@ -18,12 +18,12 @@ from sim.faults import (
     PowerLoss,
     Replay,
 )
-from sim.faults.injection.forged_gossip import accuse_dead, broadcast
+from sim.faults.injection.forged_gossip import broadcast_gossip, sign_death_accusation
 from sim.harness.scenario import ScenarioContext, scenario
 
 MAX_IDLE_DATAGRAMS_PER_S = 2.5
 """Per-node limit for an idle cluster, in which a node sends about one ping and one ack a second."""
-MAX_SETTLED_DATAGRAMS_PER_S = 4.0
+MAX_POST_CHURN_DATAGRAMS_PER_S = 4.0
 """Per-node limit for an idle cluster that also has dead members to retry."""
 MAX_BUSY_DATAGRAMS_PER_S = 12.0
 MAX_BYTES_PER_DEPARTURE = 4000.0
@@ -31,7 +31,7 @@ MAX_BYTES_PER_DEPARTURE = 4000.0
 
 
 @scenario("memberlist-243-cost-at-scale", nodes=2500, members_only=True)
-async def cost_at_scale(ctx: ScenarioContext) -> None:
+async def gossip_traffic_at_scale(ctx: ScenarioContext) -> None:
     """Check that per-node traffic stays low in a large cluster, idle or after a death.
 
     memberlist (issue 243) saturated whole CPU cores at 2,500 nodes. Here a node pings one member
@@ -41,13 +41,13 @@ async def cost_at_scale(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     await cluster.add_converged_nodes(ctx.nodes)
     await trio.sleep(3)
-    before = cluster.fabric.datagrams
+    before = cluster.fabric.sent_datagrams
     await trio.sleep(5)
-    idle = (cluster.fabric.datagrams - before) / 5 / ctx.nodes
-    before = cluster.fabric.datagrams
+    idle = (cluster.fabric.sent_datagrams - before) / 5 / ctx.nodes
+    before = cluster.fabric.sent_datagrams
     await ctx.faults.inject(Kill(node="n1"))
     await trio.sleep(5)
-    busy = (cluster.fabric.datagrams - before) / 5 / ctx.nodes
+    busy = (cluster.fabric.sent_datagrams - before) / 5 / ctx.nodes
     cluster.metrics |= {
         "idle datagrams per node-second": idle,
         "busy datagrams per node-second": busy,
@@ -56,7 +56,7 @@ async def cost_at_scale(ctx: ScenarioContext) -> None:
         cluster.report_violation(
             f"each node sends {idle:.1f} datagrams/s when idle and {busy:.1f} after a death"
         )
-    if len(cluster.nodes_not_seeing("n1")) < ctx.nodes - 1:
+    if len(cluster.nodes_considering_down("n1")) < ctx.nodes - 1:
         cluster.report_violation("not all nodes detected the death within 5 s")
 
 
@@ -87,12 +87,12 @@ async def gossip_storm(ctx: ScenarioContext) -> None:
     )
     await trio.sleep(10)
     cost_bytes = (cluster.fabric.sent_bytes - before) / ctx.nodes / gone
-    sent = cluster.fabric.datagrams
+    sent = cluster.fabric.sent_datagrams
     await trio.sleep(20)
-    idle = (cluster.fabric.datagrams - sent) / 20 / left
+    idle = (cluster.fabric.sent_datagrams - sent) / 20 / left
     cluster.metrics["bytes per node per departure"] = round(cost_bytes)
     cluster.metrics["datagrams per node-second afterwards"] = round(idle, 2)
-    if idle > MAX_SETTLED_DATAGRAMS_PER_S:
+    if idle > MAX_POST_CHURN_DATAGRAMS_PER_S:
         cluster.report_violation(f"gossip did not stop: {idle:.1f} datagrams per node-second")
     if cost_bytes > MAX_BYTES_PER_DEPARTURE:
         cluster.report_violation(f"each departure cost {cost_bytes:.0f} bytes per node")
@@ -174,10 +174,12 @@ async def repeated_accusations(ctx: ScenarioContext) -> None:
     attacker, victim = cluster.machines["n1"], cluster.machines["n2"]
     for_s, step_s = 20.0, 0.02
     for _ in range(int(for_s / step_s)):
-        accusation = accuse_dead(attacker, cluster.node(victim.name).services.membership.me)
-        await broadcast(cluster, attacker, accusations=(accusation,))
+        accusation = sign_death_accusation(
+            attacker, cluster.node(victim.name).services.membership.me
+        )
+        await broadcast_gossip(cluster, attacker, accusations=(accusation,))
         await trio.sleep(step_s)
-        if cluster.nodes_not_seeing("n2"):
+        if cluster.nodes_considering_down("n2"):
             cluster.report_violation("a member was declared dead on a single accusation")
             return
     rate = cluster.sum_metric("gossip_refutations") / for_s

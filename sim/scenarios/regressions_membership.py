@@ -69,7 +69,7 @@ async def stale_dead_after_mass_restart(ctx: ScenarioContext) -> None:
 
 
 @scenario("memberlist-222-never-rejoins-after-outage", nodes=7, members_only=True)
-async def never_rejoins_after_outage(ctx: ScenarioContext) -> None:
+async def rejoin_after_outage(ctx: ScenarioContext) -> None:
     """Kill the seeds and isolate a node for two minutes; it must rejoin unaided.
 
     memberlist (issue 222) and foca (issue 15) forget dead members, so neither side reconnects. Here
@@ -153,7 +153,7 @@ async def same_name_new_address(ctx: ScenarioContext) -> None:
 
 
 @scenario("foca-19-dead-forgotten", nodes=5, limit_s=2 * HOUR_S, members_only=True)
-async def dead_forgotten(ctx: ScenarioContext) -> None:
+async def dead_member_retention(ctx: ScenarioContext) -> None:
     """Power off a node; it must be listed as dead until the retention period expires.
 
     foca (issue 19) forgot dead members after minutes, so stale gossip resurrected them. Here they
@@ -216,7 +216,7 @@ async def phantom_members(ctx: ScenarioContext) -> None:
 
 
 @scenario("olric-243-split-at-start", nodes=12, members_only=True)
-async def split_at_start(ctx: ScenarioContext) -> None:
+async def partition_at_startup(ctx: ScenarioContext) -> None:
     """Start all nodes with three seeds during a partition; they must form one cluster.
 
     Olric (issues 243, 254) split permanently, because a node that reached no seed at startup
@@ -252,7 +252,7 @@ async def split_at_start(ctx: ScenarioContext) -> None:
 
 
 @scenario("olric-253-common-seed-late", nodes=12, members_only=True)
-async def common_seed_late(ctx: ScenarioContext) -> None:
+async def common_seed_starts_last(ctx: ScenarioContext) -> None:
     """Start two groups whose only common seed starts last; they must merge through it.
 
     This split was reported in Olric (issues 253, 258). Here a node keeps retrying seeds that are
@@ -277,7 +277,7 @@ async def common_seed_late(ctx: ScenarioContext) -> None:
 
 
 @scenario("al8n-157-dead-notice-without-incarnation", nodes=6, members_only=True)
-async def dead_notice_without_incarnation(ctx: ScenarioContext) -> None:
+async def rejoin_after_false_death(ctx: ScenarioContext) -> None:
     """Pause a node until it is declared dead; it must rejoin with a higher incarnation.
 
     In al8n/memberlist (issue 157), a node could discard the notice of its own death without raising
@@ -292,7 +292,7 @@ async def dead_notice_without_incarnation(ctx: ScenarioContext) -> None:
     injected_at = await ctx.faults.inject(Pause(node="n3", for_s=40.0))
     await cluster.wait_for(
         "all nodes detect the pause",
-        lambda: len(cluster.nodes_not_seeing("n3")) == others,
+        lambda: len(cluster.nodes_considering_down("n3")) == others,
         within_s=39.0,
     )
     await trio.sleep(injected_at + 40.0 - cluster.clock.now)

@@ -29,7 +29,7 @@ Until then, a write blocks until a hung replica is declared dead.
 
 
 @scenario("serf-115-same-name", nodes=4)
-async def same_name(ctx: ScenarioContext) -> None:
+async def duplicate_node_name(ctx: ScenarioContext) -> None:
     """Add a second machine with an existing name; both must work as members.
 
     In Serf (issue 115) and Consul (issues 7396, 4879), nodes with the same name conflicted and
@@ -42,7 +42,7 @@ async def same_name(ctx: ScenarioContext) -> None:
     await cluster.start(twin)
     await cluster.wait_converged(ctx.nodes + 1, within_s=10.0)
     await cluster.import_content(twin, CID, FILE_BYTES)
-    final_checks.check_sources(cluster, await cluster.export("n1", CID), (twin,))
+    final_checks.check_download_sources(cluster, await cluster.export("n1", CID), (twin,))
     await ctx.faults.inject(Kill(node=twin))
     await cluster.wait_converged(ctx.nodes, within_s=15.0)
     final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n2", CID), FILE_BYTES)
@@ -58,7 +58,7 @@ async def hung_member(ctx: ScenarioContext) -> None:
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, _, (importer, other) = await cluster.locate_record("n0", CID)
+    owner, _, (importer, other) = await cluster.find_record_replicas("n0", CID)
     await trio.sleep(INITIAL_SYNC_S)
     injected_at = await ctx.faults.inject(Pause(node=owner, for_s=12.0))
     started = cluster.clock.now
@@ -72,7 +72,7 @@ async def hung_member(ctx: ScenarioContext) -> None:
 
 
 @scenario("temporal-11108-alive-but-unable-to-serve")
-async def unable_to_serve(ctx: ScenarioContext) -> None:
+async def owner_alive_but_unreachable(ctx: ScenarioContext) -> None:
     """Block the owner's TCP traffic but not its pings; its records must stay available.
 
     In Temporal (issue 11108), requests kept going to a hung member that gossip reported as alive.
@@ -81,7 +81,7 @@ async def unable_to_serve(ctx: ScenarioContext) -> None:
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, _, (holder, other) = await cluster.locate_record("n0", CID)
+    owner, _, (holder, other) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content(holder, CID, FILE_BYTES)
     injected_at = await ctx.faults.inject(StreamsBlocked(node=owner, for_s=30.0))
     await trio.sleep(15.0)
@@ -96,7 +96,7 @@ async def unable_to_serve(ctx: ScenarioContext) -> None:
     final_checks.check_no_duplicate_fetch(cluster, await cluster.export(other, CID), FILE_BYTES)
     _check_latency(cluster, "export", started)
     number = 0
-    while (await cluster.locate_record(other, f"{CID}.{number}"))[0] != owner:
+    while (await cluster.find_record_replicas(other, f"{CID}.{number}"))[0] != owner:
         number += 1
     started = cluster.clock.now
     await cluster.import_content(other, f"{CID}.{number}", FILE_BYTES)
@@ -106,7 +106,7 @@ async def unable_to_serve(ctx: ScenarioContext) -> None:
 
 
 @scenario("temporal-9987-zombie-seeds", nodes=4)
-async def zombie_seeds(ctx: ScenarioContext) -> None:
+async def join_with_stale_seeds(ctx: ScenarioContext) -> None:
     """Join with four seeds: one powered off, one foreign, one unassigned and one valid.
 
     In Temporal (issue 9987), stale or reassigned seed addresses prevented clusters from forming or
@@ -128,7 +128,7 @@ async def zombie_seeds(ctx: ScenarioContext) -> None:
 
 
 @scenario("mimir-6187-two-clusters-merged", nodes=3)
-async def two_clusters_merged(ctx: ScenarioContext) -> None:
+async def address_reused_by_other_cluster(ctx: ScenarioContext) -> None:
     """Reuse a dead node's address in another cluster; the clusters must stay separate.
 
     In Mimir (issue 6187), a reused address was enough to merge two rings. Here every member needs a

@@ -72,7 +72,7 @@ async def batch_importer_dies(ctx: ScenarioContext) -> None:
 
 
 @scenario("lying-content", nodes=6)
-async def lying_content(ctx: ScenarioContext) -> None:
+async def corrupt_inline_content(ctx: ScenarioContext) -> None:
     """Make one of two holders serve corrupt small files; every export must still be correct."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -95,7 +95,7 @@ async def lying_content(ctx: ScenarioContext) -> None:
 
 
 @scenario("small-delete-race", nodes=5)
-async def small_delete_race(ctx: ScenarioContext) -> None:
+async def delete_during_batch_export(ctx: ScenarioContext) -> None:
     """Delete small files during exports and a replica crash; they must stay deleted."""
     cluster = ctx.cluster
     rng = cluster.streams.get("scenario")

@@ -27,13 +27,13 @@ MAX_WASTED_PERCENT = 3.0
 
 
 @scenario("broadcast-one-slot", nodes=60, light=True, profile=GIGABIT_LINK)
-async def broadcast_one_slot(ctx: ScenarioContext) -> None:
+async def broadcast_one_upload_slot(ctx: ScenarioContext) -> None:
     """Broadcast from a slow seed with one upload slot; children must not drop a busy parent."""
     await _export_from_slow_seed(ctx, ["file"], PIECE_COUNT, SHARED_FILE_TIMEOUT_FACTOR)
 
 
 @scenario("tasks-one-slot", nodes=40, light=True, profile=GIGABIT_LINK)
-async def tasks_one_slot(ctx: ScenarioContext) -> None:
+async def distinct_files_one_upload_slot(ctx: ScenarioContext) -> None:
     """Fetch a different file on each node from one slow holder; no export may fail.
 
     The children cannot help each other, so each stays queued for much longer than the timeout for a

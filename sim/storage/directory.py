@@ -34,13 +34,13 @@ class SimDirHandle:
         """Open a subdirectory."""
         inode = self._lookup(name)
         if not isinstance(inode, DirInode):
-            raise paths.os_error(errno.ENOTDIR, self._path / name)
+            raise paths.make_os_error(errno.ENOTDIR, self._path / name)
         return SimDirHandle(self._disk, inode, self._path / name)
 
     def make_dir(self, name: str) -> SimDirHandle:
         """Create and open a subdirectory."""
         if name in self._require_open().entries:
-            raise paths.os_error(errno.EEXIST, self._path / name)
+            raise paths.make_os_error(errno.EEXIST, self._path / name)
         self._disk.mkdir_in(self._require_open(), name)
         return self.open_dir(name)
 
@@ -63,7 +63,7 @@ class SimDirHandle:
         self._lookup(name)
         target, path = target_dir._require_open(), target_dir._path / new
         if mode == "new" and new in target.entries:
-            raise paths.os_error(errno.EEXIST, path)
+            raise paths.make_os_error(errno.EEXIST, path)
         if mode == "exchange":
             target_dir._lookup(new)
         self._disk.rename_in(self._require_open(), name, target, new, path, swap=mode == "exchange")
@@ -79,7 +79,7 @@ class SimDirHandle:
     def symlink(self, target: str, name: str) -> None:
         """Create a symbolic link to `target`."""
         if name in self._require_open().entries:
-            raise paths.os_error(errno.EEXIST, self._path / name)
+            raise paths.make_os_error(errno.EEXIST, self._path / name)
         self._disk.symlink_in(target, self._require_open(), name)
 
     def creation_mode(self, mode: int, umask: int) -> int:
@@ -90,7 +90,7 @@ class SimDirHandle:
         """Set an entry's permission bits, like chmod(2)."""
         inode = self._lookup(name)
         if isinstance(inode, SymlinkInode):
-            raise paths.os_error(errno.ELOOP, self._path / name)
+            raise paths.make_os_error(errno.ELOOP, self._path / name)
         self._disk.set_inode_mode(inode, mode)
 
     def set_mtime(self, name: str, mtime_ns: int) -> None:
@@ -101,7 +101,7 @@ class SimDirHandle:
         """Remove a file, a symlink or an empty directory."""
         inode = self._lookup(name)
         if isinstance(inode, DirInode) and inode.entries:
-            raise paths.os_error(errno.ENOTEMPTY, self._path / name)
+            raise paths.make_os_error(errno.ENOTEMPTY, self._path / name)
         self._disk.remove_in(self._require_open(), name)
 
     def clear(self) -> None:
@@ -124,11 +124,11 @@ class SimDirHandle:
     def _require_open(self) -> DirInode:
         self._disk.check_alive()
         if self._closed:
-            raise paths.os_error(errno.EBADF, self._path)
+            raise paths.make_os_error(errno.EBADF, self._path)
         return self._inode
 
     def _lookup(self, name: str) -> Inode:
         inode = self._require_open().entries.get(name)
         if inode is None:
-            raise paths.os_error(errno.ENOENT, self._path / name)
+            raise paths.make_os_error(errno.ENOENT, self._path / name)
         return inode

@@ -35,8 +35,8 @@ from sim.storage.inodes import (
     Inode,
     Medium,
     SymlinkInode,
-    lose_unsynced,
-    used_bytes,
+    count_used_bytes,
+    discard_unsynced,
 )
 
 __all__ = ["DiskCrashed", "SimDisk", "SimFile"]
@@ -67,7 +67,7 @@ class SimDisk(DiskFaultState):
         self.open_files = 0
         self.operations = 0
         """Number of mutations so far, as counted by `crash_at`."""
-        self.used_bytes = used_bytes(self.medium.root)
+        self.used_bytes = count_used_bytes(self.medium.root)
         """Total bytes allocated to files."""
         self._crash_at: int | None = None
         self._dead = False
@@ -84,19 +84,19 @@ class SimDisk(DiskFaultState):
         survivor = SimDisk(medium=self.medium)
         survivor.fault_hits = self.fault_hits
         if power_loss:
-            survivor.lose_unsynced(rng)
+            survivor.discard_unsynced(rng)
         return survivor
 
-    def lose_unsynced(self, rng: random.Random | None = None) -> None:
+    def discard_unsynced(self, rng: random.Random | None = None) -> None:
         """Discard all unsynced changes, or a random subset if `rng` is given."""
-        self.record_hit("power_loss", lose_unsynced(self.medium.root, rng))
-        self.used_bytes = used_bytes(self.medium.root)
+        self.record_hit("power_loss", discard_unsynced(self.medium.root, rng))
+        self.used_bytes = count_used_bytes(self.medium.root)
 
     def crash_at(self, operation: int) -> None:
         """Crash just before mutation number `operation`, counting from 1."""
         self._crash_at = operation
 
-    def take_cost_s(self) -> float:
+    def pop_elapsed_io_s(self) -> float:
         """Return and reset the virtual time accumulated by disk operations."""
         cost_s, self._cost_s = self._cost_s, 0.0
         return cost_s
@@ -108,7 +108,7 @@ class SimDisk(DiskFaultState):
 
     # Test helpers that bypass faults
 
-    def put(self, path: PurePath, content: bytes) -> None:
+    def put_file(self, path: PurePath, content: bytes) -> None:
         """Durably create or replace the file at `path`."""
         with self.suspend_faults():
             self.make_dirs(path.parent)
@@ -120,7 +120,7 @@ class SimDisk(DiskFaultState):
             for directory in path.parents:
                 self.sync_dir(directory)
 
-    def get(self, path: PurePath) -> bytes | None:
+    def get_file(self, path: PurePath) -> bytes | None:
         """Return the content of the file at `path`, or None if it does not exist."""
         with self.suspend_faults():
             stat = self.stat(path)
@@ -134,7 +134,7 @@ class SimDisk(DiskFaultState):
     # Inode operations
 
     def read(self, inode: FileInode, offset: int, count: int) -> bytes:
-        self._charge("read", count)
+        self._simulate_operation("read", count)
         if inode.is_corrupt(offset, count):
             self.record_hit("rot")
         return bytes(inode.data[offset : offset + count])
@@ -142,7 +142,7 @@ class SimDisk(DiskFaultState):
     def write(self, inode: FileInode, path: PurePath, offset: int, data: bytes) -> None:
         """Write `data` at `offset`, unless a defect intercepts the write."""
         self._begin_mutation("write", inode.number, offset, data)
-        self._reserve(path, max(0, offset + len(data) - len(inode.data)), inode)
+        self._reserve_space(path, max(0, offset + len(data) - len(inode.data)), inode)
         root = self.medium.root
         if any(defect.intercept_write(root, inode, offset, data) for defect in self.medium.defects):
             self.record_hit("diverted")
@@ -154,15 +154,15 @@ class SimDisk(DiskFaultState):
     def resize(self, inode: FileInode, path: PurePath, size: int) -> None:
         """Truncate or extend a file to `size` bytes."""
         self._begin_mutation("resize", inode.number, size)
-        self._reserve(path, size - len(inode.data), inode)
+        self._reserve_space(path, size - len(inode.data), inode)
         inode.resize(size)
         self._touch(inode)
 
-    def punch(self, inode: FileInode, offset: int, count: int) -> None:
+    def punch_hole(self, inode: FileInode, offset: int, count: int) -> None:
         """Deallocate a byte range of a file."""
         self._begin_mutation("punch", inode.number, offset)
         before = inode.allocated_bytes
-        inode.punch(offset, count)
+        inode.punch_hole(offset, count)
         self.used_bytes -= before - inode.allocated_bytes if inode.link_count else 0
 
     def sync(self, inode: FileInode | DirInode) -> None:
@@ -186,7 +186,7 @@ class SimDisk(DiskFaultState):
         self.check_alive()
         if mode != "create":
             self._count_vanished_access(path)
-        directory, name = self._parent(path)
+        directory, name = self._lookup_parent(path)
         return self.open_in(directory, name, path, mode)
 
     def open_in(self, directory: DirInode, name: str, path: PurePath, mode: OpenMode) -> SimFile:
@@ -196,9 +196,9 @@ class SimDisk(DiskFaultState):
                 self, paths.require_file(directory.entries.get(name), path), path, mode == "write"
             )
         if name in directory.entries:
-            raise paths.os_error(errno.EEXIST, path)
+            raise paths.make_os_error(errno.EEXIST, path)
         self._begin_mutation("create", directory.number, 0, name.encode())
-        number, now_ns = self._new_inode()
+        number, now_ns = self._allocate_inode_number()
         inode = FileInode(number, FILE_MODE, now_ns, now_ns)
         self._add_entry(directory, name, inode)
         return SimFile(self, inode, path, True)
@@ -239,10 +239,10 @@ class SimDisk(DiskFaultState):
         if path == path.parent:
             return
         try:
-            directory, name = self._parent(path)
+            directory, name = self._lookup_parent(path)
         except FileNotFoundError:
             self.make_dirs(path.parent)
-            directory, name = self._parent(path)
+            directory, name = self._lookup_parent(path)
         if name in directory.entries:
             self._lookup_dir(path)
             return
@@ -251,7 +251,7 @@ class SimDisk(DiskFaultState):
     def mkdir_in(self, directory: DirInode, name: str) -> None:
         """Create a subdirectory in `directory`."""
         self._begin_mutation("make_folder", directory.number, 0, name.encode())
-        number, now_ns = self._new_inode()
+        number, now_ns = self._allocate_inode_number()
         self._add_entry(directory, name, DirInode(number, DIR_MODE, now_ns, now_ns))
 
     def list_dir(self, path: PurePath) -> list[str]:
@@ -262,7 +262,7 @@ class SimDisk(DiskFaultState):
     def rename(self, old: PurePath, new: PurePath) -> None:
         """Atomically rename `old` to `new`, replacing any existing entry."""
         self._lookup(old)
-        self.rename_in(*self._parent(old), *self._parent(new), new)
+        self.rename_in(*self._lookup_parent(old), *self._lookup_parent(new), new)
 
     def rename_in(
         self,
@@ -290,16 +290,16 @@ class SimDisk(DiskFaultState):
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
         """Create a hard link to an open file."""
-        self.link_in(existing, *self._parent(new), new)
+        self.link_in(existing, *self._lookup_parent(new), new)
 
     def link_in(self, existing: DiskFile, directory: DirInode, name: str, path: PurePath) -> None:
         """Create a hard link to an open file in `directory`."""
         assert isinstance(existing, SimFile)
         inode = existing.inode
         if not inode.link_count:
-            raise paths.os_error(errno.ENOENT, path)
+            raise paths.make_os_error(errno.ENOENT, path)
         if name in directory.entries:
-            raise paths.os_error(errno.EEXIST, path)
+            raise paths.make_os_error(errno.EEXIST, path)
         self._begin_mutation("link", inode.number, directory.number, name.encode())
         self._add_entry(directory, name, inode)
         inode.ctime_ns = self._now_ns()
@@ -307,19 +307,19 @@ class SimDisk(DiskFaultState):
     def symlink_in(self, target: str, directory: DirInode, name: str) -> None:
         """Create a symbolic link to `target` in `directory`."""
         self._begin_mutation("symlink", directory.number, 0, f"{name}\0{target}".encode())
-        number, now_ns = self._new_inode()
+        number, now_ns = self._allocate_inode_number()
         self._add_entry(directory, name, SymlinkInode(number, 0o777, now_ns, now_ns, target))
 
     def read_symlink(self, path: PurePath) -> str:
         """Return the target of a symbolic link."""
         inode = self._lookup(path)
         if not isinstance(inode, SymlinkInode):
-            raise paths.os_error(errno.EINVAL, path)
+            raise paths.make_os_error(errno.EINVAL, path)
         return inode.target
 
     def clone(self, source: DiskFile, new: PurePath) -> bool:
         """Create a reflink copy of `source` and return whether that was possible."""
-        return self.clone_in(source, *self._parent(new), new)
+        return self.clone_in(source, *self._lookup_parent(new), new)
 
     def clone_in(self, source: DiskFile, directory: DirInode, name: str, path: PurePath) -> bool:
         """Create a reflink copy of `source` in `directory`."""
@@ -329,7 +329,7 @@ class SimDisk(DiskFaultState):
         self.open_in(directory, name, path, "create").close()
         copy = paths.require_file(directory.entries[name], path)
         self._begin_mutation("write", copy.number, 0, bytes(origin.data))
-        self._reserve(path, len(origin.data), copy)
+        self._reserve_space(path, len(origin.data), copy)
         copy.write(0, bytes(origin.data))  # A reflink moves no data, so write defects don't apply.
         copy.corrupt_ranges = list(origin.corrupt_ranges)
         self._touch(copy)
@@ -359,7 +359,7 @@ class SimDisk(DiskFaultState):
         if isinstance(inode, DirInode):
             for name in sorted(inode.entries):
                 self.remove(path / name)
-        self.remove_in(*self._parent(path))
+        self.remove_in(*self._lookup_parent(path))
 
     def remove_in(self, directory: DirInode, name: str) -> None:
         """Remove a file, a symlink or an empty directory from `directory`."""
@@ -404,7 +404,7 @@ class SimDisk(DiskFaultState):
         self._count_vanished_access(path)
         return paths.lookup(self.medium.root, path)
 
-    def _parent(self, path: PurePath) -> tuple[DirInode, str]:
+    def _lookup_parent(self, path: PurePath) -> tuple[DirInode, str]:
         self.check_alive()
         return paths.lookup_parent(self.medium.root, path)
 
@@ -430,14 +430,14 @@ class SimDisk(DiskFaultState):
         if self._crash_at is not None and self.operations >= self._crash_at:
             self._dead = True
             self.check_alive()
-        self._charge(kind, len(data))
+        self._simulate_operation(kind, len(data))
         if self._record_defect_hits(lambda defect: defect.read_only):
             self.record_hit("read_only")
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
         if self.medium.observer is not None:
             self.medium.observer(kind, inode, offset, data)
 
-    def _charge(self, kind: str, count: int) -> None:
+    def _simulate_operation(self, kind: str, count: int) -> None:
         timing = self.medium.timing
         self._cost_s += timing.operation_s + count / timing.bytes_per_s
         for defect in self.medium.defects:
@@ -455,7 +455,7 @@ class SimDisk(DiskFaultState):
             defect.hits += 1
         return bool(matching)
 
-    def _reserve(self, path: PurePath, growth: int, inode: FileInode) -> None:
+    def _reserve_space(self, path: PurePath, growth: int, inode: FileInode) -> None:
         needed, own = self.used_bytes + growth, self.medium.capacity_bytes
         if growth > 0 and (
             self._record_defect_hits(lambda defect: needed > defect.capacity_bytes) or needed > own
@@ -497,7 +497,7 @@ class SimDisk(DiskFaultState):
             if inode.link_count == 0:
                 self.used_bytes -= inode.allocated_bytes
 
-    def _new_inode(self) -> tuple[int, int]:
+    def _allocate_inode_number(self) -> tuple[int, int]:
         self.medium.next_inode += 1
         return self.medium.next_inode, self._now_ns()
 

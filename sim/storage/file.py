@@ -60,7 +60,7 @@ class SimFile:
     def punch_hole(self, offset: int, count: int) -> bool:
         """Deallocate a byte range, which then reads as zeros."""
         self._check_open(write=True)
-        self._disk.punch(self.inode, offset, count)
+        self._disk.punch_hole(self.inode, offset, count)
         return True
 
     def size(self) -> int:

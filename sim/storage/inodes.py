@@ -75,7 +75,7 @@ class FileInode(Inode):
                 self.corrupt_ranges, range(offset, offset + len(data))
             )
 
-    def punch(self, offset: int, count: int) -> None:
+    def punch_hole(self, offset: int, count: int) -> None:
         """Zero and deallocate a byte range."""
         removed = range(offset, min(offset + count, len(self.data)))
         self.write(offset, bytes(len(removed)))
@@ -134,7 +134,7 @@ class FileInode(Inode):
         """Simulate a failed fsync: pending changes stay visible but never become durable."""
         self.pending.clear()
 
-    def lose_unsynced(self, rng: random.Random | None) -> int:
+    def discard_unsynced(self, rng: random.Random | None) -> int:
         """Simulate a power loss and return the number of changes lost (all, if `rng` is None)."""
         lost = 0
         for change in self.pending:
@@ -182,9 +182,9 @@ class DirInode(Inode):
 
     def sync(self) -> None:
         """Make all pending changes durable."""
-        self.commit(len(self.pending))
+        self.persist_changes(len(self.pending))
 
-    def commit(self, count: int) -> None:
+    def persist_changes(self, count: int) -> None:
         """Make the first `count` pending changes durable, along with their rename counterparts."""
         done, self.pending = self.pending[:count], self.pending[count:]
         for change in done:
@@ -193,9 +193,9 @@ class DirInode(Inode):
             if change.counterpart is not None:
                 directory, twin = change.counterpart
                 if twin in directory.pending:
-                    directory.commit(directory.pending.index(twin) + 1)
+                    directory.persist_changes(directory.pending.index(twin) + 1)
 
-    def lose_unsynced(self) -> int:
+    def discard_unsynced(self) -> int:
         """Discard this directory's pending changes and return how many there were."""
         lost = len(self.pending)
         self.pending.clear()
@@ -260,21 +260,21 @@ class Medium:
     def snapshot(self) -> Medium:
         """Return a copy of the durable state, for rolling the disk back later."""
         root = copy.deepcopy(self.root)
-        lose_unsynced(root, None)
+        discard_unsynced(root, None)
         return replace(self, root=root, vanished={}, entries_created=0)
 
 
-def lose_unsynced(root: DirInode, rng: random.Random | None) -> int:
+def discard_unsynced(root: DirInode, rng: random.Random | None) -> int:
     """Simulate a power loss for the tree under `root` and return the number of changes lost."""
     if rng is not None:
         for directory in _walk_dirs(root):
-            directory.commit(rng.randint(0, len(directory.pending)))
+            directory.persist_changes(rng.randint(0, len(directory.pending)))
     lost = 0
     seen: set[int] = set()
     waiting: list[DirInode] = [root]
     while waiting:
         directory = waiting.pop()
-        lost += directory.lose_unsynced()
+        lost += directory.discard_unsynced()
         for _, inode in sorted(directory.entries.items()):
             if inode.number in seen:
                 continue
@@ -282,12 +282,12 @@ def lose_unsynced(root: DirInode, rng: random.Random | None) -> int:
             if isinstance(inode, DirInode):
                 waiting.append(inode)
             elif isinstance(inode, FileInode):
-                lost += inode.lose_unsynced(rng)
+                lost += inode.discard_unsynced(rng)
     _recount_links(root)
     return lost
 
 
-def used_bytes(root: DirInode) -> int:
+def count_used_bytes(root: DirInode) -> int:
     """Return the bytes allocated under `root`, counting hard-linked files once."""
     return sum(inode.allocated_bytes for inode in find_files(root).values())
 

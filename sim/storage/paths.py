@@ -17,7 +17,7 @@ def lookup(root: DirInode, path: PurePath) -> Inode:
         return root
     directory, name = lookup_parent(root, path)
     if name not in directory.entries:
-        raise os_error(errno.ENOENT, path)
+        raise make_os_error(errno.ENOENT, path)
     return directory.entries[name]
 
 
@@ -28,17 +28,17 @@ def lookup_parent(root: DirInode, path: PurePath, followed: int = 0) -> tuple[Di
     for depth in range(1, len(parts) - 1):
         part = parts[depth]
         if not isinstance(inode, DirInode):
-            raise os_error(errno.ENOTDIR, path)
+            raise make_os_error(errno.ENOTDIR, path)
         if part not in inode.entries:
-            raise os_error(errno.ENOENT, path)
+            raise make_os_error(errno.ENOENT, path)
         inode = inode.entries[part]
         if isinstance(inode, SymlinkInode):
             if followed >= _MAX_LINKS_FOLLOWED:
-                raise os_error(errno.ELOOP, path)
+                raise make_os_error(errno.ELOOP, path)
             target = PurePath(os.path.normpath(PurePath(*parts[:depth]) / inode.target))
             inode, _ = lookup_parent(root, target / "-", followed + 1)
     if not isinstance(inode, DirInode):
-        raise os_error(errno.ENOTDIR, path)
+        raise make_os_error(errno.ENOTDIR, path)
     return inode, path.name
 
 
@@ -50,11 +50,11 @@ def lookup_file(root: DirInode, path: PurePath) -> FileInode:
 def require_file(inode: Inode | None, path: PurePath) -> FileInode:
     """Return `inode` if it is a regular file, or raise the matching `OSError` for `path`."""
     if inode is None:
-        raise os_error(errno.ENOENT, path)
+        raise make_os_error(errno.ENOENT, path)
     if isinstance(inode, SymlinkInode):
-        raise os_error(errno.ELOOP, path)
+        raise make_os_error(errno.ELOOP, path)
     if not isinstance(inode, FileInode):
-        raise os_error(errno.EISDIR, path)
+        raise make_os_error(errno.EISDIR, path)
     return inode
 
 
@@ -64,7 +64,7 @@ def lookup_dir(root: DirInode, path: PurePath) -> DirInode:
     if isinstance(inode, SymlinkInode):
         inode, _ = lookup_parent(root, path / "-")
     if not isinstance(inode, DirInode):
-        raise os_error(errno.ENOTDIR, path)
+        raise make_os_error(errno.ENOTDIR, path)
     return inode
 
 
@@ -72,13 +72,13 @@ def check_replaceable(moved: Inode, replaced: Inode | None, path: PurePath) -> N
     """Raise the same error as rename(2) if `moved` cannot replace `replaced`."""
     if isinstance(replaced, DirInode):
         if not isinstance(moved, DirInode):
-            raise os_error(errno.EISDIR, path)
+            raise make_os_error(errno.EISDIR, path)
         if replaced.entries:
-            raise os_error(errno.ENOTEMPTY, path)
+            raise make_os_error(errno.ENOTEMPTY, path)
     elif replaced is not None and isinstance(moved, DirInode):
-        raise os_error(errno.ENOTDIR, path)
+        raise make_os_error(errno.ENOTDIR, path)
 
 
-def os_error(code: int, path: PurePath) -> OSError:
+def make_os_error(code: int, path: PurePath) -> OSError:
     """Build an `OSError` for errno `code` and `path`."""
     return OSError(code, os.strerror(code), str(path))

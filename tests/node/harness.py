@@ -82,7 +82,7 @@ def make_delete_request(cid: str, **options: object) -> DeleteRequest:
 
 def read(world: SimCluster, machine: str, name: str) -> bytes | None:
     """Read the file `name` from a machine's data directory."""
-    return world.machines[machine].get_file(DATA_DIR / name)
+    return world.machines[machine].read_file(DATA_DIR / name)
 
 
 def node_id(world: SimCluster, machine: str) -> str:

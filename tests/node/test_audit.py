@@ -23,9 +23,9 @@ def test_audit_log_records_each_mutating_command(
 ) -> None:
     async def test(world: SimCluster) -> None:
         for content in (b"one", b"one", b"three"):
-            path = world.machines["n0"].put_file("in", content)
+            path = world.machines["n0"].write_user_file("in", content)
             request = make_import_request(path, "k", replace=True)
-            await world.run_on("n0", partial(SimNode.import_file, request=request))
+            await world.run_on_node("n0", partial(SimNode.import_file, request=request))
         await world.node("n1").push(PushRequest(query("k"), ("n2", "zone=")))
         await world.node("n2").delete(make_delete_request("k", local=True))
         await world.node("n1").delete(make_delete_request("k"))
@@ -57,9 +57,9 @@ def test_audit_log_records_each_mutating_command(
 def test_audit_log_records_each_file_in_batch(caplog: pytest.LogCaptureFixture) -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
-        paths = [machine.put_file(f"in{number}", bytes(number)) for number in range(1, 4)]
+        paths = [machine.write_user_file(f"in{number}", bytes(number)) for number in range(1, 4)]
         requests = [make_import_request(path, path.name) for path in paths]
-        await world.run_on("n0", lambda node: node.import_files(requests, lambda *_: None))
+        await world.run_on_node("n0", lambda node: node.import_files(requests, lambda *_: None))
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     run_in_cluster(test)

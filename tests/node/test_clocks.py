@@ -96,21 +96,21 @@ def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
     async def test(world: SimCluster, name: str) -> None:
         world.machines[name].wall_clock.ahead_s = skew_s
         request = make_import_request(
-            world.machines[name].put_file("in", b"data"), "file", ttl_s=20.0
+            world.machines[name].write_user_file("in", b"data"), "file", ttl_s=20.0
         )
         if in_batch:
             outcomes: dict[int, BatchItemResult] = {}
-            await world.run_on(
+            await world.run_on_node(
                 name, lambda node: node.import_files([request], outcomes.__setitem__)
             )
             assert isinstance(outcomes[0], ImportResult)
         else:
-            await world.run_on(name, lambda node: node.import_file(request))
+            await world.run_on_node(name, lambda node: node.import_file(request))
         await trio.sleep(15)
-        await world.run_on("n0", lambda node: node.stat(query("file")))
+        await world.run_on_node("n0", lambda node: node.stat(query("file")))
         await trio.sleep(12)
         with pytest.raises(TaskNotFound):
-            await world.run_on("n0", lambda node: node.stat(query("file")))
+            await world.run_on_node("n0", lambda node: node.stat(query("file")))
         assert world.node(name).services.store.tasks() == []
 
     run_with_node(role, test)
@@ -136,7 +136,7 @@ def test_drain_replicates_file_with_ttl_when_clock_is_ahead() -> None:
         peer = await add_peer(world)
         await world.import_content(peer, "file", SIZE, ttl_s=DAY_S)
         world.machines[peer].wall_clock.ahead_s = MONTH_S
-        await world.run_on(peer, drain)
+        await world.run_on_node(peer, drain)
         await world.kill(peer)
         await world.export("n0", "file")
 
@@ -173,11 +173,11 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
         joining = machine.config
         machine.config = replace(joining, join=(), roles=ALL_ROLES)
         await world.start(machine.name)
-        path = machine.put_file("local", b"local" * SIZE)
-        await world.run_on(
+        path = machine.write_user_file("local", b"local" * SIZE)
+        await world.run_on_node(
             machine.name, lambda node: node.import_file(make_import_request(path, "free"))
         )
-        local = await world.run_on(
+        local = await world.run_on_node(
             machine.name, lambda node: node.import_file(make_import_request(path, "taken"))
         )
         await world.kill(machine.name)
@@ -189,7 +189,7 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
 
         renamed = f"taken-{local.digest.partition(':')[2][:8]}"
         for cid in ("free", renamed):
-            await world.run_on("n0", partial(export, cid))
+            await world.run_on_node("n0", partial(export, cid))
             assert read(world, "n0", cid) == b"local" * SIZE
 
     async def export(cid: str, node: SimNode) -> None:

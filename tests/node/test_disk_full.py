@@ -63,10 +63,10 @@ def test_running_download_completes_when_disk_fills_up() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fill_midway)
-            await world.run_on(
+            await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("report", "out", link=True))
             )
-        assert read(world, "n1", "out") == world.contents["report", ""]
+        assert read(world, "n1", "out") == world.expected_contents["report", ""]
         assert world.node("n1").list_tasks()[0].complete
 
     run_in_cluster(test, transfer=TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=RATE))
@@ -78,11 +78,15 @@ def test_export_raises_no_space_until_space_is_freed() -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         fill_disk(world, "n1", free_bytes=SIZE // 2)
         with pytest.raises(NoSpace):
-            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
+            await world.run_on_node(
+                "n1", lambda node: node.export(make_export_request("report", "out"))
+            )
         assert list_outputs(world, "n1") == []
         fill_disk(world, "n1", free_bytes=3 * SIZE)
-        await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
-        assert read(world, "n1", "out") == world.contents["report", ""]
+        await world.run_on_node(
+            "n1", lambda node: node.export(make_export_request("report", "out"))
+        )
+        assert read(world, "n1", "out") == world.expected_contents["report", ""]
 
     run_in_cluster(test)
 
@@ -116,12 +120,15 @@ def test_batch_reports_no_space_for_each_item() -> None:
         exported = await world.export_many("n1", cids)
         assert {type(exported[cid]) for cid in cids} == {NoSpace}
         paths = [
-            world.machines["n1"].put_file(f"new {number}", bytes(30_000)) for number in range(5)
+            world.machines["n1"].write_user_file(f"new {number}", bytes(30_000))
+            for number in range(5)
         ]
         fill_disk(world, "n1")
         outcomes: dict[int, BatchItemResult] = {}
         requests = [make_import_request(path, f"new {number}") for number, path in enumerate(paths)]
-        await world.run_on("n1", lambda node: node.import_files(requests, outcomes.__setitem__))
+        await world.run_on_node(
+            "n1", lambda node: node.import_files(requests, outcomes.__setitem__)
+        )
         assert [type(outcomes[number]) for number in range(5)] == [NoSpace] * 5
 
         fill_disk(world, "n1", free_bytes=SIZE)
@@ -152,10 +159,10 @@ def test_large_export_bypasses_full_store(options: Options) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
-        done = await world.run_on(
+        done = await world.run_on_node(
             name, lambda node: node.export(make_export_request("report", "out", **options))
         )
-        assert read(world, name, "out") == world.contents["report", ""]
+        assert read(world, name, "out") == world.expected_contents["report", ""]
         assert done.warnings == (NOT_KEPT,)
         assert done.bytes_by_source == {node_id(world, "n0"): SIZE}
         assert list_outputs(world, name) == ["out"]
@@ -173,7 +180,7 @@ def test_directory_export_bypasses_full_store(exists: bool) -> None:
         name = await add_full_node(world)
         if exists:
             world.machines[name].disk.make_dirs(DATA_DIR / "out")
-        done = await world.run_on(
+        done = await world.run_on_node(
             name, lambda node: node.export(make_export_request("site", "out"))
         )
         assert read(world, name, "out/one") == content
@@ -203,8 +210,8 @@ def test_export_with_pinned_digest_bypasses_full_store() -> None:
         name = await add_full_node(world)
         task = query("report", digest=digest)
         request = ExportRequest(task=task, path=DATA_DIR / "out")
-        await world.run_on(name, lambda node: node.export(request))
-        assert read(world, name, "out") == world.contents["report", ""]
+        await world.run_on_node(name, lambda node: node.export(request))
+        assert read(world, name, "out") == world.expected_contents["report", ""]
 
     run_in_cluster(test)
 
@@ -215,7 +222,9 @@ def test_export_error_blames_destination_when_its_disk_is_full() -> None:
         name = await add_full_node(world)
         fill_disk(world, name, free_bytes=SIZE // 2)
         with pytest.raises(NoSpace, match="destination disk"):
-            await world.run_on(name, lambda node: node.export(make_export_request("report", "out")))
+            await world.run_on_node(
+                name, lambda node: node.export(make_export_request("report", "out"))
+            )
         assert list_outputs(world, name) == []
 
     run_in_cluster(test)

@@ -33,27 +33,27 @@ ReadMethod = Callable[..., Awaitable[bytes | None]]
 
 async def put(world: SimCluster, name: str, content: bytes, **options: object) -> ImportResult:
     """Import `content` under the name `k` on the given node."""
-    path = world.machines[name].put_file("in", content)
+    path = world.machines[name].write_user_file("in", content)
     request = make_import_request(path, "k", **options)
-    return await world.run_on(name, partial(SimNode.import_file, request=request))
+    return await world.run_on_node(name, partial(SimNode.import_file, request=request))
 
 
 async def export(world: SimCluster, name: str, **options: object) -> bytes | None:
-    world.machines[name].put_file("out", b"")
+    world.machines[name].write_user_file("out", b"")
     request = make_export_request("k", "out", overwrite=True, **options)
-    await world.run_on(name, lambda node: node.export(request))
+    await world.run_on_node(name, lambda node: node.export(request))
     return read(world, name, "out")
 
 
 async def export_batch(world: SimCluster, name: str, **options: object) -> bytes | None:
-    world.machines[name].put_file("out", b"")
+    world.machines[name].write_user_file("out", b"")
     ended: list[BatchItemResult] = []
     request = make_export_request("k", "out", overwrite=True, **options)
 
     async def run(node: SimNode) -> None:
         await node.export_files([request], lambda _number, outcome: ended.append(outcome))
 
-    await world.run_on(name, run)
+    await world.run_on_node(name, run)
     if isinstance(ended[0], GossipcacheError):
         raise ended[0]
     return read(world, name, "out")
@@ -64,7 +64,7 @@ async def read_range(world: SimCluster, name: str, **options: Any) -> bytes:
         async with node.open_reader(query("k"), **options) as reader:
             return await reader.read(0, len(OLD))
 
-    return await world.run_on(name, run)
+    return await world.run_on_node(name, run)
 
 
 READ_METHODS: dict[str, ReadMethod] = {
@@ -83,7 +83,7 @@ async def assert_not_served_locally(world: SimCluster, name: str) -> None:
         with pytest.raises(TaskNotFound):
             await read_method(world, name)
     with pytest.raises(TaskNotFound):
-        await world.run_on(name, lambda node: node.stat(query("k"), local=True))
+        await world.run_on_node(name, lambda node: node.stat(query("k"), local=True))
 
 
 @pytest.mark.parametrize("way", READ_METHODS)
@@ -96,7 +96,7 @@ def test_old_holder_returns_new_content_after_expiry(way: str, ahead_s: float) -
         imported = await put(world, "n1", NEW)
         await assert_not_served_locally(world, "n0")
         assert await READ_METHODS[way](world, "n0") == NEW
-        found = await world.run_on("n0", lambda node: node.stat(query("k")))
+        found = await world.run_on_node("n0", lambda node: node.stat(query("k")))
         assert found.digest == imported.digest
 
     run_in_cluster(test)
@@ -136,7 +136,7 @@ def test_restarted_holder_does_not_serve_deleted_content() -> None:
         await put(world, "n1", OLD)
         await export(world, "n0")
         await world.kill("n1")
-        await world.run_on("n0", lambda node: node.delete(make_delete_request("k")))
+        await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k")))
         await put(world, "n0", NEW)
         await world.start("n1")
         await assert_not_served_locally(world, "n1")
@@ -152,14 +152,14 @@ def test_expired_task_can_be_imported_again_on_its_holder(content: bytes, in_bat
         await put(world, "n0", OLD, ttl_s=TTL_S)
         await trio.sleep(TTL_S + 1)
         if in_batch:
-            path = world.machines["n0"].put_file("in", content)
+            path = world.machines["n0"].write_user_file("in", content)
             ended: list[BatchItemResult] = []
 
             async def run(node: SimNode) -> None:
                 requests = [make_import_request(path, "k")]
                 await node.import_files(requests, lambda _number, outcome: ended.append(outcome))
 
-            await world.run_on("n0", run)
+            await world.run_on_node("n0", run)
             imported = ended[0]
         else:
             imported = await put(world, "n0", content)
@@ -184,9 +184,9 @@ def test_inline_response_omits_expired_content() -> None:
             )
             return answer.contents[0].data
 
-        assert await world.run_on("n1", ask) == b"small"
+        assert await world.run_on_node("n1", ask) == b"small"
         await trio.sleep(TTL_S + 1)
-        assert await world.run_on("n1", ask) is None
+        assert await world.run_on_node("n1", ask) is None
 
     run_in_cluster(test)
 
@@ -216,7 +216,7 @@ def test_list_cluster_shows_publishers_and_holders() -> None:
 
 def test_last_copy_is_kept_when_record_is_lost_before_expiry() -> None:
     async def test(world: SimCluster) -> None:
-        owner, replicas, (holder, *_) = await world.locate_record("n0", "report")
+        owner, replicas, (holder, *_) = await world.find_record_replicas("n0", "report")
         await world.import_content(holder, "report", 3 * PIECE_BYTES, ttl_s=3600.0)
         for name in (owner, *replicas):
             await world.kill(name)

@@ -22,18 +22,18 @@ CONTENT = b"x" * 3 * PIECE_BYTES
 
 def test_histograms_record_command_and_first_byte_latency() -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("in", CONTENT)
+        path = world.machines["n0"].write_user_file("in", CONTENT)
         request = make_import_request(path, "k")
-        await world.run_on("n0", partial(SimNode.import_file, request=request))
+        await world.run_on_node("n0", partial(SimNode.import_file, request=request))
         with pytest.raises(TaskNotFound):
-            await world.run_on("n1", lambda node: node.stat(query("none")))
+            await world.run_on_node("n1", lambda node: node.stat(query("none")))
 
         async def read_twice(node: SimNode) -> None:
             async with node.open_reader(query("k")) as reader:
                 assert await reader.read(0, len(CONTENT)) == CONTENT
                 await reader.read(0, 1)
 
-        await world.run_on("n1", read_twice)
+        await world.run_on_node("n1", read_twice)
         timed = world.node("n0").metrics.histograms
         assert sum(timed["command_duration_seconds", "import", "ok"].counts) == 1
         timed = world.node("n1").metrics.histograms
@@ -46,9 +46,9 @@ def test_histograms_record_command_and_first_byte_latency() -> None:
 
 def test_gauges_report_store_and_members() -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("in", CONTENT)
+        path = world.machines["n0"].write_user_file("in", CONTENT)
         request = make_import_request(path, "k")
-        await world.run_on("n0", partial(SimNode.import_file, request=request))
+        await world.run_on_node("n0", partial(SimNode.import_file, request=request))
         gauges = (await world.node("n0").collect_metrics()).gauges
         assert gauges["members", "alive"] == 3
         assert gauges["tasks", "complete"] == 1
@@ -62,9 +62,9 @@ def test_gauges_report_store_and_members() -> None:
 
 def test_gauge_counts_under_replicated_tasks() -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("in", CONTENT)
+        path = world.machines["n0"].write_user_file("in", CONTENT)
         request = make_import_request(path, "k", copies=3)
-        await world.run_on("n0", partial(SimNode.import_file, request=request))
+        await world.run_on_node("n0", partial(SimNode.import_file, request=request))
         nodes = [world.node(name) for name in ("n0", "n1")]
 
         def short() -> float:

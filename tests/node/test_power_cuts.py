@@ -33,11 +33,11 @@ async def cut_power(world: SimCluster, directory: str = "") -> None:
 def test_overwrite_keeps_new_file_when_power_is_cut(link: bool) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "weights", 100 * PIECE_BYTES)
-        world.machines["n1"].put_file("out", b"old")
+        world.machines["n1"].write_user_file("out", b"old")
         request = make_export_request("weights", "out", overwrite=True, link=link)
-        await world.run_on("n1", lambda node: node.export(request))
+        await world.run_on_node("n1", lambda node: node.export(request))
         await cut_power(world)
-        assert read(world, "n1", "out") == world.contents["weights", ""]
+        assert read(world, "n1", "out") == world.expected_contents["weights", ""]
 
     run_in_cluster(test, nodes=2)
 
@@ -48,9 +48,9 @@ def test_directory_overwrite_keeps_new_files_when_power_is_cut(file_count: int) 
         files = {f"part-{number}": b"new %d" % number for number in range(file_count)}
         await world.import_tree("n0", "model", dict(files))
         for name in files:
-            world.machines["n1"].put_file(f"out/{name}", b"old")
+            world.machines["n1"].write_user_file(f"out/{name}", b"old")
         world.machines["n1"].disk.sync_dir(DATA_DIR)
-        await world.run_on(
+        await world.run_on_node(
             "n1", lambda node: node.export(make_export_request("model", "out", overwrite=True))
         )
         await cut_power(world, "out")
@@ -62,12 +62,12 @@ def test_directory_overwrite_keeps_new_files_when_power_is_cut(file_count: int) 
 def test_batch_syncs_only_files_that_replace_others() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_many("n0", ["existing", "new"], 100)
-        world.machines["n1"].put_file("existing", b"old")
+        world.machines["n1"].write_user_file("existing", b"old")
         requests = [make_export_request(cid, cid, overwrite=True) for cid in ("existing", "new")]
-        await world.run_on("n1", lambda node: node.export_files(requests, lambda *_: None))
+        await world.run_on_node("n1", lambda node: node.export_files(requests, lambda *_: None))
         await cut_power(world)
-        assert read(world, "n1", "existing") == world.contents["existing", ""]
-        assert read(world, "n1", "new") != world.contents["new", ""]
+        assert read(world, "n1", "existing") == world.expected_contents["existing", ""]
+        assert read(world, "n1", "new") != world.expected_contents["new", ""]
 
     run_in_cluster(test, nodes=2)
 
@@ -76,29 +76,29 @@ def test_batch_syncs_only_files_that_replace_others() -> None:
 def test_linked_output_is_durable_when_its_source_was_not(sync: bool) -> None:
     """A direct transfer links the file that it has received."""
     disk = SimDisk()
-    disk.put(DATA_DIR / ("other" if sync else "out"), b"old")
+    disk.put_file(DATA_DIR / ("other" if sync else "out"), b"old")
     with closing(disk.open(DATA_DIR / "received", "create")) as file:
         file.write_at(0, b"new")
         content = ContentFile(file, 3, is_temporary=not sync)
         options = OutputOptions(overwrite=True, sync=sync)
         materialize_content(disk, content, DATA_DIR / "out", options, token="t", link=sync)
     disk.sync_dir(DATA_DIR)
-    assert disk.crash().get(DATA_DIR / "out") == b"new"
+    assert disk.crash().get_file(DATA_DIR / "out") == b"new"
 
 
 def test_overwrite_syncs_when_target_appears_during_export() -> None:
     disk = SimDisk()
-    disk.put(DATA_DIR / "other", b"")
+    disk.put_file(DATA_DIR / "other", b"")
     materialize_content(
         disk,
         ContentFile(BytesFile(b"new"), 3),
         DATA_DIR / "out",
         OutputOptions(overwrite=True),
         token="t",
-        progress=lambda _done: disk.put(DATA_DIR / "out", b"old"),
+        progress=lambda _done: disk.put_file(DATA_DIR / "out", b"old"),
     )
     disk.sync_dir(DATA_DIR)
-    assert disk.crash().get(DATA_DIR / "out") == b"new"
+    assert disk.crash().get_file(DATA_DIR / "out") == b"new"
 
 
 @pytest.mark.parametrize("cid", ["file", "directory"])

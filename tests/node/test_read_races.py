@@ -112,7 +112,7 @@ READS: dict[str, Read] = {
 @pytest.mark.parametrize("how", READS)
 def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_packed: bool) -> None:
     async def test(world: SimCluster) -> None:
-        node, source = world.node("n0"), world.machines["n0"].put_file("source", OLD)
+        node, source = world.node("n0"), world.machines["n0"].write_user_file("source", OLD)
         for step in count():
             cid = f"weights-{step}"
             if is_packed:

@@ -30,9 +30,9 @@ async def read_version(node: SimNode) -> int:
 def test_reader_returns_new_version_when_old_one_is_partly_downloaded() -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, LARGE))
-        assert await world.run_on("n2", read_version) == 0
+        assert await world.run_on_node("n2", read_version) == 0
         await move(world, "n1", content(1, LARGE))
-        assert await world.run_on("n2", read_version) == 1
+        assert await world.run_on_node("n2", read_version) == 1
 
     run_in_cluster(test)
 
@@ -55,7 +55,7 @@ def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
             return version
 
         await move(world, "n0", content(0, LARGE))
-        assert await world.run_on("n2", read_during_replace) == 1
+        assert await world.run_on_node("n2", read_during_replace) == 1
 
     run_in_cluster(test)
 
@@ -70,7 +70,7 @@ def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
 
         await move(world, "n0", content(0, LARGE))
         with pytest.raises(Conflict):
-            await world.run_on("n2", read_late)
+            await world.run_on_node("n2", read_late)
 
     run_in_cluster(test)
 

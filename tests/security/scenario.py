@@ -84,7 +84,7 @@ class AttackScenario:
     async def amend_policy(self, on: str, **changes: object) -> PolicyUpdate:
         """Amend the policy on node `on`, wait for it to propagate and return the update."""
         policy = self.world.node(on).services.policy
-        await self.world.run_on(on, lambda _node: policy.amend_policy(**changes))
+        await self.world.run_on_node(on, lambda _node: policy.amend_policy(**changes))
         number = self.world.node(on).cluster_policy().number
         await self.world.expect_eventually(
             "all know the policy",
@@ -98,13 +98,13 @@ class AttackScenario:
     ) -> None:
         """Send a crafted notification from the malicious node to the honest nodes."""
         for target in targets or self.honest:
-            await self.world.run_on(attacker, partial(_notify, self.node_id(target), message))
+            await self.world.run_on_node(attacker, partial(_notify, self.node_id(target), message))
 
     async def request(
         self, attacker: str, target: str, message: Message, reply: type[Message]
     ) -> object:
         """Send a crafted request from the malicious node and return the response or error."""
-        return await self.world.run_on(
+        return await self.world.run_on_node(
             attacker, partial(_request, self.node_id(target), message, reply)
         )
 

@@ -89,8 +89,10 @@ def test_unlisted_node_can_be_revoked_by_id() -> None:
         # Never started, like a machine that has been off for days.
         stolen = cluster.add_member(("peer",))
         with pytest.raises(NotFound, match="no member or invite"):
-            await cluster.world.run_on("n0", lambda node: node.revoke(stolen.name))
-        await cluster.world.run_on("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
+            await cluster.world.run_on_node("n0", lambda node: node.revoke(stolen.name))
+        await cluster.world.run_on_node(
+            "n0", lambda node: node.revoke(stolen.identity.node_id.hex())
+        )
         await cluster.world.start(stolen.name)
         await trio.sleep(30.0)
         assert cluster.states(stolen.name) == {"unknown"}
@@ -110,7 +112,7 @@ def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name(is_listed: 
             await cluster.world.start(name)
         await cluster.world.wait_converged(1 + len(running))
 
-        view = await cluster.world.run_on("n0", lambda node: node.revoke(target_id))
+        view = await cluster.world.run_on_node("n0", lambda node: node.revoke(target_id))
 
         assert view.revoked_nodes == (target_id,)
 
@@ -125,7 +127,7 @@ def test_revoke_applies_to_both_node_and_invite_with_same_name() -> None:
         await cluster.world.expect_eventually(
             "the peer is a member", lambda: cluster.states(peer.name) == {"alive"}, within_s=30.0
         )
-        view = await cluster.world.run_on("n0", lambda node: node.revoke(peer.config.name))
+        view = await cluster.world.run_on_node("n0", lambda node: node.revoke(peer.config.name))
         assert view.closed_invites == (peer.config.name,)
         assert view.revoked_nodes == (peer.identity.node_id.hex(),)
 
@@ -151,7 +153,9 @@ def test_concurrent_revocations_are_both_applied() -> None:
 
 async def _revoke(cluster: AttackScenario, on: str, node: bytes) -> None:
     policy_service = cluster.world.node(on).services.policy
-    await cluster.world.run_on(on, lambda _node: policy_service.amend_policy(revoked_nodes=[node]))
+    await cluster.world.run_on_node(
+        on, lambda _node: policy_service.amend_policy(revoked_nodes=[node])
+    )
 
 
 def test_forged_and_replayed_policies_are_ignored() -> None:
@@ -176,11 +180,11 @@ def test_peer_cannot_change_policy_invite_or_fetch_signing_key() -> None:
     async def test(cluster: AttackScenario) -> None:
         peer = await start_with_peer(cluster)
         with pytest.raises(NotPermitted, match="not a scheduler"):
-            await cluster.world.run_on(
+            await cluster.world.run_on_node(
                 peer.name, lambda node: node.change_cluster_policy(write="publisher")
             )
         with pytest.raises(NotPermitted, match="not a scheduler"):
-            await cluster.world.run_on(peer.name, lambda node: node.create_invite(None, None))
+            await cluster.world.run_on_node(peer.name, lambda node: node.create_invite(None, None))
         response = await cluster.request(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
         assert isinstance(response, NotPermitted)
 
@@ -204,7 +208,7 @@ async def start_with_peer(cluster: AttackScenario) -> SimMachine:
 async def make_tombstone_write(
     cluster: AttackScenario, attacker: SimMachine, number: int
 ) -> WriteRecordsRequest:
-    record = await cluster.world.run_on(
+    record = await cluster.world.run_on_node(
         "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
     assert record is not None
@@ -253,7 +257,7 @@ def test_deletion_under_earlier_policy_remains_valid() -> None:
         await cluster.world.import_content("n0", CID, SIZE)
         await cluster.world.export("n3", CID)
         await cluster.world.kill("n3")
-        await cluster.world.run_on("n1", lambda node: node.delete(make_delete_request(CID)))
+        await cluster.world.run_on_node("n1", lambda node: node.delete(make_delete_request(CID)))
         cluster.honest.remove("n3")
         await cluster.amend_policy("n0", write="publisher")
         await cluster.world.start("n3")
@@ -277,7 +281,7 @@ async def _recover(
     assert policy_service.trust.keys is not None
     root = cluster.world.authority.root_key
     new = rotate_signing_key(root.seed, b"n" * 32, policy_service.trust.keys)
-    return await cluster.world.run_on(
+    return await cluster.world.run_on_node(
         on, lambda _node: policy_service.rotate_signing_key(new, without)
     )
 

@@ -218,7 +218,7 @@ def test_accusations_from_unadmitted_keys_are_ignored() -> None:
 
 
 async def read_manifest(cluster: AttackScenario) -> SignedManifest:
-    record = await cluster.world.run_on(
+    record = await cluster.world.run_on_node(
         "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
     assert record is not None
@@ -288,7 +288,7 @@ async def assert_task_intact(cluster: AttackScenario, attacker: SimMachine) -> N
     """Assert that the task is intact and that the malicious member cannot delete it."""
     assert (await read_manifest(cluster)).publisher == cluster.node_id("n0")
     with pytest.raises(NotPermitted):
-        await cluster.world.run_on(
+        await cluster.world.run_on_node(
             attacker.name, lambda node: node.delete(make_delete_request(CID))
         )
     await cluster.world.export("n2", CID)
@@ -308,6 +308,6 @@ def test_publisher_policy_prevents_deletion_by_other_members(roles: tuple[Role, 
         # Number 1 pretends not to know the new policy, and 7 claims a policy that does not exist.
         await try_to_delete(cluster, attacker, (0, 1, 2, 7))
         await assert_task_intact(cluster, attacker)
-        await cluster.world.run_on("n0", lambda node: node.delete(make_delete_request(CID)))
+        await cluster.world.run_on_node("n0", lambda node: node.delete(make_delete_request(CID)))
 
     run_scenario(test)

@@ -49,7 +49,7 @@ async def replicate_tasks(
     for number in range(count):
         cid = f"{number} of {peer}"
         await cluster.world.import_content(peer, cid, size, replace=True)
-        await cluster.world.run_on(peer, partial(push, cid))
+        await cluster.world.run_on_node(peer, partial(push, cid))
     return count_tasks_from(cluster, target, peer)
 
 
@@ -158,11 +158,15 @@ def test_last_copy_over_quota_is_not_evicted_for_cached_content(way: str) -> Non
         if way == "export":
             await world.export(small, "other")
         elif way == "read":
-            await world.run_on(small, read)
+            await world.run_on_node(small, read)
         elif way == "follow":
-            await world.run_on(small, lambda node: node.subscriptions.subscribe(query("other")))
+            await world.run_on_node(
+                small, lambda node: node.subscriptions.subscribe(query("other"))
+            )
         else:
-            await world.run_on("n0", lambda node: node.push(PushRequest(query("other"), (small,))))
+            await world.run_on_node(
+                "n0", lambda node: node.push(PushRequest(query("other"), (small,)))
+            )
         await trio.sleep(2.0)
         assert count_tasks_from(cluster, small, peer) == 16
 

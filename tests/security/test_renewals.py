@@ -22,7 +22,9 @@ TASK_ID = derive_task_id(CID, "")
 
 async def read_manifest(world: SimCluster) -> Manifest:
     records = world.node("n0").services.records
-    signed = await world.run_on("n0", lambda _node: records.read_manifest(TASK_ID, timeout_s=5.0))
+    signed = await world.run_on_node(
+        "n0", lambda _node: records.read_manifest(TASK_ID, timeout_s=5.0)
+    )
     assert signed is not None
     return signed.manifest
 
@@ -70,7 +72,7 @@ def test_concurrent_imports_keep_longest_ttl_and_most_copies() -> None:
 
 def test_renewal_survives_when_holder_restores_lost_record() -> None:
     async def test(world: SimCluster) -> None:
-        owner, replicas, (holder, *_) = await world.locate_record("n0", CID)
+        owner, replicas, (holder, *_) = await world.find_record_replicas("n0", CID)
         await world.import_content(holder, CID, SIZE, ttl_s=60.0)
         await world.import_content(holder, CID, SIZE)
         for name in (owner, *replicas):

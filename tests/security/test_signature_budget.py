@@ -97,7 +97,7 @@ def test_invalid_gossip_datagrams_exhaust_signature_budget() -> None:
                 records=make_invalid_signatures(attacker, 3, 3 * page),
             )
             datagram = SendDatagram(Address(cluster.world.machines["n0"].ip, PORT), gossip)
-            await cluster.world.run_on(attacker.name, partial(send, datagram))
+            await cluster.world.run_on_node(attacker.name, partial(send, datagram))
         await trio.sleep(0.5)
         checked = cluster.metric("gossip_invalid_signatures") - before
         assert INVALID_SIGNATURE_LIMIT <= checked < 2 * INVALID_SIGNATURE_LIMIT

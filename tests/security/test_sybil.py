@@ -79,8 +79,10 @@ def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
             announcer = world.node(key).services.announcer
             announcer.announce(stored.task_id, stored.manifest_name, 1, 1)
             await announcer.flush(stored.task_id, 5.0)
-        assert not await world.run_on("n0", lambda node: may_drop(node.services, stored.task_id))
+        assert not await world.run_on_node(
+            "n0", lambda node: may_drop(node.services, stored.task_id)
+        )
         await world.export("n2", "model")
-        assert await world.run_on("n0", lambda node: may_drop(node.services, stored.task_id))
+        assert await world.run_on_node("n0", lambda node: may_drop(node.services, stored.task_id))
 
     run_in_cluster(test)

@@ -33,7 +33,7 @@ def open_journal(disk: SimDisk) -> Journal:
 
 
 def read_journal_file(disk: SimDisk) -> bytes:
-    content = disk.get(PATH)
+    content = disk.get_file(PATH)
     assert content is not None
     return content
 
@@ -131,7 +131,7 @@ def test_open_truncates_torn_tail() -> None:
     log.put(b"b", b"2")
     longer = read_journal_file(disk)
     for size in range(len(intact), len(longer)):
-        disk.put(PATH, longer[:size])
+        disk.put_file(PATH, longer[:size])
         assert dict(open_journal(disk).items()) == {b"a": b"1"}
         assert read_journal_file(disk) == intact
 
@@ -142,11 +142,11 @@ def test_open_reports_and_quarantines_corrupt_journal() -> None:
     log.put(b"a", b"first value")
     log.put(b"b", b"second value")
     corrupt = read_journal_file(disk).replace(b"first value", b"worst value")
-    disk.put(PATH, corrupt)
+    disk.put_file(PATH, corrupt)
 
     with pytest.raises(IntegrityError, match=str(PATH)):
         open_journal(disk)
-    assert disk.get(QUARANTINE_PATH) == corrupt
+    assert disk.get_file(QUARANTINE_PATH) == corrupt
     assert len(open_journal(disk)) == 0
 
 
@@ -156,7 +156,7 @@ def test_open_detects_corruption_after_external_sync() -> None:
     log.put(b"a", b"first value", sync=False)
     log.record_external_sync(log.write_position)
     log.put(b"b", b"second value", sync=False)
-    disk.put(PATH, read_journal_file(disk).replace(b"first value", b"worst value"))
+    disk.put_file(PATH, read_journal_file(disk).replace(b"first value", b"worst value"))
 
     with pytest.raises(IntegrityError, match=str(PATH)):
         open_journal(disk)
@@ -170,7 +170,7 @@ def test_corrupt_length_is_not_mistaken_for_torn_tail() -> None:
     log.put(b"b", b"second value")
     corrupt = bytearray(read_journal_file(disk))
     corrupt[length_at : length_at + 4] = b"\xff\xff\xff\xff"
-    disk.put(PATH, bytes(corrupt))
+    disk.put_file(PATH, bytes(corrupt))
 
     with pytest.raises(IntegrityError):
         open_journal(disk)
@@ -179,11 +179,11 @@ def test_corrupt_length_is_not_mistaken_for_torn_tail() -> None:
 def test_quarantine_does_not_overwrite_earlier_copy() -> None:
     disk = SimDisk()
     for content in (b"garbage one", b"garbage two"):
-        disk.put(PATH, content)
+        disk.put_file(PATH, content)
         with pytest.raises(IntegrityError):
             open_journal(disk)
-    assert disk.get(QUARANTINE_PATH) == b"garbage one"
-    assert disk.get(PurePath(f"{QUARANTINE_PATH}1")) == b"garbage two"
+    assert disk.get_file(QUARANTINE_PATH) == b"garbage one"
+    assert disk.get_file(PurePath(f"{QUARANTINE_PATH}1")) == b"garbage two"
 
 
 def test_open_rejects_newer_format_without_modifying_it() -> None:
@@ -191,7 +191,7 @@ def test_open_rejects_newer_format_without_modifying_it() -> None:
     open_journal(disk).put(b"a", b"1")
     newer = bytearray(read_journal_file(disk))
     newer[len(b"gossipcache-log") + 1] = 2
-    disk.put(PATH, bytes(newer))
+    disk.put_file(PATH, bytes(newer))
 
     with pytest.raises(UnsupportedVersion, match="version 2"):
         open_journal(disk)

@@ -45,13 +45,13 @@ async def check_store(cluster: SimCluster, name: str) -> None:
     disk = cluster.machines[name].disk
     with disk.suspend_faults():
         _check_pieces(cluster, name)
-    for task in await cluster.run_on(name, _list_complete_tasks):
-        expected = cluster.contents.get((task.cid, task.tag))
+    for task in await cluster.run_on_node(name, _list_complete_tasks):
+        expected = cluster.expected_contents.get((task.cid, task.tag))
         if expected is None:
             cluster.report_violation(f"{name} lists task {task.cid!r}, which was never imported")
             continue
         try:
-            found = await cluster.run_on(name, partial(_read_content, task))
+            found = await cluster.run_on_node(name, partial(_read_content, task))
         except GossipcacheError as error:
             if disk.is_intact:
                 cluster.report_violation(
@@ -123,7 +123,9 @@ def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: in
         )
 
 
-def check_sources(cluster: SimCluster, result: ExportResult, allowed: Iterable[str]) -> None:
+def check_download_sources(
+    cluster: SimCluster, result: ExportResult, allowed: Iterable[str]
+) -> None:
     """Check that an export downloaded only from the `allowed` machines."""
     sources = {cluster.name_of(node) for node in result.bytes_by_source}
     if not sources <= set(allowed):

@@ -25,7 +25,7 @@ SAMPLE_TASK_IDS = tuple(derive_task_id(f"sample {number}", "") for number in ran
 MAX_STREAMS_BASE, MAX_STREAMS_PER_MACHINE = 128, 16
 """A node may hold a fixed number of streams, plus a few more for each machine in the cluster."""
 MAX_QUEUED_DATAGRAMS = 512
-_STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
+_STATE_PRECEDENCE = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 """Within one incarnation, a member's state may only advance in this order."""
 GOSSIP_RATE_WINDOW_S = 10.0
 MAX_GOSSIP_BYTES_PER_S = 40_000
@@ -56,7 +56,7 @@ async def monitor_invariants(cluster: SimCluster) -> None:
 
         def on_start(instance: NodeInstance) -> None:
             nodes[instance] = _MonitoredNode(instance, gossip_since=cluster.clock.now)
-            nursery.start_soon(_watch_view, cluster, instance)
+            nursery.start_soon(_monitor_membership_view, cluster, instance)
 
         cluster.on_start = on_start
         while True:
@@ -79,7 +79,7 @@ def _running_instances(cluster: SimCluster) -> list[NodeInstance]:
 # Membership
 
 
-async def _watch_view(cluster: SimCluster, instance: NodeInstance) -> None:
+async def _monitor_membership_view(cluster: SimCluster, instance: NodeInstance) -> None:
     membership = instance.node.services.membership
     version, epoch = -1, b""
     before: tuple[Member, ...] = ()
@@ -114,7 +114,7 @@ def _check_view_change(
             what = "incarnation" if member.incarnation < previous.incarnation else "state"
             cluster.report_violation(f"{what} of {name} regressed on {viewer}")
         if previous is None or member.incarnation > previous.incarnation:
-            _check_incarnation_was_claimed(cluster, viewer, name, member)
+            _check_incarnation_was_announced(cluster, viewer, name, member)
         if cluster.event_log is not None:
             cluster.event_log.record_view(cluster.clock.now, viewer, name, member.state)
         for listener in cluster.view_listeners:
@@ -122,10 +122,10 @@ def _check_view_change(
 
 
 def _member_precedence(member: Member) -> tuple[int, int]:
-    return member.incarnation, _STATE_ORDER[member.state]
+    return member.incarnation, _STATE_PRECEDENCE[member.state]
 
 
-def _check_incarnation_was_claimed(
+def _check_incarnation_was_announced(
     cluster: SimCluster, viewer: str, name: str, member: Member
 ) -> None:
     """Check that the member itself has announced the incarnation that `viewer` sees."""
@@ -203,7 +203,10 @@ def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> No
     bounds = {
         "open streams": (len(host.streams), MAX_STREAMS_BASE + MAX_STREAMS_PER_MACHINE * machines),
         "members": (len(node.services.membership.members()), machines),
-        "unread datagrams": (port.inbox.queued if port is not None else 0, MAX_QUEUED_DATAGRAMS),
+        "unread datagrams": (
+            port.inbox.queued_count if port is not None else 0,
+            MAX_QUEUED_DATAGRAMS,
+        ),
         "gossip bytes/s": (_measure_gossip_rate(cluster, monitored), MAX_GOSSIP_BYTES_PER_S),
     }
     for what, (found, bound) in bounds.items():

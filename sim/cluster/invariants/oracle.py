@@ -39,7 +39,7 @@ class ExportOutput:
     machine: str
     path: PurePath
     task: TaskKey
-    seen: bool = False
+    has_appeared: bool = False
     is_reported: bool = False
 
 
@@ -70,7 +70,7 @@ class Oracle:
         self._entries_created: dict[str, int] = {}
         """Each disk's `entries_created` counter at the time its outputs were last checked."""
         self._replicas: dict[str, Replicas] = {}
-        self.claimed: dict[str, int] = {}
+        self._announced_incarnations: dict[str, int] = {}
         """The highest incarnation that each member has announced, by hex node ID."""
 
     # Model updates
@@ -136,7 +136,7 @@ class Oracle:
             return  # No directory entry was created since the last check.
         self._entries_created[name] = disk.medium.entries_created
         for output in self._outputs:
-            if output.machine == name and not output.seen:
+            if output.machine == name and not output.has_appeared:
                 self._check_output(output, disk)
 
     def check_ring_agreement(self, viewer: str, epoch: str, replicas: Replicas) -> None:
@@ -146,8 +146,10 @@ class Oracle:
 
     def record_incarnation(self, member: str, incarnation: int) -> int:
         """Record an incarnation announced by `member` and return its highest so far."""
-        self.claimed[member] = max(self.claimed.get(member, 0), incarnation)
-        return self.claimed[member]
+        self._announced_incarnations[member] = max(
+            self._announced_incarnations.get(member, 0), incarnation
+        )
+        return self._announced_incarnations[member]
 
     @contextmanager
     def track_output(self, name: str, path: PurePath, task: TaskKey) -> Iterator[ExportOutput]:
@@ -161,7 +163,7 @@ class Oracle:
 
     def verify_output(self, output: ExportOutput, disk: SimDisk) -> bool:
         """Return whether the output exists, reporting a violation if its content is wrong."""
-        output.seen = False
+        output.has_appeared = False
         return self._check_output(output, disk, is_new=True)
 
     def _check_output(self, output: ExportOutput, disk: SimDisk, *, is_new: bool = False) -> bool:
@@ -171,7 +173,7 @@ class Oracle:
         """
         if disk.stat(output.path) is None:
             return False
-        output.seen = True
+        output.has_appeared = True
         with disk.suspend_faults():
             found: Content = read_content(disk, output.path)
         expected = self.model.trees.get(output.task, self.model.contents.get(output.task))

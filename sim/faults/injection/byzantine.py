@@ -88,7 +88,7 @@ async def _inject_lying_parent(injection: Injection, fault: LyingParent) -> HitC
         return InlineContentResponse(contents=tuple(contents))
 
     handlers[InlineContentRequest] = handle_inline_request
-    injection.add_condition(tamperers, tamper, fault.for_s)
+    injection.add_temporary_condition(tamperers, tamper, fault.for_s)
     return lambda: tampered_count[0]
 
 
@@ -134,7 +134,7 @@ def _wrap_piece_channels(
         await honest(wrapper(channel, misbehaviors) if serve in active_handlers else channel)
 
     pool._channel_handler = serve
-    injection.add_condition(active_handlers, serve, for_s)
+    injection.add_temporary_condition(active_handlers, serve, for_s)
     return lambda: len(misbehaviors)
 
 
@@ -177,8 +177,8 @@ async def _expect_disconnects(
         return no_hits
     disconnects = 0
     for attack in attacks:
-        disconnected = await injection.cluster.run_on(
-            attacker, partial(_is_disconnected_after, injection, attacker, victim, attack)
+        disconnected = await injection.cluster.run_on_node(
+            attacker, partial(_attack_and_await_disconnect, injection, attacker, victim, attack)
         )
         if (
             not disconnected
@@ -192,7 +192,7 @@ async def _expect_disconnects(
     return lambda: disconnects
 
 
-async def _is_disconnected_after(
+async def _attack_and_await_disconnect(
     injection: Injection,
     attacker: str,
     victim: str,
@@ -248,11 +248,11 @@ async def _inject_bad_signature(injection: Injection, fault: BadSignature) -> Hi
     third = next(
         (name for name in cluster.running_names() if name not in (fault.node, fault.victim)), None
     )
-    accusation = forged_gossip.accuse_dead(attacker, victim)
+    accusation = forged_gossip.sign_death_accusation(attacker, victim)
     if third is not None:
-        accusation = forged_gossip.impersonate(cluster.machines[third], accusation)
+        accusation = forged_gossip.forge_accuser(cluster.machines[third], accusation)
     before = cluster.sum_metric("gossip_invalid_signatures")
-    await forged_gossip.broadcast(
+    await forged_gossip.broadcast_gossip(
         cluster, attacker, (forged_gossip.forge_address(victim),), (accusation,)
     )
     return lambda: cluster.sum_metric("gossip_invalid_signatures") - before
@@ -266,8 +266,11 @@ async def _inject_forged_suspicion(injection: Injection, fault: ForgedSuspicion)
         if victim is None:
             break
         attacker = injection.cluster.machines[fault.node]
-        await forged_gossip.broadcast(
-            injection.cluster, attacker, (), (forged_gossip.accuse_dead(attacker, victim),)
+        await forged_gossip.broadcast_gossip(
+            injection.cluster,
+            attacker,
+            (),
+            (forged_gossip.sign_death_accusation(attacker, victim),),
         )
         await trio.sleep(1.0)
     return lambda: _count_refutations(injection, fault.victim) - before
@@ -284,11 +287,13 @@ async def _inject_false_witnesses(injection: Injection, fault: FalseWitnesses) -
         cluster.machines[n] for n in cluster.running_names() if n not in (fault.node, fault.victim)
     ][:2]
     before = cluster.sum_metric("gossip_invalid_signatures")
-    accusation = forged_gossip.accuse_dead(attacker, victim)
-    forged = tuple(forged_gossip.impersonate(other, accusation) for other in others)
-    stale = tuple(forged_gossip.accuse_dead(other, victim, before=True) for other in others)
-    await forged_gossip.broadcast(cluster, attacker, (), forged)
-    await forged_gossip.broadcast(cluster, attacker, (), stale)
+    accusation = forged_gossip.sign_death_accusation(attacker, victim)
+    forged = tuple(forged_gossip.forge_accuser(other, accusation) for other in others)
+    stale = tuple(
+        forged_gossip.sign_death_accusation(other, victim, before=True) for other in others
+    )
+    await forged_gossip.broadcast_gossip(cluster, attacker, (), forged)
+    await forged_gossip.broadcast_gossip(cluster, attacker, (), stale)
     return lambda: cluster.sum_metric("gossip_invalid_signatures") - before
 
 
@@ -305,8 +310,11 @@ async def _inject_forged_incarnation(injection: Injection, fault: ForgedIncarnat
     cluster.oracle.record_incarnation(
         me.node_id.hex(), me.incarnation + forged_gossip.INCARNATION_JUMP
     )
-    await forged_gossip.broadcast(
-        cluster, attacker, (record,), (forged_gossip.accuse_dead(attacker, victim, ahead=True),)
+    await forged_gossip.broadcast_gossip(
+        cluster,
+        attacker,
+        (record,),
+        (forged_gossip.sign_death_accusation(attacker, victim, ahead=True),),
     )
     return lambda: _count_refutations(injection, fault.node) - before
 

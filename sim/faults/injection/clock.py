@@ -5,7 +5,7 @@ from __future__ import annotations
 from sim.cluster.machine import ClockError
 from sim.faults import ClockDrift, ClockSkew, ClockStepBack, ClockStepForward
 from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
-from sim.faults.injection.process import start_node
+from sim.faults.injection.process import start_unless_in_outage
 
 
 @fault_handler(ClockSkew)
@@ -14,7 +14,7 @@ async def _inject_clock_skew(injection: Injection, fault: ClockSkew) -> HitCount
         return no_hits
     await injection.cluster.kill(fault.node)
     count_hits = _add_clock_error(injection, fault.node, fault.for_s, ahead_s=fault.by_s)
-    await start_node(injection.cluster, fault.node)
+    await start_unless_in_outage(injection.cluster, fault.node)
     return count_hits
 
 
@@ -40,5 +40,5 @@ def _add_clock_error(
     if machine is None:
         return no_hits
     error = ClockError(injection.cluster.clock.now, ahead_s, rate)
-    injection.add_condition(machine.wall_clock.errors, error, for_s)
+    injection.add_temporary_condition(machine.wall_clock.errors, error, for_s)
     return lambda: error.hits

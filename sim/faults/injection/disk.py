@@ -29,11 +29,11 @@ def _add_defect(injection: Injection, name: str, for_s: float, defect: Defect) -
     disk = _find_disk(injection, name)
     if disk is None:
         return no_hits
-    injection.add_condition(disk.medium.defects, defect, for_s)
+    injection.add_temporary_condition(disk.medium.defects, defect, for_s)
     return lambda: defect.hits
 
 
-def _add_cache_masked_defect(
+def _add_silent_write_defect(
     injection: Injection, name: str, for_s: float, defect: Defect
 ) -> HitCounter:
     """Add a write defect that the page cache hides until it is dropped after `for_s` seconds."""
@@ -78,20 +78,20 @@ async def _inject_sync_error(injection: Injection, fault: SyncError) -> HitCount
 
 @fault_handler(TornWrite)
 async def _inject_torn_write(injection: Injection, fault: TornWrite) -> HitCounter:
-    torn = TornWriteDefect(lose_power=partial(injection.cluster.lose_power, fault.node))
+    torn = TornWriteDefect(lose_power=partial(injection.cluster.cut_power, fault.node))
     return _add_defect(injection, fault.node, fault.for_s, torn)
 
 
 @fault_handler(LostWrite)
 async def _inject_lost_write(injection: Injection, fault: LostWrite) -> HitCounter:
-    return _add_cache_masked_defect(
+    return _add_silent_write_defect(
         injection, fault.node, fault.for_s, LostWriteDefect(min_bytes=fault.min_bytes)
     )
 
 
 @fault_handler(MisdirectedWrite)
 async def _inject_misdirected_write(injection: Injection, fault: MisdirectedWrite) -> HitCounter:
-    return _add_cache_masked_defect(
+    return _add_silent_write_defect(
         injection, fault.node, fault.for_s, MisdirectedWriteDefect(min_bytes=fault.min_bytes)
     )
 

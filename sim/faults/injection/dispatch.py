@@ -32,7 +32,7 @@ class Injection:
         self._action_timers: list[Timer] = []
         self._undo_timers: list[tuple[Timer, Callable[[], None]]] = []
 
-    def add_condition(
+    def add_temporary_condition(
         self,
         conditions: list[C],
         condition: C,

@@ -57,7 +57,7 @@ async def _inject_minted_keys(injection: Injection, fault: MintedKeys) -> HitCou
     )
     before = cluster.sum_metric("members_unauthorized")
     for target in _other_node_ids(injection, attacker):
-        await cluster.run_on(fault.node, partial(_send_notification, target, push))
+        await cluster.run_on_node(fault.node, partial(_send_notification, target, push))
     return lambda: cluster.sum_metric("members_unauthorized") - before
 
 
@@ -68,10 +68,10 @@ async def _inject_rival_manifest(injection: Injection, fault: RivalManifest) -> 
         return no_hits
     attacker = injection.cluster.machines[fault.node]
     requests: list[Request] = []
-    for later in (0, 1):
+    for generation_offset in (0, 1):
         other = replace(
             genuine.manifest,
-            generation=genuine.manifest.generation + later,
+            generation=genuine.manifest.generation + generation_offset,
             digest="blake3:" + "0" * 64,
         )
         signed = sign_manifest(other, attacker.identity).signed
@@ -90,15 +90,17 @@ async def _inject_forged_deletion(injection: Injection, fault: ForgedDeletion) -
         return no_hits
     attacker = injection.cluster.machines[fault.node]
     own = sign_manifest(genuine.manifest, attacker.identity)
-    present = injection.cluster.node(fault.node).services.policy.trust.policy_number
+    current_number = injection.cluster.node(fault.node).services.policy.trust.policy_number
     requests: list[Request] = []
-    for dead in (genuine, own):
-        for number in sorted({0, present, FUTURE_POLICY_NUMBER}):
-            tombstone = sign_tombstone(dead, attacker.identity, policy_number=number, deleted_at=0)
-            change = RecordChange(
-                task_id=dead.task_id, write_id=b"deleted!", tombstone=tombstone.signed
+    for manifest in (genuine, own):
+        for number in sorted({0, current_number, FUTURE_POLICY_NUMBER}):
+            tombstone = sign_tombstone(
+                manifest, attacker.identity, policy_number=number, deleted_at=0
             )
-            drop = DeleteCopyRequest(tombstone=tombstone.signed, manifest=dead.signed)
+            change = RecordChange(
+                task_id=manifest.task_id, write_id=b"deleted!", tombstone=tombstone.signed
+            )
+            drop = DeleteCopyRequest(tombstone=tombstone.signed, manifest=manifest.signed)
             requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
             requests.append((drop, DeleteCopyResponse))
     return await _send_requests_to_all(injection, attacker, requests)
@@ -118,7 +120,7 @@ async def _inject_forged_policy(injection: Injection, fault: ForgedPolicy) -> Hi
     update = PolicyUpdate(signing_keys=keys, policy=sign_policy(forged, attacker.identity))
     before = cluster.sum_metric("policy_invalid_signatures")
     for target in _other_node_ids(injection, attacker):
-        await cluster.run_on(fault.node, partial(_send_notification, target, update))
+        await cluster.run_on_node(fault.node, partial(_send_notification, target, update))
     return lambda: cluster.sum_metric("policy_invalid_signatures") - before
 
 
@@ -126,13 +128,13 @@ async def _send_requests_to_all(
     injection: Injection, attacker: SimMachine, requests: list[Request]
 ) -> HitCounter:
     """Send the requests to every other node. Each rejection counts as a hit."""
-    refused = 0
+    rejections = 0
     for target in _other_node_ids(injection, attacker):
         for message, response_type in requests:
-            refused += not await injection.cluster.run_on(
-                attacker.name, partial(_is_request_accepted, target, message, response_type)
+            rejections += not await injection.cluster.run_on_node(
+                attacker.name, partial(_try_request, target, message, response_type)
             )
-    return lambda: refused
+    return lambda: rejections
 
 
 def _other_node_ids(injection: Injection, attacker: SimMachine) -> list[NodeId]:
@@ -148,7 +150,7 @@ async def _read_manifest(injection: Injection, name: str, cid: str) -> SignedMan
     if injection.running_instance(name) is None:
         return None
     task_id = derive_task_id(cid, "")
-    record = await injection.cluster.run_on(
+    record = await injection.cluster.run_on_node(
         name, lambda node: node.services.records.read(task_id, timeout_s=REQUEST_TIMEOUT_S)
     )
     return None if record is None else record.manifest
@@ -158,7 +160,7 @@ async def _send_notification(target: NodeId, message: Message, node: SimNode) ->
     await node.services.transport.notify(target, message)
 
 
-async def _is_request_accepted(
+async def _try_request(
     target: NodeId, message: Message, response_type: type[Message], node: SimNode
 ) -> bool:
     try:

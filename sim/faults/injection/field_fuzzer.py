@@ -80,7 +80,7 @@ async def _run_attacker(cluster: SimCluster, machine: SimMachine) -> None:
         number = 0
         while machine.is_up:
             number += 1
-            await cluster.run_on(
+            await cluster.run_on_node(
                 machine.name,
                 partial(_run_all_operations, cluster, machine, f"{machine.name}-{number}"),
             )
@@ -92,7 +92,7 @@ async def _run_all_operations(
 ) -> None:
     content = cluster.streams.create(cid).randbytes(CONTENT_BYTES)
     cluster.oracle.begin_import((cid, ""), content)
-    path, own = machine.put_file(cid, content), TaskQuery(cid)
+    path, own = machine.write_user_file(cid, content), TaskQuery(cid)
     tasks = [own, *(TaskQuery(known) for known, _ in cluster.oracle.model.acknowledged)]
     operations: list[Callable[[], Awaitable[object]]] = [
         lambda: node.import_file(ImportRequest(path=path, cid=cid)),

@@ -16,7 +16,7 @@ INCARNATION_JUMP = 1000 << INCARNATION_COUNTER_BITS
 """An incarnation offset equivalent to 1,000 seconds of boot epochs."""
 
 
-async def broadcast(
+async def broadcast_gossip(
     cluster: SimCluster,
     attacker: SimMachine,
     records: tuple[Signed, ...] = (),
@@ -51,7 +51,7 @@ def lookup_member(cluster: SimCluster, viewer: str, subject: str) -> Member | No
     return membership.get_member(cluster.machines[subject].identity.node_id)
 
 
-def accuse_dead(
+def sign_death_accusation(
     attacker: SimMachine, victim: Member, *, ahead: bool = False, before: bool = False
 ) -> Accusation:
     """Sign a claim that `victim` is dead, using its current, previous or a future incarnation."""
@@ -61,7 +61,7 @@ def accuse_dead(
     )
 
 
-def impersonate(accuser: SimMachine, accusation: Accusation) -> Accusation:
+def forge_accuser(accuser: SimMachine, accusation: Accusation) -> Accusation:
     """Attribute an accusation to `accuser`, keeping the original signature."""
     return Accusation(
         accusation.subject,

@@ -56,12 +56,12 @@ class FaultInjector:
     def __init__(self, cluster: SimCluster, plan: Iterable[AnyFault | None] | None = None) -> None:
         self._cluster = cluster
         self._plan = None if plan is None else deque(plan)
-        self._armed: list[_RequestedFault] = []
+        self._requests: list[_RequestedFault] = []
 
     async def inject(self, fault: AnyFault) -> float:
         """Apply `fault`, or its replacement from the plan, and return the time of injection."""
-        armed = _RequestedFault(Injection(self._cluster))
-        self._armed.append(armed)
+        request = _RequestedFault(Injection(self._cluster))
+        self._requests.append(request)
         planned: AnyFault | None = fault
         if self._plan is not None:
             planned = self._plan.popleft() if self._plan else None
@@ -69,24 +69,24 @@ class FaultInjector:
             return self._cluster.clock.now
         if self._plan is not None and planned.at_s > self._cluster.clock.now:
             await trio.sleep_until(planned.at_s)
-        armed.fault = applied = msgspec.structs.replace(planned, at_s=self._cluster.clock.now)
-        armed.count_hits = await apply_fault(armed.injection, applied)
+        request.fault = applied = msgspec.structs.replace(planned, at_s=self._cluster.clock.now)
+        request.count_hits = await apply_fault(request.injection, applied)
         return applied.at_s
 
     def heal(self) -> None:
         """Undo all temporary faults immediately."""
-        for armed in self._armed:
-            armed.injection.heal()
+        for request in self._requests:
+            request.injection.heal()
 
-    def schedule(self) -> list[AnyFault | None]:
+    def recorded_schedule(self) -> list[AnyFault | None]:
         """Return the injected faults with their times, for use as a replay plan."""
-        return [armed.fault for armed in self._armed]
+        return [armed.fault for armed in self._requests]
 
     def count_by_kind(self) -> dict[str, FaultCount]:
         counts: dict[str, FaultCount] = {}
-        for armed in self._armed:
-            if armed.fault is not None:
-                count = counts.setdefault(fault_kind(armed.fault), FaultCount())
+        for request in self._requests:
+            if request.fault is not None:
+                count = counts.setdefault(fault_kind(request.fault), FaultCount())
                 count.armed += 1
-                count.bit += armed.count_hits() > 0
+                count.bit += request.count_hits() > 0
         return dict(sorted(counts.items()))

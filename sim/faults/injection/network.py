@@ -10,7 +10,7 @@ import trio
 
 from sim.faults import network as faults
 from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
-from sim.faults.injection.process import kill_node, start_node
+from sim.faults.injection.process import kill_node, start_unless_in_outage
 from sim.network.fabric import SimHost
 from sim.network.impairment import BurstLossModel, Impairment
 
@@ -68,7 +68,7 @@ async def _inject_flapping_partition(
     def set_cut(is_cut: bool) -> None:
         for cut in cuts:
             cut.is_active = is_cut
-        injection.cluster.fabric.retry_stalled()
+        injection.cluster.fabric.retry_stalled_pipes()
 
     for turn in range(int(fault.for_s / fault.every_s)):
         injection.schedule_action((turn + 0.5) * fault.every_s, partial(set_cut, False))
@@ -238,5 +238,5 @@ async def _inject_address_change(injection: Injection, fault: faults.AddressChan
         return no_hits
     count_hits = await kill_node(injection.cluster, fault.node)
     injection.cluster.change_address(fault.node)
-    await start_node(injection.cluster, fault.node)
+    await start_unless_in_outage(injection.cluster, fault.node)
     return count_hits

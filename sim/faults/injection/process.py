@@ -49,20 +49,20 @@ async def kill_node(cluster: SimCluster, name: str, *, power_loss: str = "") -> 
     return lambda: open_streams + instance.host.missed_packets
 
 
-async def start_node(cluster: SimCluster, name: str) -> None:
+async def start_unless_in_outage(cluster: SimCluster, name: str) -> None:
     """Start a node, unless an ongoing outage is keeping it down and will restart it later."""
-    if not cluster.machines[name].outages:
+    if not cluster.machines[name].active_outages:
         await cluster.start(name)
 
 
 async def _run_outage(cluster: SimCluster, name: str, down_s: float) -> HitCounter:
     """Kill a node and restart it once all overlapping outages have ended."""
     machine = cluster.machines[name]
-    machine.outages += 1
+    machine.active_outages += 1
     hits = await kill_node(cluster, name)
     await trio.sleep(down_s)
-    machine.outages -= 1
-    await start_node(cluster, name)
+    machine.active_outages -= 1
+    await start_unless_in_outage(cluster, name)
     return hits
 
 
@@ -73,7 +73,7 @@ async def _inject_restart(injection: Injection, fault: Restart) -> HitCounter:
         return no_hits
     if fault.wiped:
         cluster.wipe_disk(fault.node)
-    await start_node(cluster, fault.node)
+    await start_unless_in_outage(cluster, fault.node)
     return lambda: 1
 
 
@@ -88,7 +88,7 @@ async def _inject_old_snapshot(injection: Injection, fault: OldSnapshot) -> HitC
         await cluster.kill(name)
     cluster.machines[name].disk = SimDisk(medium=image)
     cluster.oracle.record_disk_rollback(name)
-    await start_node(cluster, name)
+    await start_unless_in_outage(cluster, name)
     return lambda: 1
 
 
@@ -131,7 +131,7 @@ async def _inject_slow_cpu(injection: Injection, fault: SlowCpu) -> HitCounter:
     if instance is None:
         return no_hits
     machine = injection.cluster.machines[fault.node]
-    injection.add_condition(
+    injection.add_temporary_condition(
         machine.step_delays_s, fault.step_s, fault.for_s, machine.apply_cpu_slowdown
     )
     return lambda: instance.process.delayed_steps
@@ -158,7 +158,7 @@ async def _inject_scheduler_death(injection: Injection, fault: SchedulerDeath) -
 
     async with trio.open_nursery() as nursery:
         for name, machine in cluster.machines.items():
-            is_affected = machine.is_up or machine.outages > 0
+            is_affected = machine.is_up or machine.active_outages > 0
             if is_affected and "scheduler" in machine.config.roles:
                 nursery.start_soon(take_down, name)
     return lambda: sum(item() for item in hits)

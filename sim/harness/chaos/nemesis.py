@@ -37,7 +37,7 @@ async def run_chaos(
     pick = FaultPicker(cluster, rng, repeat_probability)
     await cluster.start_cluster(ctx.nodes)
     workload = Workload(cluster, cluster.streams.get("workload"))
-    await workload.populate(cluster.running_names()[:3])
+    await workload.import_initial_tasks(cluster.running_names()[:3])
     async with trio.open_nursery() as work:
         work.start_soon(workload.run)
         async with trio.open_nursery() as injections:
@@ -53,7 +53,7 @@ async def run_chaos(
     cluster.metrics["operations succeeded"] = workload.succeeded
     cluster.metrics["operations failed"] = workload.failed
     cluster.metrics["max concurrent faults per node"] = _max_concurrent_faults(
-        ctx.faults.schedule()
+        ctx.faults.recorded_schedule()
     )
     await check_liveness(cluster)
 

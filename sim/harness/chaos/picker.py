@@ -15,7 +15,7 @@ _BUSY_NODE_PROBABILITY = 0.7
 """Probability of preferring a node that stores tasks over an arbitrary node."""
 
 
-class NoTarget(Exception):
+class NoEligibleTarget(Exception):
     """No node is currently eligible for this type of fault."""
 
 
@@ -37,15 +37,15 @@ class FaultPicker:
         self._bad_disk_node: str | None = None
         self._byzantine_node: str | None = None
 
-    def seconds(self, low: float, high: float) -> float:
+    def random_duration(self, low: float, high: float) -> float:
         """Return a random duration, rounded to 0.1 s."""
         return round(self._rng.uniform(low, high), 1)
 
-    def fraction(self, low: float, high: float) -> float:
+    def random_fraction(self, low: float, high: float) -> float:
         """Return a random probability or short duration, rounded to three decimals."""
         return round(self._rng.uniform(low, high), 3)
 
-    def integer(self, low: int, high: int) -> int:
+    def random_int(self, low: int, high: int) -> int:
         """Return a random integer between `low` and `high`, inclusive."""
         return self._rng.randint(low, high)
 
@@ -53,7 +53,7 @@ class FaultPicker:
         """Return a shuffled copy of `items`."""
         return self._rng.sample(items, len(items))
 
-    def node(self) -> str:
+    def pick_node(self) -> str:
         """Pick a running node, favoring earlier victims (so faults overlap), then busy nodes."""
         running = self._eligible_nodes()
         targeted = [name for name in running if name in self._targeted]
@@ -64,50 +64,50 @@ class FaultPicker:
             running = busy
         return self._choose_target(running)
 
-    def killable_node(self) -> str:
-        """Pick a node to kill, or raise `NoTarget` if too many are already down."""
-        residents = [m for m in self._cluster.machines.values() if not m.is_temporary]
-        down = sum(not machine.is_up for machine in residents)
-        if down + 1 > len(residents) * _MAX_DOWN_FRACTION:
-            raise NoTarget
-        return self.node()
+    def pick_killable_node(self) -> str:
+        """Pick a node to kill, or raise `NoEligibleTarget` if too many are already down."""
+        permanent = [m for m in self._cluster.machines.values() if not m.is_temporary]
+        down = sum(not machine.is_up for machine in permanent)
+        if down + 1 > len(permanent) * _MAX_DOWN_FRACTION:
+            raise NoEligibleTarget
+        return self.pick_node()
 
-    def dead_node(self) -> str:
+    def pick_dead_node(self) -> str:
         """Pick a node that is down."""
         machines = self._cluster.machines.values()
         return self._choose([m.name for m in machines if not (m.is_up or m.is_temporary)])
 
     def bad_disk_node(self) -> str:
         """Return the node designated to have the bad disk, choosing it on first use."""
-        self._bad_disk_node = self._bad_disk_node or self.node()
+        self._bad_disk_node = self._bad_disk_node or self.pick_node()
         return self._choose_target(
             [name for name in self._eligible_nodes() if name == self._bad_disk_node]
         )
 
     def byzantine_node(self) -> str:
         """Return the designated Byzantine node, choosing it on first use."""
-        self._byzantine_node = self._byzantine_node or self.node()
+        self._byzantine_node = self._byzantine_node or self.pick_node()
         return self._choose_target(
             [name for name in self._eligible_nodes() if name == self._byzantine_node]
         )
 
-    def other_node(self, name: str) -> str:
+    def pick_other_node(self, name: str) -> str:
         """Pick a running node other than `name`."""
         return self._choose([other for other in self._eligible_nodes() if other != name])
 
-    def minority(self) -> tuple[str, ...]:
+    def pick_minority(self) -> tuple[str, ...]:
         """Pick a random minority of the running nodes."""
-        everybody = self._eligible_nodes()
-        if not everybody:
-            raise NoTarget
-        size = self._rng.randint(1, max(1, (len(everybody) - 1) // 2))
-        return tuple(sorted(self._rng.sample(everybody, size)))
+        candidates = self._eligible_nodes()
+        if not candidates:
+            raise NoEligibleTarget
+        size = self._rng.randint(1, max(1, (len(candidates) - 1) // 2))
+        return tuple(sorted(self._rng.sample(candidates, size)))
 
     def all_nodes(self) -> tuple[str, ...]:
         """Return all running permanent nodes."""
         return tuple(self._eligible_nodes())
 
-    def data_path(self, name: str) -> str:
+    def pick_data_file(self, name: str) -> str:
         """Pick a data file from the named node's store."""
         store = self._cluster.node(name).services.store
         paths = [
@@ -115,7 +115,7 @@ class FaultPicker:
         ]
         return self._choose(paths)
 
-    def offset(self) -> int:
+    def random_file_offset(self) -> int:
         """Pick a file offset that is in range for all but the smallest files."""
         return self._rng.randrange(1000)
 
@@ -134,7 +134,7 @@ class FaultPicker:
 
     def _choose(self, names: list[str]) -> str:
         if not names:
-            raise NoTarget
+            raise NoEligibleTarget
         return self._rng.choice(names)
 
 

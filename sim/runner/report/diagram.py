@@ -23,7 +23,7 @@ from sim.runner.shrinking.candidates import referenced_nodes
 
 LABEL_LANE_HEIGHT_PX = 18
 TOP_MARGIN_PX = 22
-_MIN_ROW_PX, _MAX_ROW_PX, _ROWS_PX = 16, 52, 720
+_MIN_ROW_PX, _MAX_ROW_PX, _TARGET_HEIGHT_PX = 16, 52, 720
 _GOSSIP_KINDS = {"ping", "ack", "nack", "gossip", "indirect ping", "link-ping", "link-pong"}
 _PIECE_KINDS = {"piece", "request_piece"}
 _FAILURE_KINDS = {"failure", "refusal", "piece_refused", "task_refused"}
@@ -59,7 +59,7 @@ class Diagram:
         self._violations = violations
         self._ended_s = ended_s
         rows = max(1, len(selection.nodes))
-        self.row_px = max(_MIN_ROW_PX, min(_MAX_ROW_PX, _ROWS_PX // rows))
+        self.row_px = max(_MIN_ROW_PX, min(_MAX_ROW_PX, _TARGET_HEIGHT_PX // rows))
         self._first_row_px = TOP_MARGIN_PX + LABEL_LANE_HEIGHT_PX * len(faults) + self.row_px / 2
         self._rows = {
             name: round(self._first_row_px + self.row_px * number, 1)
@@ -72,13 +72,13 @@ class Diagram:
         """The y coordinate of each node's line, in pixels."""
         return self._rows
 
-    def shapes(self) -> Iterator[str]:
+    def render_shapes(self) -> Iterator[str]:
         """Yield the SVG elements from back to front."""
-        yield from self._fault_shapes()
-        yield from self._lifelines()
-        yield from (self._message_shape(message) for message in self._selection.messages)
-        yield from self._operation_shapes()
-        yield from self._view_ticks()
+        yield from self._render_faults()
+        yield from self._render_lifelines()
+        yield from (self._render_message(message) for message in self._selection.messages)
+        yield from self._render_operations()
+        yield from self._render_view_changes()
         for at_s, text in self._violations:
             yield _svg_path(
                 "wrong", f"M{_format_ms(at_s)},0V{self.height_px}", f"{at_s:.3f} s: {text}"
@@ -100,7 +100,7 @@ class Diagram:
                 text = f"{operation.operation} {operation.cid}"
                 yield DiagramLabel(operation.started_s, y_px, text, kind, operation.ended_s)
 
-    def _fault_shapes(self) -> Iterator[str]:
+    def _render_faults(self) -> Iterator[str]:
         for lane, fault in enumerate(self._faults):
             ends_s = self._fault_end_s(fault)
             kind, title = _fault_css_class(fault), f"{fault.at_s:.3f} s: {format_fault(fault)}"
@@ -125,7 +125,7 @@ class Diagram:
         for_s: float = getattr(fault, "for_s", 0.0)
         return min(self._ended_s, fault.at_s + for_s)
 
-    def _lifelines(self) -> Iterator[str]:
+    def _render_lifelines(self) -> Iterator[str]:
         for name, row in self._rows.items():
             started_s: float | None = None
             transitions = [
@@ -138,7 +138,7 @@ class Diagram:
                     yield _svg_path("life", f"M{_format_ms(started_s)},{row}H{_format_ms(at_s)}")
                 started_s = at_s if is_up else None
 
-    def _message_shape(self, message: MessageEvent) -> str:
+    def _render_message(self, message: MessageEvent) -> str:
         path_data = (
             f"M{_format_ms(message.sent_s)},{self._rows[message.source]}"
             f"L{_format_ms(message.arrived_s)},{self._rows[message.target]}"
@@ -149,7 +149,7 @@ class Diagram:
             f"{message.sent_s:.4f} s {format_message(message)}",
         )
 
-    def _operation_shapes(self) -> Iterator[str]:
+    def _render_operations(self) -> Iterator[str]:
         for operation in self._event_log.operations:
             if operation.node in self._rows:
                 span = f"{operation.started_s:.3f}–{operation.ended_s:.3f} s"
@@ -158,7 +158,7 @@ class Diagram:
                 y_px, height = self._rows[operation.node] + self.row_px * 0.1, self.row_px * 0.1
                 yield _svg_rect(kind, operation.started_s, operation.ended_s, y_px, height, title)
 
-    def _view_ticks(self) -> Iterator[str]:
+    def _render_view_changes(self) -> Iterator[str]:
         for view in self._selection.views:
             row = self._rows[view.viewer]
             path_data = f"M{_format_ms(view.at_s)},{row - self.row_px * 0.3:.1f}V{row}"
@@ -188,8 +188,8 @@ def _svg_rect(
     kind: str, from_s: float, to_s: float, y_px: float, height_px: float, title: str
 ) -> str:
     size = f'width="{_format_ms(to_s - from_s)}" height="{height_px:.1f}"'
-    place = f'x="{_format_ms(from_s)}" y="{y_px:.1f}"'
-    return f'<rect class="{kind}" {place} {size}>{_svg_title(title)}</rect>'
+    position = f'x="{_format_ms(from_s)}" y="{y_px:.1f}"'
+    return f'<rect class="{kind}" {position} {size}>{_svg_title(title)}</rect>'
 
 
 def _svg_title(text: str) -> str:

@@ -14,7 +14,7 @@ from sim.cluster.event_log import EventLog
 from sim.faults import AnyFault
 from sim.harness.registry import RunReport
 from sim.runner.discovery import find_scenario
-from sim.runner.recording import replay_command, shrink_command
+from sim.runner.recording import format_replay_command, format_shrink_command
 from sim.runner.report.diagram import Diagram
 from sim.runner.report.events import format_fault, last_events
 from sim.runner.report.selection import DiagramSelection, select_events
@@ -83,7 +83,7 @@ def _render_header(report: RunReport, title: str, file: Path) -> Iterator[str]:
         yield f'<p class="verdict">{escape(violation)}</p>'
     if not report.violations:
         yield '<p class="held">all invariants held</p>'
-    yield f"<pre>{escape(replay_command(file))}\n{escape(shrink_command(file))}</pre>"
+    yield f"<pre>{escape(format_replay_command(file))}\n{escape(format_shrink_command(file))}</pre>"
     yield (
         f'<p class="soft">digest <code>{report.digest}</code> over {report.events} events in '
         f"{report.virtual_s:.3f} virtual seconds</p>"
@@ -96,8 +96,8 @@ def _render_plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: floa
     yield '<button data-span="0">full run</button><span class="soft">last:</span>'
     yield from (f'<button data-span="{span}">{text}</button>' for text, span in _ZOOM_PRESETS)
     yield '<button data-by="0.5">+</button><button data-by="2">−</button>'
-    for kind, colour, text in _LEGEND:
-        key = f'<span class="key" style="background: var(--{colour})"></span>'
+    for kind, color, text in _LEGEND:
+        key = f'<span class="key" style="background: var(--{color})"></span>'
         yield f'<label><input type="checkbox" data-hides="{kind}" checked>{key}{text}</label>'
     yield "</div>"
     yield '<div class="diagram"><div class="names">'
@@ -112,11 +112,11 @@ def _render_plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: floa
         f'<svg style="height: {diagram.height_px}px" preserveAspectRatio="none" '
         f'viewBox="{start_s * 1000:.1f} 0 {width_s * 1000:.1f} {diagram.height_px}">'
     )
-    yield from diagram.shapes()
+    yield from diagram.render_shapes()
     yield "</svg>"
     for label in diagram.labels():
-        place = f"--t: {label.at_s:.4f}; --e: {label.end_s:.4f}; top: {label.y_px:.1f}px"
-        yield f'<span class="{label.kind}" style="{place}">{escape(label.text)}</span>'
+        style = f"--t: {label.at_s:.4f}; --e: {label.end_s:.4f}; top: {label.y_px:.1f}px"
+        yield f'<span class="{label.kind}" style="{style}">{escape(label.text)}</span>'
     yield '<div class="axis"></div></div></div>'
     yield '<p class="word"></p>'
     yield (
@@ -173,13 +173,13 @@ def _render_message_table(event_log: EventLog, selection: DiagramSelection) -> I
 
 
 def _render_table(
-    title: str, heads: list[str], rows: Iterable[tuple[str | float, ...]]
+    title: str, headers: list[str], rows: Iterable[tuple[str | float, ...]]
 ) -> Iterator[str]:
     filled = list(rows)
     if not filled:
         return
     yield f"<div><h2>{title}</h2><table><tr>"
-    for head, value in zip(heads, filled[0], strict=True):
+    for head, value in zip(headers, filled[0], strict=True):
         yield "<th>" if isinstance(value, str) else '<th class="number">'
         yield f"{head}</th>"
     yield "</tr>"

@@ -58,7 +58,7 @@ class CaseRunner:
         self._recording = recording
         self._stop = StopCondition(lambda violation: True)
 
-    def reproduce(self) -> ShrinkCase | None:
+    def reproduce_failure(self) -> ShrinkCase | None:
         """Replay the recording up to its first violation, which becomes the target.
 
         Returns a case with the faults injected up to that point, or None if the run passes.
@@ -88,7 +88,7 @@ class CaseRunner:
                 return len(report.schedule)
         return None
 
-    def record(self, case: ShrinkCase) -> Recording:
+    def record_case(self, case: ShrinkCase) -> Recording:
         """Run a failing case to completion and return its recording."""
         self.runs += 1
         report = run_scenario(self._scenario, self.seed, case.nodes, plan=case.faults)
@@ -131,13 +131,13 @@ def shrink_recording(
     """
     started = clock()
     runner = CaseRunner(recording, any_of)
-    case = runner.reproduce()
+    case = runner.reproduce_failure()
     if case is None:
         return None
     on_progress(f"violated: {runner.invariant}")
     search = Shrinker(case)
     before = len(search.best.fault_indexes)
-    while (proposed := search.propose()) is not None:
+    while (proposed := search.next_case()) is not None:
         if runner.runs >= budget.runs or clock() - started >= budget.seconds:
             break
         smallest = search.best
@@ -145,13 +145,13 @@ def shrink_recording(
         if search.best != smallest:
             on_progress(_format_progress(search.best, runner.runs, clock() - started))
     return ShrinkResult(
-        runner.record(search.best),
+        runner.record_case(search.best),
         runner.invariant,
         before,
         len(search.best.fault_indexes),
         runner.runs,
         round(clock() - started, 3),
-        search.propose() is None,
+        search.next_case() is None,
     )
 
 

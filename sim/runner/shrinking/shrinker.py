@@ -44,7 +44,7 @@ class ShrinkCase:
         """Return a copy with the fault at `index` replaced."""
         return replace(self, faults=(*self.faults[:index], fault, *self.faults[index + 1 :]))
 
-    def with_nodes(self, nodes: int) -> ShrinkCase | None:
+    def with_cluster_size(self, nodes: int) -> ShrinkCase | None:
         """Return a copy for a smaller cluster, retargeting faults on removed nodes.
 
         Returns None if the faults refer to more than `nodes` distinct nodes.
@@ -77,7 +77,7 @@ class Shrinker:
         self._search = self._run_passes()
         self._proposed = next(self._search, None)
 
-    def propose(self) -> ShrinkCase | None:
+    def next_case(self) -> ShrinkCase | None:
         """Return the next case to run, or None if the search is finished."""
         return self._proposed
 
@@ -114,14 +114,14 @@ class Shrinker:
             chunks = list(reversed(_split_into_chunks(indexes, parts)))
             if (yield from self._try_cases(self.best.keep_only(chunk) for chunk in chunks)):
                 parts = 2
-            elif (yield from self._try_cases(self._complements(chunks))):
+            elif (yield from self._try_cases(self._cases_without_each_chunk(chunks))):
                 parts = max(parts - 1, 2)
             elif parts < len(indexes):
                 parts = min(2 * parts, len(indexes))
             else:
                 return
 
-    def _complements(self, chunks: list[list[int]]) -> Iterator[ShrinkCase]:
+    def _cases_without_each_chunk(self, chunks: list[list[int]]) -> Iterator[ShrinkCase]:
         indexes = self.best.fault_indexes
         return (
             self.best.keep_only([index for index in indexes if index not in chunk])
@@ -144,7 +144,7 @@ class Shrinker:
             nodes = self.best.nodes
             fewer = sorted({MIN_NODES, nodes // 4, nodes // 2, nodes * 3 // 4, nodes - 1})
             sizes = [count for count in fewer if MIN_NODES <= count < nodes]
-            cases = [self.best.with_nodes(count) for count in sizes]
+            cases = [self.best.with_cluster_size(count) for count in sizes]
             found = yield from self._try_cases([case for case in cases if case is not None])
 
     def _try_cases(self, cases: Iterable[ShrinkCase]) -> Generator[ShrinkCase, bool, bool]:

@@ -30,7 +30,7 @@ def is_on_ring(cluster: SimCluster, viewer: str, name: str) -> bool:
 
 
 @asynccontextmanager
-async def assert_never_dead(
+async def expect_never_marked_dead(
     cluster: SimCluster, name: str, viewers: Iterable[str]
 ) -> AsyncIterator[None]:
     """Report a violation if any of `viewers` marks `name` dead while the block runs."""

@@ -36,7 +36,7 @@ from gossipcache.protocol.messages.records import (
     RecordValue,
 )
 from gossipcache.protocol.signing import Signed
-from sim.harness.linearizability import HistoryEntry, check_linearizable
+from sim.harness.linearizability import HistoryEntry, find_linearizability_violation
 from tests.fakes.env import START_S
 
 LOSS_RATE = 0.05
@@ -477,7 +477,7 @@ def simulate(
     counted = [one for one in world.history if one.begin >= since]
     known = {one.write for one in world.history}
     failures = (
-        check_linearizable(
+        find_linearizability_violation(
             [one for one in counted if one.key == key],
             may_be_deleted=world.deletions - known != set(),
         )
@@ -503,7 +503,7 @@ def main() -> None:
         print(*result.world.log, result.failure, sep="\n")
         return
     bad, answered, forgotten = [], 0.0, 0
-    for seed in range(options.first, options.first + options.seeds):
+    for seed in range(options.first, options.first + options.seed_count):
         result = simulate(seed, options.faults, alone=options.alone, deletes=options.deletes)
         answered += result.response_rate
         forgotten += result.world.purged_count
@@ -511,7 +511,9 @@ def main() -> None:
             bad.append((seed, result.failure))
     if options.deletes:
         print(f"{forgotten} deletions were forgotten")
-    print(f"{len(bad)} of {options.seeds} histories wrong; {answered / options.seeds:.1%} answered")
+    print(
+        f"{len(bad)} of {options.seed_count} histories wrong; {answered / options.seed_count:.1%} answered"
+    )
     for seed, failure in bad[:5]:
         print(f"  seed {seed}: {failure}")
 

@@ -166,7 +166,7 @@ class MirrorScenario:
                         await gateway.send_error(cast("Exchange", recorder), error)
                 nursery.cancel_scope.cancel()
 
-        await self.cluster.world.run_on(node_name, serve)
+        await self.cluster.world.run_on_node(node_name, serve)
         return recorder
 
     async def download(self, node: str, path: str, revision: str = COMMIT) -> bytes:

@@ -18,7 +18,7 @@ from tests.node.harness import SimCluster, make_import_request, run_in_cluster
 
 def test_clock_offset_is_within_error_bound_when_clocks_agree() -> None:
     async def test(world: SimCluster) -> None:
-        views = await world.run_on("n0", lambda node: node.measure_clock_offsets())
+        views = await world.run_on_node("n0", lambda node: node.measure_clock_offsets())
         assert sorted(view.name for view in views) == ["n1", "n2"]
         assert all(abs(view.skew_s) <= view.within_s + 0.001 for view in views)
 
@@ -28,7 +28,7 @@ def test_clock_offset_is_within_error_bound_when_clocks_agree() -> None:
 def test_clock_offsets_omit_unresponsive_members() -> None:
     async def test(world: SimCluster) -> None:
         await world.kill("n2")
-        views = await world.run_on("n0", lambda node: node.measure_clock_offsets())
+        views = await world.run_on_node("n0", lambda node: node.measure_clock_offsets())
         assert [view.name for view in views] == ["n1"]
 
     run_in_cluster(test)
@@ -39,7 +39,7 @@ def test_reachability_check_detects_blocked_udp(blocked: bool) -> None:
     async def test(world: SimCluster) -> None:
         if blocked:
             await FaultInjector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
-        views = await world.run_on("n0", lambda node: node.check_reachability())
+        views = await world.run_on_node("n0", lambda node: node.check_reachability())
         found = [(view.name, view.failure, view.datagrams) for view in views]
         assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]
 
@@ -52,9 +52,9 @@ def test_import_warns_when_node_is_unreachable() -> None:
         await world.start("n3")
         await world.wait_converged(4)
         for name, expected in (("n0", 0), ("n3", 1)):
-            path = world.machines[name].put_file("f", b"hello")
+            path = world.machines[name].write_user_file("f", b"hello")
             request = make_import_request(path, "f")
-            done = await world.run_on(name, partial(SimNode.import_file, request=request))
+            done = await world.run_on_node(name, partial(SimNode.import_file, request=request))
             assert len(done.warnings) == expected
         assert "cannot connect to this node at 10.0.0.4:9" in done.warnings[0]
 

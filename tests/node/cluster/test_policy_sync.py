@@ -84,7 +84,7 @@ def load_trust(node: PolicyService) -> TrustStore:
     """Load the trust store from the node's disk, as a restart would."""
     disk = node._env.disk
     assert isinstance(disk, SimDisk)
-    data = disk.get(PurePath("/cluster.json"))
+    data = disk.get_file(PurePath("/cluster.json"))
     assert data is not None
     credentials = decode_credentials(data, "the file")
     return load_saved_trust_state(
@@ -309,7 +309,7 @@ async def test_certificate_renewal_succeeds_when_disk_is_full(
         disk.medium.capacity_bytes = room
         await trio.sleep(120.0)
         assert load_trust(nodes[1]).policy == nodes[0].trust.policy
-        data = disk.get(PurePath("/cluster.json"))
+        data = disk.get_file(PurePath("/cluster.json"))
         assert data is not None
         assert decode_credentials(data, "the file") == nodes[1].credentials
         assert nodes[1].authority.signing_key.seed == nodes[0].authority.signing_key.seed

@@ -29,7 +29,7 @@ async def import_all(
 ) -> list[BatchItemResult]:
     """What came of each, in order."""
     found: dict[int, BatchItemResult] = {}
-    await world.run_on(machine, lambda node: node.import_files(requests, found.__setitem__))
+    await world.run_on_node(machine, lambda node: node.import_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
 
 
@@ -38,12 +38,12 @@ async def export_all(
 ) -> list[BatchItemResult]:
     """What came of each, in order."""
     found: dict[int, BatchItemResult] = {}
-    await world.run_on(machine, lambda node: node.export_files(requests, found.__setitem__))
+    await world.run_on_node(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
 
 
 def put(world: SimCluster, machine: str, number: int) -> PurePath:
-    return world.machines[machine].put_file(f"file {number}", b"content %d" % number)
+    return world.machines[machine].write_user_file(f"file {number}", b"content %d" % number)
 
 
 def test_batch_import_creates_one_task_per_file() -> None:
@@ -133,7 +133,7 @@ def test_batch_import_recreates_deleted_task() -> None:
     async def test(world: SimCluster) -> None:
         path = put(world, "n0", 0)
         await import_all(world, "n0", [make_import_request(path, "report")])
-        await world.run_on("n0", lambda node: node.delete(make_delete_request("report")))
+        await world.run_on_node("n0", lambda node: node.delete(make_delete_request("report")))
         (outcome,) = await import_all(world, "n0", [make_import_request(path, "report")])
         assert isinstance(outcome, ImportResult)
         assert (await world.stat("n1", "report")).size == len(b"content 0")
@@ -198,7 +198,7 @@ def test_cancelled_batch_import_is_recovered() -> None:
                 for one in range(20)
             ]
             with trio.move_on_after(step / 1000):
-                await world.run_on(
+                await world.run_on_node(
                     "n0",
                     partial(SimNode.import_files, requests=requests, on_outcome=found.__setitem__),
                 )

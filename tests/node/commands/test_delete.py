@@ -146,7 +146,7 @@ def test_reimported_task_survives_loss_of_all_record_replicas() -> None:
     """The new replicas learn of the old tombstone before they learn of the new generation."""
 
     async def test(world: SimCluster) -> None:
-        owner, replicas, (former, holder) = await world.locate_record("n0", "report")
+        owner, replicas, (former, holder) = await world.find_record_replicas("n0", "report")
         await world.import_content(former, "report", SIZE)
         await world.delete(former, "report")
         await world.import_content(holder, "report", SIZE)
@@ -170,7 +170,7 @@ def test_reimported_task_survives_replica_restored_from_old_snapshot(image: str)
     """Two replicas restart with empty disks, and one with the deleted generation's record."""
 
     async def test(world: SimCluster) -> None:
-        owner, replicas, (former, holder) = await world.locate_record("n0", "report")
+        owner, replicas, (former, holder) = await world.find_record_replicas("n0", "report")
         faults = FaultInjector(world)
         await world.import_content(former, "report", SIZE)
         async with trio.open_nursery() as nursery:
@@ -229,12 +229,12 @@ def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n1"].disk
         disk.make_dirs(DATA_DIR)
-        await world.run_on(
+        await world.run_on_node(
             "n1", lambda node: node.export(make_export_request("report", "output", link=True))
         )
         with closing(disk.open(DATA_DIR / "output", "write")) as output:
             output.write_at(0, b"changed")
-        await world.run_on(
+        await world.run_on_node(
             "n1", lambda node: node.delete(make_delete_request("report", local=True))
         )
         assert not world.node("n1").list_tasks()
@@ -246,22 +246,22 @@ def test_local_delete_of_last_copy_requires_force() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NotPermitted, match="last complete copy"):
-            await world.run_on(
+            await world.run_on_node(
                 "n0", lambda node: node.delete(make_delete_request("report", local=True))
             )
         await world.export("n1", "report")
-        await world.run_on(
+        await world.run_on_node(
             "n0", lambda node: node.delete(make_delete_request("report", local=True))
         )
         with pytest.raises(NotPermitted, match="last complete copy"):
-            await world.run_on(
+            await world.run_on_node(
                 "n1", lambda node: node.delete(make_delete_request("report", local=True))
             )
-        await world.run_on(
+        await world.run_on_node(
             "n1", lambda node: node.delete(make_delete_request("report", local=True, force=True))
         )
         with pytest.raises(NodeUnreachable, match="no member has a copy"):
-            await world.run_on("n2", lambda node: node.stat(query("report")))
+            await world.run_on_node("n2", lambda node: node.stat(query("report")))
 
     run_in_cluster(test)
 
@@ -295,7 +295,7 @@ def test_deletion_survives_rollback_of_all_record_replicas(write: WritePolicy) -
     """The deleting node and former holders keep the tombstone and can restore it."""
 
     async def test(world: SimCluster) -> None:
-        owner, replicas, (other, *_) = await world.locate_record("n0", "report")
+        owner, replicas, (other, *_) = await world.find_record_replicas("n0", "report")
         replicas = [owner, *replicas]
         await world.import_content(owner, "report", SIZE)
         await world.export(other, "report")
@@ -318,9 +318,9 @@ def test_user_can_delete_only_own_tasks() -> None:
     user = 1000
 
     async def put(world: SimCluster, data: bytes, by: int | None) -> None:
-        path = world.machines["n0"].put_file("in", data)
+        path = world.machines["n0"].write_user_file("in", data)
         request = make_import_request(path, "k", replace=True)._replace(user=by)
-        await world.run_on("n0", lambda node: node.import_file(request))
+        await world.run_on_node("n0", lambda node: node.import_file(request))
 
     async def test(world: SimCluster) -> None:
         store, task_id = world.node("n0").services.store, derive_task_id("k", "")
@@ -330,10 +330,12 @@ def test_user_can_delete_only_own_tasks() -> None:
         store.remove(task_id, "deleted")
         await put(world, b"of the administrator", user)
         with pytest.raises(NotPermitted, match="administrator"):
-            await world.run_on("n0", lambda node: node.delete(make_delete_request("k", user=user)))
-        await world.run_on("n0", lambda node: node.delete(make_delete_request("k")))
+            await world.run_on_node(
+                "n0", lambda node: node.delete(make_delete_request("k", user=user))
+            )
+        await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k")))
         await put(world, b"of the user", user)
         store.remove(task_id, "deleted")
-        await world.run_on("n0", lambda node: node.delete(make_delete_request("k", user=user)))
+        await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k", user=user)))
 
     run_in_cluster(test, nodes=1)

@@ -45,7 +45,7 @@ def test_drain_copies_unreplicated_tasks() -> None:
         for cid in ("one", "two", "shared"):
             await world.import_content("n0", cid, SIZE)
         await world.export("n1", "shared", sync=True)
-        assert await world.run_on("n0", drain) == DrainResult(3, 2, 2 * SIZE)
+        assert await world.run_on_node("n0", drain) == DrainResult(3, 2, 2 * SIZE)
         await world.kill("n0")
         for cid in ("one", "two", "shared"):
             await world.export("n2", cid)
@@ -56,7 +56,7 @@ def test_drain_copies_unreplicated_tasks() -> None:
 def test_drain_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
-        assert (await world.run_on("n0", drain)).copied == 1
+        assert (await world.run_on_node("n0", drain)).copied == 1
         assert len(list_holders(world, "report")) == 3
         await world.kill("n0")
         assert len(list_holders(world, "report")) == 2
@@ -67,7 +67,7 @@ def test_drain_preserves_requested_copy_count() -> None:
 def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
-        assert (await world.run_on("n0", drain)).copied == 0
+        assert (await world.run_on_node("n0", drain)).copied == 0
 
     run_in_cluster(test)
 
@@ -75,11 +75,11 @@ def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
 def test_drained_copy_does_not_count_for_last_copy_check() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        await world.run_on("n0", drain)
+        await world.run_on_node("n0", drain)
         (other,) = [name for name in list_holders(world, "report") if name != "n0"]
         await trio.sleep(60)
         with pytest.raises(NotPermitted, match="last complete copy"):
-            await world.run_on(
+            await world.run_on_node(
                 other, lambda node: node.delete(make_delete_request("report", local=True))
             )
 
@@ -90,10 +90,10 @@ def test_drain_fails_and_lists_tasks_when_no_other_node_is_alive() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NoSpace, match=r"'report' \(no other node is online\)"):
-            await world.run_on("n0", drain)
+            await world.run_on_node("n0", drain)
         await world.start(world.add_machine().name)
         await world.wait_converged(2)
-        assert (await world.run_on("n0", drain)).copied == 1
+        assert (await world.run_on_node("n0", drain)).copied == 1
 
     run_in_cluster(test, nodes=1)
 
@@ -103,7 +103,7 @@ def test_drain_fails_when_other_nodes_are_full() -> None:
         for cid in ("one", "two", "three"):
             await world.import_content("n0", cid, SIZE)
         with pytest.raises(NoSpace, match="no other node can store") as caught:
-            await world.run_on("n0", drain)
+            await world.run_on_node("n0", drain)
         stuck = [cid for cid in ("one", "two", "three") if f"'{cid}'" in caught.value.message]
         assert len(stuck) == 1, "each of the others has room for one"
         assert "n1: " in caught.value.message
@@ -130,13 +130,13 @@ def test_cancelled_drain_restores_normal_operation() -> None:
             with trio.move_on_after(4):
                 await node.drain()
 
-        await world.run_on("n0", drain_for_a_while)
+        await world.run_on_node("n0", drain_for_a_while)
         await trio.sleep(1)
         assert "n0" in await list_reported_holders(world, "small")
         assert await list_reported_holders(world, "long") == ["n0"]
         result = await world.import_content("n1", "new", SIZE, copies=3)
         assert result.copies == 3, "it takes copies again"
-        assert (await world.run_on("n0", drain)).tasks == 3
+        assert (await world.run_on_node("n0", drain)).tasks == 3
 
     run_in_cluster(test, transfer=SLOW)
 
@@ -152,7 +152,7 @@ def test_drain_picks_another_target_when_first_one_dies() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kill_the_target)
-            await world.run_on("n0", drain)
+            await world.run_on_node("n0", drain)
         assert len(list_holders(world, "report")) == 2
 
     run_in_cluster(test, transfer=SLOW)
@@ -165,7 +165,7 @@ def test_drain_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
         (holder,) = [name for name in list_holders(world, "report") if name != "n0"]
         await world.kill("n0", power_loss=True)
         await trio.sleep(after_s)
-        await world.run_on(holder, drain)
+        await world.run_on_node(holder, drain)
         await world.kill(holder)
         assert len(list_holders(world, "report")) == 1
 
@@ -180,7 +180,7 @@ def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:
         await world.import_content("n1", "two", SIZE)
         async with trio.open_nursery() as nursery:
             for name in ("n0", "n1"):
-                nursery.start_soon(world.run_on, name, drain)
+                nursery.start_soon(world.run_on_node, name, drain)
         for cid in ("report", "one", "two"):
             assert "n2" in list_holders(world, cid)
 
@@ -195,11 +195,11 @@ def test_drain_copies_tasks_imported_while_draining() -> None:
             await trio.sleep(4)
             await world.import_content("n0", "more", SIZE)
             with pytest.raises(Busy):
-                await world.run_on("n0", drain)
+                await world.run_on_node("n0", drain)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(import_more)
-            result = await world.run_on("n0", drain)
+            result = await world.run_on_node("n0", drain)
         assert result == DrainResult(2, 2, LONG + SIZE)
 
     run_in_cluster(test, transfer=SLOW)
@@ -219,7 +219,7 @@ def test_drain_copies_content_replaced_while_draining(size: int) -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(replace)
-            await world.run_on("n0", drain)
+            await world.run_on_node("n0", drain)
         await world.kill("n0")
         assert (await world.export("n1", "name")).size == 9
 
@@ -237,7 +237,7 @@ def test_drain_skips_task_deleted_while_draining() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(delete)
-            await world.run_on("n0", drain)
+            await world.run_on_node("n0", drain)
         assert len(list_holders(world, "other")) == 2
 
     run_in_cluster(test, transfer=SLOW)
@@ -249,7 +249,7 @@ def test_drain_progress_is_monotonic_and_reaches_total() -> None:
         for cid in ("one", "two"):
             await world.import_content("n0", cid, LONG)
         await world.export("n1", "one", sync=True)
-        await world.run_on("n0", lambda node: node.drain(seen.append))
+        await world.run_on_node("n0", lambda node: node.drain(seen.append))
         done = [one.done_bytes for one in seen]
         assert done == sorted(done)
         assert len(set(done)) > 8
@@ -263,12 +263,12 @@ def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
         for cid in ("b", "a", "shared"):
             await world.import_content("n0", cid, SIZE)
         await world.export("n1", "shared", sync=True)
-        found = await world.run_on("n0", lambda node: node.find_unreplicated())
+        found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
         assert ([task.cid for task in found.tasks], found.unchecked) == (["a", "b"], 0)
         for name in ("n1", "n2"):
             await world.kill(name)
         await world.wait_converged(1)
-        found = await world.run_on("n0", lambda node: node.find_unreplicated())
+        found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
         assert found.tasks == (), "nobody is left who could want them"
 
     run_in_cluster(test)
@@ -289,10 +289,10 @@ def test_drain_refuses_on_last_scheduler_until_another_joins(is_peer_offline: bo
             await world.kill(peer)
             await world.wait_converged(1)
         with pytest.raises(NotPermitted):
-            await world.run_on("n0", drain)
+            await world.run_on_node("n0", drain)
         await world.start(world.add_machine().name)
         await world.wait_converged(2 if is_peer_offline else 3)
-        await world.run_on("n0", drain)
+        await world.run_on_node("n0", drain)
 
     run_in_cluster(test, nodes=1)
 
@@ -304,7 +304,7 @@ def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
 
         async def try_drain(name: str) -> None:
             try:
-                await world.run_on(name, drain)
+                await world.run_on_node(name, drain)
             except NotPermitted:
                 refused.append(name)
 
@@ -313,7 +313,7 @@ def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
                 nursery.start_soon(try_drain, name)
         assert refused
         if len(refused) == 2:
-            await world.run_on("n0", drain)
+            await world.run_on_node("n0", drain)
 
     run_in_cluster(test, nodes=2)
 
@@ -330,7 +330,7 @@ def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kill_successor)
             with pytest.raises(NotPermitted):
-                await world.run_on("n0", drain)
+                await world.run_on_node("n0", drain)
         await world.import_content(peer, "new", SIZE)
 
     run_in_cluster(test, nodes=2, transfer=SLOW)
@@ -358,7 +358,7 @@ def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.M
 
         await trio.sleep(1)
         assert count_replicas() == 3
-        await world.run_on("n0", drain)
+        await world.run_on_node("n0", drain)
         assert count_replicas() == 0
 
     run_in_cluster(test)

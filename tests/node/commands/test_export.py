@@ -54,28 +54,32 @@ def test_exporting_node_becomes_holder() -> None:
 def test_export_replaces_existing_file_only_with_overwrite() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].put_file("out", b"precious")
+        world.machines["n1"].write_user_file("out", b"precious")
         with pytest.raises(Conflict, match="exists"):
-            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
+            await world.run_on_node(
+                "n1", lambda node: node.export(make_export_request("report", "out"))
+            )
         assert read(world, "n1", "out") == b"precious"
-        await world.run_on(
+        await world.run_on_node(
             "n1", lambda node: node.export(make_export_request("report", "out", overwrite=True))
         )
-        assert read(world, "n1", "out") == world.contents["report", ""]
+        assert read(world, "n1", "out") == world.expected_contents["report", ""]
 
     run_in_cluster(test)
 
 
 def test_export_of_missing_task_raises_not_found_and_writes_nothing() -> None:
     async def test(world: SimCluster) -> None:
-        world.machines["n1"].put_file("other", b"")
+        world.machines["n1"].write_user_file("other", b"")
         began_at = trio.current_time()
         with pytest.raises(TaskNotFound, match="no such file"):
-            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
+            await world.run_on_node(
+                "n1", lambda node: node.export(make_export_request("report", "out"))
+            )
         assert trio.current_time() - began_at < 1.0, "no replica is new, so none is asked again"
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(TaskNotFound, match="not fully cached") as caught:
-            await world.run_on(
+            await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("report", "out", local=True))
             )
         assert "--local" in caught.value.hint
@@ -89,9 +93,9 @@ def test_export_resumes_after_timeout() -> None:
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", size)
-        world.machines["n1"].put_file("other", b"")
+        world.machines["n1"].write_user_file("other", b"")
         with pytest.raises(TimedOut, match=r"0\.2 s"):
-            await world.run_on(
+            await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("report", "out", timeout_s=0.2))
             )
         assert read(world, "n1", "out") is None
@@ -123,8 +127,8 @@ def test_local_corruption_is_not_reported_as_digest_mismatch() -> None:
         path = world.node("n1").services.store.data_path(derive_task_id("report", ""))
         world.machines["n1"].disk.flip_bit(path, 0)
         request = ExportRequest(query("report", digest=imported.digest), DATA_DIR / "pinned")
-        await world.run_on("n1", lambda node: node.export(request))
-        assert read(world, "n1", "pinned") == world.contents["report", ""]
+        await world.run_on_node("n1", lambda node: node.export(request))
+        assert read(world, "n1", "pinned") == world.expected_contents["report", ""]
 
     run_in_cluster(test)
 
@@ -138,8 +142,8 @@ def test_reader_closes_files_and_bounds_archive_cache(
         machine, node = world.machines["n0"], world.node("n0")
         open_files = set[int]()
         for name in "abc":
-            folder = machine.put_file(f"{name}/file", name.encode() * SIZE).parent
-            imported = await world.run_on(
+            folder = machine.write_user_file(f"{name}/file", name.encode() * SIZE).parent
+            imported = await world.run_on_node(
                 "n0", partial(SimNode.import_file, request=make_import_request(folder, None))
             )
             async with node.open_reader(query(imported.cid), path="file") as reader:
@@ -186,12 +190,12 @@ def test_export_copies_when_link_cannot_be_journaled() -> None:
         await trio.sleep(1.0)  # The import has written all.
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         open_files = disk.open_files
-        done = await world.run_on(
+        done = await world.run_on_node(
             "n0", lambda node: node.export(make_export_request("report", "out", link=True))
         )
         assert done.method != "link"
         assert disk.open_files == open_files
-        assert read(world, "n0", "out") == world.contents["report", ""]
+        assert read(world, "n0", "out") == world.expected_contents["report", ""]
 
     run_in_cluster(test, nodes=1)
 
@@ -211,9 +215,9 @@ def test_concurrent_exports_share_download() -> None:
 def test_pinned_digest_and_publisher_must_match() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].put_file("other", b"")
+        world.machines["n1"].write_user_file("other", b"")
         right = query("report", digest=imported.digest, publisher=imported.publisher)
-        await world.run_on(
+        await world.run_on_node(
             "n1", lambda node: node.export(ExportRequest(task=right, path=DATA_DIR / "out"))
         )
         for wrong in (
@@ -221,7 +225,7 @@ def test_pinned_digest_and_publisher_must_match() -> None:
             query("report", publisher="00"),
         ):
             with pytest.raises(TaskNotFound, match="mismatch"):
-                await world.run_on("n2", lambda node, wrong=wrong: node.stat(wrong))  # type: ignore[misc]
+                await world.run_on_node("n2", lambda node, wrong=wrong: node.stat(wrong))  # type: ignore[misc]
 
     run_in_cluster(test)
 
@@ -229,7 +233,7 @@ def test_pinned_digest_and_publisher_must_match() -> None:
 def test_reader_reads_ranges_of_remote_task() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        content = world.contents["report", ""]
+        content = world.expected_contents["report", ""]
         async with world.node("n1").open_reader(query("report")) as reader:
             assert reader.size == SIZE
             middle = await reader.read(PIECE_BYTES - 2, 4)
@@ -257,22 +261,22 @@ def test_exception_in_reader_block_keeps_cached_copy() -> None:
 def test_directory_exports_as_tree_and_reads_as_tar() -> None:
     async def test(world: SimCluster) -> None:
         disk = world.machines["n0"].disk
-        folder = world.machines["n0"].put_file("other", b"").with_name("tree")
+        folder = world.machines["n0"].write_user_file("other", b"").with_name("tree")
         disk.make_dirs(folder / "empty")
         for name, content in (("a", b"first"), ("b", bytes(PIECE_BYTES + 1))):
             file = disk.open(folder / name, "create")
             file.write_at(0, content)
             file.close()
-        imported = await world.run_on(
+        imported = await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(folder, None))
         )
         assert imported.cid.startswith("tree:")
-        world.machines["n1"].put_file("other", b"")
-        await world.run_on(
+        world.machines["n1"].write_user_file("other", b"")
+        await world.run_on_node(
             "n1", lambda node: node.export(make_export_request(imported.cid, "tree"))
         )
         assert world.machines["n1"].disk.list_dir(DATA_DIR / "tree") == ["a", "b", "empty"]
-        assert world.machines["n1"].get_file(DATA_DIR / "tree" / "a") == b"first"
+        assert world.machines["n1"].read_file(DATA_DIR / "tree" / "a") == b"first"
         async with world.node("n2").open_reader(query(imported.cid)) as reader:
             packed = b"".join([chunk async for chunk in reader.iter_chunks()])
             assert len(packed) == reader.size
@@ -284,12 +288,14 @@ def test_directory_exports_as_tree_and_reads_as_tar() -> None:
 
 def test_export_fails_until_only_holder_restarts() -> None:
     async def test(world: SimCluster) -> None:
-        world.machines["n1"].put_file("other", b"")
+        world.machines["n1"].write_user_file("other", b"")
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
         started = trio.current_time()
         with pytest.raises(NodeUnreachable, match=r"its only copy is on n0 .*, offline since"):
-            await world.run_on("n1", lambda node: node.export(make_export_request("report", "out")))
+            await world.run_on_node(
+                "n1", lambda node: node.export(make_export_request("report", "out"))
+            )
         assert trio.current_time() - started < 60
         assert read(world, "n1", "out") is None
         await world.start("n0")
@@ -301,12 +307,12 @@ def test_export_fails_until_only_holder_restarts() -> None:
 def test_synced_export_survives_power_loss() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].put_file("other", b"")
-        await world.run_on(
+        world.machines["n1"].write_user_file("other", b"")
+        await world.run_on_node(
             "n1", lambda node: node.export(make_export_request("report", "out", sync=True))
         )
         await world.kill("n1", power_loss=True)
-        assert read(world, "n1", "out") == world.contents["report", ""]
+        assert read(world, "n1", "out") == world.expected_contents["report", ""]
 
     run_in_cluster(test)
 
@@ -314,11 +320,11 @@ def test_synced_export_survives_power_loss() -> None:
 def test_synced_batch_export_survives_power_loss() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_many("n0", ["a", "b"], SIZE)
-        world.machines["n1"].put_file("other", b"")
+        world.machines["n1"].write_user_file("other", b"")
         requests = [make_export_request(cid, cid, sync=True) for cid in ("a", "b")]
-        await world.run_on("n1", lambda node: node.export_files(requests, lambda *_: None))
+        await world.run_on_node("n1", lambda node: node.export_files(requests, lambda *_: None))
         await world.kill("n1", power_loss=True)
-        assert all(read(world, "n1", cid) == world.contents[cid, ""] for cid in ("a", "b"))
+        assert all(read(world, "n1", cid) == world.expected_contents[cid, ""] for cid in ("a", "b"))
 
     run_in_cluster(test)
 
@@ -331,20 +337,20 @@ def test_pinned_digest_is_verified_for_cached_content(
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].put_file("other", b"")
-        await world.run_on(
+        world.machines["n1"].write_user_file("other", b"")
+        await world.run_on_node(
             "n1", lambda node: node.export(make_export_request("report", "unpinned"))
         )
         pinned = ExportRequest(query("report", digest=claimed), DATA_DIR / "pinned")
         with pytest.raises(IntegrityError, match="does not match the digest"):
-            await world.run_on("n1", lambda node: node.export(pinned))
+            await world.run_on_node("n1", lambda node: node.export(pinned))
         assert read(world, "n1", "pinned") is None
         with pytest.raises(IntegrityError, match="does not match the digest"):
             async with world.node("n1").open_reader(pinned.task) as reader:
                 await reader.read(0, 1)
         world.machines["n2"].disk.make_dirs(DATA_DIR)
         with pytest.raises(IntegrityError, match="does not match the digest"):
-            await world.run_on("n2", lambda node: node.export(pinned))
+            await world.run_on_node("n2", lambda node: node.export(pinned))
         assert world.node("n2").list_tasks() == (), "such content takes no room"
 
     run_in_cluster(test)
@@ -384,12 +390,12 @@ def test_range_reads_fail_before_completing_member_with_wrong_digest(
 
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
-        folder = machine.put_file("other", b"").with_name("tree")
+        folder = machine.write_user_file("other", b"").with_name("tree")
         machine.disk.make_dirs(folder)
-        machine.put_file("tree/a", b"x" * size)
-        machine.put_file("tree/b", b"x" * 200 * PIECE_BYTES)
+        machine.write_user_file("tree/a", b"x" * size)
+        machine.write_user_file("tree/b", b"x" * 200 * PIECE_BYTES)
         monkeypatch.setattr(ingest_tree, "build_listing", lie)
-        imported = await world.run_on(
+        imported = await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(folder, None))
         )
         async with world.node("n1").open_reader(query(imported.cid)) as reader:

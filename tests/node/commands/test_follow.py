@@ -27,7 +27,7 @@ SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 
 async def follow(world: SimCluster, *names: str) -> None:
     for name in names:
-        await world.run_on(name, lambda node: node.follow(query("latest")))
+        await world.run_on_node(name, lambda node: node.follow(query("latest")))
 
 
 def get_follow_state(world: SimCluster, name: str) -> FollowedTask:
@@ -122,11 +122,11 @@ def test_followed_task_is_not_evicted() -> None:
         await wait_for(world, moved.digest, "n1")
         with pytest.raises(NoSpace):
             await world.import_content("n1", "other", SIZE)
-        await world.run_on("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
         await world.import_content("n1", "other", SIZE)
         assert world.node("n1").list_followed() == ()
         with pytest.raises(TaskNotFound):
-            await world.run_on("n1", lambda node: node.unfollow(query("latest")))
+            await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
 
     run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
@@ -135,8 +135,8 @@ async def export_cached(world: SimCluster, name: str, **pins: str) -> bytes | No
     """Export from the local cache, or by digest if `pins` has one, and return the content."""
     request = make_export_request("latest", "out", overwrite=True, local=not pins)
     request = request._replace(task=query("latest", **pins))
-    world.machines[name].put_file("out", b"")
-    await world.run_on(name, lambda node: node.export(request))
+    world.machines[name].write_user_file("out", b"")
+    await world.run_on_node(name, lambda node: node.export(request))
     return read(world, name, "out")
 
 
@@ -153,7 +153,7 @@ def test_old_version_is_served_until_new_one_is_complete() -> None:
         await world.kill("n1")
         await world.start("n1")
         assert await export_cached(world, "n1") == content(0, LONG)
-        found = await world.run_on("n1", lambda node: node.stat(query("latest"), local=True))
+        found = await world.run_on_node("n1", lambda node: node.stat(query("latest"), local=True))
         assert (found.cid, found.digest) == ("latest", old.digest)
         await world.start("n0")
         await wait_for(world, new.digest, "n1", within_s=90.0)
@@ -171,7 +171,7 @@ def test_local_delete_also_removes_superseded_version() -> None:
         await move(world, "n0", content(1, LONG))
         await trio.sleep(2)
         assert world.node("n1").services.store.earlier()
-        await world.run_on("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
         await world.delete("n1", "latest", local=True, force=True)
         assert world.node("n1").services.store.tasks(unpublished=True) == []
 
@@ -188,10 +188,10 @@ def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
         await trio.sleep(2)
         await world.kill("n0")
         await trio.sleep(10)
-        await world.run_on("n1", lambda node: node.gc(dry_run=False))
+        await world.run_on_node("n1", lambda node: node.gc(dry_run=False))
         assert await export_cached(world, "n1") == content(0, LONG)
-        await world.run_on("n1", lambda node: node.unfollow(query("latest")))
-        await world.run_on("n1", lambda node: node.gc(dry_run=False))
+        await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on_node("n1", lambda node: node.gc(dry_run=False))
         assert world.node("n1").services.store.earlier() == {}
 
     run_in_cluster(test, transfer=SLOW)

@@ -62,8 +62,8 @@ def test_imported_task_is_immediately_visible_on_other_nodes() -> None:
 
 def test_cid_defaults_to_sha256_digest() -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("file", b"content")
-        imported = await world.run_on(
+        path = world.machines["n0"].write_user_file("file", b"content")
+        imported = await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(path, None))
         )
         assert imported.cid == f"sha256:{hashlib.sha256(b'content').hexdigest()}"
@@ -79,10 +79,10 @@ def test_cid_defaults_to_sha256_digest() -> None:
 )
 def test_import_stores_nothing_when_digest_cid_does_not_match(digits: str) -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("file", b"content")
+        path = world.machines["n0"].write_user_file("file", b"content")
         wrong = f"sha256:{digits}"
         with pytest.raises(IntegrityError, match=f"expected {wrong}"):
-            await world.run_on(
+            await world.run_on_node(
                 "n0", lambda node: node.import_file(make_import_request(path, wrong))
             )
         assert world.node("n0").services.store.tasks(unpublished=True) == []
@@ -106,9 +106,9 @@ def test_import_of_same_content_adds_holder() -> None:
 def test_import_of_different_content_raises_conflict() -> None:
     async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
-        path = world.machines["n1"].put_file("other", b"something else")
+        path = world.machines["n1"].write_user_file("other", b"something else")
         with pytest.raises(Conflict, match=r"already exists .* by n0"):
-            await world.run_on(
+            await world.run_on_node(
                 "n1", lambda node: node.import_file(make_import_request(path, "report"))
             )
         assert world.node("n1").list_tasks() == ()
@@ -120,12 +120,12 @@ def test_import_of_different_content_raises_conflict() -> None:
 def test_large_import_is_rejected_before_copying(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", PIECE_BYTES)
-        path = world.machines["n1"].put_file("large", bytes(MAX_COPIED_BYTES + 1))
+        path = world.machines["n1"].write_user_file("large", bytes(MAX_COPIED_BYTES + 1))
         monkeypatch.setattr("gossipcache.node.commands.import_._ingest", None)
         for wanted, error in (({}, Conflict), ({"replace": True}, NotPermitted)):
             request = make_import_request(path, "report", **wanted)
             with pytest.raises(error):
-                await world.run_on("n1", partial(SimNode.import_file, request=request))
+                await world.run_on_node("n1", partial(SimNode.import_file, request=request))
 
     run_in_cluster(test, write="publisher")
 
@@ -137,7 +137,7 @@ def test_import_accepts_stream() -> None:
 
     async def test(world: SimCluster) -> None:
         request = ImportRequest(path=None, cid="stream")
-        imported = await world.run_on("n0", lambda node: node.import_file(request, chunks()))
+        imported = await world.run_on_node("n0", lambda node: node.import_file(request, chunks()))
         assert (imported.size, imported.pieces) == (3 * PIECE_BYTES, 3)
 
     run_in_cluster(test)
@@ -155,9 +155,9 @@ def test_import_export_round_trip(size: int) -> None:
 
 def test_import_of_missing_path_raises_usage_error() -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("file", b"").with_name("missing")
+        path = world.machines["n0"].write_user_file("file", b"").with_name("missing")
         with pytest.raises(UsageError, match="does not exist"):
-            await world.run_on(
+            await world.run_on_node(
                 "n0", lambda node: node.import_file(make_import_request(path, "report"))
             )
 
@@ -210,7 +210,7 @@ def test_cancelled_import_leaks_no_files(is_stream: bool) -> None:
 
     async def test(world: SimCluster) -> None:
         disk, store = world.machines["n0"].disk, world.node("n0").services.store
-        path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
+        path = world.machines["n0"].write_user_file("in", b"x" * 3 * PIECE_BYTES)
         request = make_import_request(path, "k")
         open_files = disk.open_files
         for step in range(40):
@@ -239,7 +239,7 @@ async def _import_same(world: SimCluster) -> None:
 
 
 async def _delete(world: SimCluster) -> None:
-    await world.run_on("n0", lambda node: node.delete(make_delete_request("k")))
+    await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k")))
 
 
 async def _delete_and_import_others(world: SimCluster) -> None:
@@ -341,9 +341,9 @@ def _stop_at_the_write(world: SimCluster, name: str, *, after: bool, reached: tr
 
 async def _put(world: SimCluster, name: str, content: bytes, **options: object) -> ImportResult:
     """Imports `content` as `k`."""
-    path = world.machines[name].put_file("in", content)
+    path = world.machines[name].write_user_file("in", content)
     request = make_import_request(path, "k", **options)
-    return await world.run_on(name, partial(SimNode.import_file, request=request))
+    return await world.run_on_node(name, partial(SimNode.import_file, request=request))
 
 
 async def _put_until_killed(world: SimCluster, name: str, content: bytes) -> None:
@@ -353,9 +353,9 @@ async def _put_until_killed(world: SimCluster, name: str, content: bytes) -> Non
 
 async def _get(world: SimCluster, name: str, **options: object) -> bytes | None:
     """What an export of `k` on a node writes."""
-    world.machines[name].put_file("out", b"")
+    world.machines[name].write_user_file("out", b"")
     request = make_export_request("k", "out", overwrite=True, **options)
-    await world.run_on(name, lambda node: node.export(request))
+    await world.run_on_node(name, lambda node: node.export(request))
     return read(world, name, "out")
 
 
@@ -366,7 +366,7 @@ def test_reimport_repairs_corrupt_copy(size: int, in_batch: bool, damage: str) -
     content = bytes(range(251)) * (size // 251) + bytes(size % 251)
 
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("in", content)
+        path = world.machines["n0"].write_user_file("in", content)
         request = make_import_request(path, "k")
 
         async def run(node: SimNode) -> None:
@@ -377,9 +377,9 @@ def test_reimport_repairs_corrupt_copy(size: int, in_batch: bool, damage: str) -
             else:
                 await node.import_file(request)
 
-        await world.run_on("n0", run)
+        await world.run_on_node("n0", run)
         _damage(world, "n0", damage)
-        await world.run_on("n0", run)
+        await world.run_on_node("n0", run)
         assert await _get(world, "n0", local=True) == content
         assert await _get(world, "n1") == content
 
@@ -429,7 +429,7 @@ def test_reimport_repairs_corrupt_directory() -> None:
         await world.import_tree("n0", "k", {"a": b"content of a", "b/c": b"content of c"})
         _damage(world, "n0", "a byte")
         again = make_import_request(DATA_DIR / "import-tree", "k")
-        await world.run_on("n0", lambda node: node.import_file(again))
+        await world.run_on_node("n0", lambda node: node.import_file(again))
         await world.export("n1", "k")
 
     run_in_cluster(test)
@@ -438,14 +438,14 @@ def test_reimport_repairs_corrupt_directory() -> None:
 def test_reimport_repairs_copy_when_linked_file_was_edited() -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
-        linked = machine.put_file("linked", MINE)
+        linked = machine.write_user_file("linked", MINE)
         request = make_import_request(linked, "k", link=True)
-        await world.run_on("n0", lambda node: node.import_file(request))
+        await world.run_on_node("n0", lambda node: node.import_file(request))
         with machine.disk.suspend_faults(), closing(machine.disk.open(linked, "write")) as file:
             file.write_at(0, b"edit")
         await _put(world, "n0", MINE)
         assert await _get(world, "n0", local=True) == MINE
-        assert machine.get_file(linked) == b"edit" + MINE[4:]
+        assert machine.read_file(linked) == b"edit" + MINE[4:]
 
     run_in_cluster(test)
 
@@ -463,9 +463,9 @@ def test_reimport_switches_between_link_and_copy() -> None:
 
 def test_import_does_not_link_file_of_unprivileged_user() -> None:
     async def test(world: SimCluster) -> None:
-        linked = world.machines["n0"].put_file("linked", MINE)
+        linked = world.machines["n0"].write_user_file("linked", MINE)
         request = make_import_request(linked, "k", link=True)._replace(user=1000)
-        result = await world.run_on("n0", lambda node: node.import_file(request))
+        result = await world.run_on_node("n0", lambda node: node.import_file(request))
         assert result.method != "link"
 
     run_in_cluster(test)
@@ -484,7 +484,7 @@ async def _wait_and_collect(world: SimCluster, seconds: float) -> None:
     """Lets time pass, and has each node evict what may go."""
     await trio.sleep(seconds)
     for name in world.running_names():
-        await world.run_on(name, lambda node: node.gc(dry_run=False))
+        await world.run_on_node(name, lambda node: node.gc(dry_run=False))
 
 
 @pytest.mark.parametrize("again_on", ["n0", "n1"])
@@ -502,7 +502,7 @@ def test_longest_ttl_of_all_imports_applies(
         await _wait_and_collect(world, 20)
         for name in world.machines:
             assert await _get(world, name) == MINE
-        found = await world.run_on("n0", lambda node: node.stat(query("k"), local=True))
+        found = await world.run_on_node("n0", lambda node: node.stat(query("k"), local=True))
         assert found.expires_at == second.expires_at
         assert (second.expires_at is None) == (lives_s is None)
         if lives_s is not None:
@@ -583,15 +583,15 @@ def test_import_detects_record_with_forged_digest(monkeypatch: pytest.MonkeyPatc
     right = random.Random(1).randbytes(5 * PIECE_BYTES)
 
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("wrong", bytes(len(right)))
+        path = world.machines["n0"].write_user_file("wrong", bytes(len(right)))
         with monkeypatch.context() as lying:
             lying.setattr(IngestResult, "digest", f"blake3:{blake3(right).hexdigest()}")
-            await world.run_on(
+            await world.run_on_node(
                 "n0", lambda node: node.import_file(make_import_request(path, "model"))
             )
-        mine = world.machines["n1"].put_file("right", right)
+        mine = world.machines["n1"].write_user_file("right", right)
         with pytest.raises(IntegrityError, match="forged manifest"):
-            await world.run_on(
+            await world.run_on_node(
                 "n1", lambda node: node.import_file(make_import_request(mine, "model"))
             )
         assert world.node("n1").services.store.tasks() == []
@@ -628,11 +628,11 @@ def test_import_needs_at_most_three_sequential_syncs(
 
     async def test(world: SimCluster) -> None:
         request = make_import_request(
-            world.machines["n0"].put_file("in", bytes(size)), "k", link=link
+            world.machines["n0"].write_user_file("in", bytes(size)), "k", link=link
         )
         for _ in range(2):  # the second import replaces a copy of the same content
             waits.clear()
-            await world.run_on("n0", lambda node: node.import_file(request))
+            await world.run_on_node("n0", lambda node: node.import_file(request))
             assert len(waits) <= 3
 
     run_in_cluster(test, nodes=1)
@@ -640,11 +640,11 @@ def test_import_needs_at_most_three_sequential_syncs(
 
 def test_batch_import_needs_no_more_syncs_than_single_import(waits: list[str]) -> None:
     async def test(world: SimCluster) -> None:
-        paths = [world.machines["n0"].put_file(f"in {one}", bytes(one)) for one in range(20)]
+        paths = [world.machines["n0"].write_user_file(f"in {one}", bytes(one)) for one in range(20)]
         requests = [make_import_request(path, path.name) for path in paths]
         found: dict[int, BatchItemResult] = {}
         waits.clear()
-        await world.run_on("n0", lambda node: node.import_files(requests, found.__setitem__))
+        await world.run_on_node("n0", lambda node: node.import_files(requests, found.__setitem__))
         assert len(waits) <= 3
         assert all(isinstance(outcome, ImportResult) for outcome in found.values())
 

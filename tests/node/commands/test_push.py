@@ -29,7 +29,7 @@ async def push(
     world: SimCluster, at: str, *to: str, cid: str = "report", **more: object
 ) -> PushResult:
     request = PushRequest(query(cid), to, **more)  # type: ignore[arg-type]
-    return await world.run_on(at, lambda node: node.push(request))
+    return await world.run_on_node(at, lambda node: node.push(request))
 
 
 def get_copy_states(result: PushResult) -> dict[str, str]:
@@ -205,7 +205,7 @@ async def request_copies_then_crash(world: SimCluster, count: int) -> int:
         for one in tasks:
             refused += len(await bring(node.services, one.signed, [target], wait=False))
 
-    await world.run_on("n0", ask_and_drop)
+    await world.run_on_node("n0", ask_and_drop)
     await world.kill("n0")
     return refused
 

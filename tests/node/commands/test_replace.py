@@ -30,16 +30,16 @@ def content(number: int, size: int = SIZE) -> bytes:
 
 async def move(world: SimCluster, name: str, data: bytes, **options: object) -> ImportResult:
     """Imports `data` as `latest` on a node."""
-    path = world.machines[name].put_file(f"in-{data[:8].decode()}", data)
+    path = world.machines[name].write_user_file(f"in-{data[:8].decode()}", data)
     request = make_import_request(path, "latest", **({"replace": True} | options))
-    return await world.run_on(name, partial(SimNode.import_file, request=request))
+    return await world.run_on_node(name, partial(SimNode.import_file, request=request))
 
 
 async def seen_by(world: SimCluster, name: str) -> bytes:
     """What an export on a node gives now."""
     request = make_export_request("latest", "out", overwrite=True)
-    world.machines[name].put_file("out", b"")
-    await world.run_on(name, lambda node: node.export(request))
+    world.machines[name].write_user_file("out", b"")
+    await world.run_on_node(name, lambda node: node.export(request))
     found = read(world, name, "out")
     assert found is not None
     return found
@@ -68,7 +68,7 @@ def moved_in_turn(times: int, size: int) -> None:
             nursery.cancel_scope.cancel()
         for name in world.running_names():
             assert await seen_by(world, name) == content(times - 1, size)
-        found = await world.run_on("n4", lambda node: node.history(query("latest")))
+        found = await world.run_on_node("n4", lambda node: node.history(query("latest")))
         assert len(found.versions) == 8
         assert [one.name for one in found.versions] == [
             f"n{number % 3}" for number in range(times - 8, times)
@@ -93,7 +93,7 @@ def test_export_does_not_return_known_stale_version_on_record_timeout() -> None:
         await move(world, "n0", content(0))
         assert await seen_by(world, "n1") == content(0)
         await move(world, "n0", content(1))
-        await world.run_on(
+        await world.run_on_node(
             "n1", lambda node: node.wait_for_version(query("latest"), 0, timeout_s=10.0)
         )
         records = world.node("n1").services.records
@@ -181,7 +181,7 @@ def test_concurrent_replacements_converge_on_one_version() -> None:
             for number in range(1, 31):
                 nursery.start_soon(write, number)
         assert len(digests) == 30
-        found = await world.run_on("n4", lambda node: node.history(query("latest")))
+        found = await world.run_on_node("n4", lambda node: node.history(query("latest")))
         last = digests[found.versions[-1].digest]
         for name in world.running_names():
             assert await seen_by(world, name) == content(last, 100)
@@ -260,7 +260,7 @@ def test_reader_gets_old_version_when_replaced_before_first_piece() -> None:
 
         await move(world, "n0", content(0))
         with patch("gossipcache.node.commands.read.find_one", find_in_time):
-            assert await world.run_on("n2", read_all) == content(0)
+            assert await world.run_on_node("n2", read_all) == content(0)
 
     run_in_cluster(test)
 
@@ -273,7 +273,7 @@ def test_open_reader_keeps_its_version_after_replace() -> None:
                 return await reader.read(0, reader.size)
 
         await move(world, "n0", content(0))
-        assert await world.run_on("n0", read_late) == content(0)
+        assert await world.run_on_node("n0", read_late) == content(0)
 
     run_in_cluster(test)
 
@@ -289,10 +289,10 @@ def test_new_reader_gets_new_version_while_old_one_is_downloading() -> None:
 
         await move(world, "n0", content(0, 40 * PIECE_BYTES))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.run_on, "n2", read_all)
+            nursery.start_soon(world.run_on_node, "n2", read_all)
             await began.wait()
             await move(world, "n1", content(1))
-            assert await world.run_on("n2", read_all) == content(1)
+            assert await world.run_on_node("n2", read_all) == content(1)
 
     run_in_cluster(test, transfer=TransferConfig(PIECE_BYTES, upload_rate=10 * PIECE_BYTES))
 
@@ -315,12 +315,12 @@ def test_partial_reader_continues_after_replace() -> None:
             await node.export(wanted, progress=lambda now: told.append(now.waits_for))
 
         await move(world, "n0", content(0, 40 * PIECE_BYTES))
-        world.machines["n2"].put_file("in the folder of the output", b"")
+        world.machines["n2"].write_user_file("in the folder of the output", b"")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.run_on, "n2", read_now_and_then)
+            nursery.start_soon(world.run_on_node, "n2", read_now_and_then)
             await began.wait()
             await move(world, "n1", content(1))
-            await world.run_on("n2", export)
+            await world.run_on_node("n2", export)
         assert read(world, "n2", "out") == content(1)
         assert "a local program that is reading the previous version" in told
 

@@ -36,7 +36,7 @@ def test_list_transfers_shows_active_download_on_every_node() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
         request = PushRequest(query("report"), ("n1",), no_wait=True)
-        await world.run_on("n0", lambda node: node.push(request))
+        await world.run_on_node("n0", lambda node: node.push(request))
         await trio.sleep(3)
         for name in world.running_names():
             (transfer,) = (await world.node(name).list_transfers()).transfers
@@ -57,7 +57,7 @@ def test_list_changes_shows_action_and_node() -> None:
         await trio.sleep(1)
         await world.import_content("n3", "report", PIECE_BYTES)
         await trio.sleep(1)
-        await world.run_on("n2", lambda node: node.delete(make_delete_request("latest")))
+        await world.run_on_node("n2", lambda node: node.delete(make_delete_request("latest")))
         await world.kill("n1")
         await trio.sleep(2)
         found = await world.node("n3").list_changes()
@@ -73,9 +73,9 @@ def test_list_changes_shows_action_and_node() -> None:
 
 def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
+        path = world.machines["n0"].write_user_file("in", b"x" * 3 * PIECE_BYTES)
         request = make_import_request(path, "k")
-        await world.run_on("n0", partial(SimNode.import_file, request=request))
+        await world.run_on_node("n0", partial(SimNode.import_file, request=request))
         found = await world.node("n1").diagnose_availability(query("k"))
         assert sorted(node.name for node in found.schedulers) == ["n0", "n1", "n2"]
         assert [(node.name, node.failure) for node in found.holders] == [("n0", "")]
@@ -83,7 +83,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
 
         await world.kill("n0")
         with pytest.raises(GossipcacheError) as caught:
-            await world.run_on("n1", lambda node: node.export(make_export_request("k", "out")))
+            await world.run_on_node("n1", lambda node: node.export(make_export_request("k", "out")))
         found = await world.node("n1").diagnose_availability(query("k"))
         (holder,) = found.holders
         assert holder.name == "n0"
@@ -92,9 +92,9 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         assert found.failed_export.message == caught.value.message
 
         await world.start("n0")
-        world.machines["n1"].put_file("out", b"")
+        world.machines["n1"].write_user_file("out", b"")
         request_again = make_export_request("k", "out", overwrite=True)
-        await world.run_on("n1", lambda node: node.export(request_again))
+        await world.run_on_node("n1", lambda node: node.export(request_again))
         found = await world.node("n1").diagnose_availability(query("k"))
         assert found.failed_export is None
         assert sorted(node.name for node in found.holders) == ["n0", "n1"]
@@ -111,7 +111,7 @@ def test_diagnose_reports_read_timeout_as_failed_export() -> None:
                 await trio.sleep(3.0)
 
         with pytest.raises(TimedOut) as caught:
-            await world.run_on("n1", read_slowly)
+            await world.run_on_node("n1", read_slowly)
         found = await world.node("n1").diagnose_availability(query("k"))
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message

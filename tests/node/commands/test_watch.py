@@ -21,7 +21,7 @@ async def wait_for_version(
     world: SimCluster, name: str, after: int, timeout_s: float = 30.0
 ) -> TaskVersion | None:
     """Wait for a version newer than `after`. Return None on timeout."""
-    found = await world.run_on(
+    found = await world.run_on_node(
         name, lambda node: node.wait_for_version(query("latest"), after, timeout_s=timeout_s)
     )
     return found.version
@@ -130,7 +130,7 @@ def test_watch_ignores_renewal_and_deletion() -> None:
         assert known is not None
         await move(world, "n1", content(0, 100), replace=False)
         assert await wait_for_version(world, "n2", known.version, timeout_s=1.0) is None
-        found = await world.run_on("n2", lambda node: node.history(query("latest")))
+        found = await world.run_on_node("n2", lambda node: node.history(query("latest")))
         assert [one.digest for one in found.versions] == 2 * [known.digest]
         await world.delete("n0", "latest")
         assert await wait_for_version(world, "n2", known.version, timeout_s=1.0) is None
@@ -146,7 +146,7 @@ def test_watch_ignores_renewal_and_deletion() -> None:
 def test_watch_survives_scheduler_crash(dies: int) -> None:
     async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100))
-        owner, replicas, (watcher, writer) = await world.locate_record("n0", "latest")
+        owner, replicas, (watcher, writer) = await world.find_record_replicas("n0", "latest")
         replicas = [owner, *replicas]
         seen: list[tuple[float, TaskVersion]] = []
         async with trio.open_nursery() as nursery:
@@ -177,7 +177,7 @@ def test_stat_finds_holder_immediately_after_watch_fires(
             known = await wait_for_version(world, name, 0)
             assert known is not None
             newest = await wait_for_version(world, name, known.version)
-            found = await world.run_on(name, lambda node: node.stat(query("latest")))
+            found = await world.run_on_node(name, lambda node: node.stat(query("latest")))
             assert newest is not None
             assert found.digest == newest.digest
             assert [one.name for one in found.holders] == ["n1"]

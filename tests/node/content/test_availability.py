@@ -56,9 +56,11 @@ async def failure(work: Callable[[], object]) -> Failure:
 
 
 async def failed_export(world: SimCluster, name: str) -> Failure:
-    world.machines[name].put_file("other", b"")
+    world.machines[name].write_user_file("other", b"")
     failed = await failure(
-        lambda: world.run_on(name, lambda node: node.export(make_export_request("report", "out")))
+        lambda: world.run_on_node(
+            name, lambda node: node.export(make_export_request("report", "out"))
+        )
     )
     assert read(world, name, "out") is None
     return failed
@@ -95,7 +97,9 @@ def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
             failed = await failed_export(world, name)
             assert "corrupt" in failed.text
             assert (failed.code, failed.after_s < 10.0) == (6, True)
-        stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
+        stat = await failure(
+            lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
+        )
         assert stat.code == 6
 
     run_in_cluster(test)
@@ -179,7 +183,7 @@ def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n3", "report", sync=True)
-        await world.run_on(
+        await world.run_on_node(
             "n0", lambda node: node.delete(make_delete_request("report", local=True))
         )
         await world.kill("n3")
@@ -188,7 +192,9 @@ def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
         failed = await failed_export(world, "n1")
         assert "its only copy is on n3 10.0.0.4:7100, offline since" in failed.text
         assert (failed.code, failed.after_s < 10.0) == (4, True)
-        stat = await failure(lambda: world.run_on("n2", lambda node: node.stat(query("report"))))
+        stat = await failure(
+            lambda: world.run_on_node("n2", lambda node: node.stat(query("report")))
+        )
         assert (stat.code, stat.text) == (failed.code, failed.text)
 
     run_in_cluster(test, nodes=4)
@@ -223,7 +229,7 @@ def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
     async def test(world: SimCluster) -> None:
         async def why(cid: str, tag: str = "") -> str:
             failed = await failure(
-                lambda: world.run_on("n1", lambda node: node.stat(TaskQuery(cid, tag)))
+                lambda: world.run_on_node("n1", lambda node: node.stat(TaskQuery(cid, tag)))
             )
             assert failed.code == 3
             return failed.text
@@ -247,7 +253,7 @@ def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
 def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
-        absent = await world.run_on(
+        absent = await world.run_on_node(
             "n0", lambda node: availability.why_absent(node.services, query("model"))
         )
         assert "no such file in the cluster" in str(absent)
@@ -259,7 +265,7 @@ def test_not_found_hint_shell_quotes_tag() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE, tag="$(reboot)")
         with pytest.raises(TaskNotFound) as caught:
-            await world.run_on("n1", lambda node: node.stat(query("model")))
+            await world.run_on_node("n1", lambda node: node.stat(query("model")))
         assert "-t '$(reboot)'" in caught.value.hint
 
     run_in_cluster(test)
@@ -278,7 +284,9 @@ def test_stat_reports_isolation() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
         await trio.sleep(60.0)
-        stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
+        stat = await failure(
+            lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
+        )
         assert "no other member" in stat.text
         assert stat.code == 4
 
@@ -295,7 +303,9 @@ def test_stat_fails_fast_when_only_holder_is_unresponsive(fault: AnyFault, nodes
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await FaultInjector(world).inject(fault)
-        alone = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
+        alone = await failure(
+            lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
+        )
         assert "n0 10.0.0.1:7100" in alone.text
         assert (alone.code, alone.after_s < 2.0) == (4, True)
 

@@ -68,9 +68,9 @@ def test_batch_import_evicts_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
         await fill(world)
         machine, found = world.machines["n1"], dict[int, BatchItemResult]()
-        paths = [machine.put_file(cid, cid.encode() * SIZE) for cid in "ef"]
+        paths = [machine.write_user_file(cid, cid.encode() * SIZE) for cid in "ef"]
         requests = [make_import_request(path, path.name) for path in paths]
-        await world.run_on("n1", lambda node: node.import_files(requests, found.__setitem__))
+        await world.run_on_node("n1", lambda node: node.import_files(requests, found.__setitem__))
         assert [type(found[number]) for number in range(2)] == [ImportResult, ImportResult]
         assert held(world, "n1") == ["c", "d", "e", "f"]
 
@@ -86,7 +86,7 @@ def test_eviction_keeps_pinned_open_and_last_copies() -> None:
                 await world.import_content("n0", cid, SIZE)
             await world.export("n1", cid)
             await trio.sleep(2.0)
-        await world.run_on("n1", lambda node: node.pin(query("pinned"), True))
+        await world.run_on_node("n1", lambda node: node.pin(query("pinned"), True))
         async with world.node("n1").open_reader(query("busy")):
             await world.import_content("n2", "new", SIZE)
             await world.export("n1", "new")
@@ -112,9 +112,11 @@ def test_content_replaced_by_another_node_is_evictable_immediately() -> None:
     async def test(world: SimCluster) -> None:
         for mover in ("n0", "n1"):
             for cid in "abcd":
-                path = world.machines[mover].put_file(cid, mover.encode() + cid.encode() * SIZE)
+                path = world.machines[mover].write_user_file(
+                    cid, mover.encode() + cid.encode() * SIZE
+                )
                 request = make_import_request(path, cid, replace=True)
-                await world.run_on(mover, partial(SimNode.import_file, request=request))
+                await world.run_on_node(mover, partial(SimNode.import_file, request=request))
         for cid in "efgh":
             await world.import_content("n0", cid, SIZE)
         assert held(world, "n0") == ["e", "f", "g", "h"]

@@ -54,7 +54,8 @@ def content(number: int, size: int = 4096) -> bytes:
 async def import_small(world: SimCluster, machine: str, count: int, size: int = 4096) -> None:
     requests = [
         make_import_request(
-            world.machines[machine].put_file(f"file {one}", content(one, size)), f"task {one}"
+            world.machines[machine].write_user_file(f"file {one}", content(one, size)),
+            f"task {one}",
         )
         for one in range(count)
     ]
@@ -64,25 +65,25 @@ async def import_small(world: SimCluster, machine: str, count: int, size: int = 
         if isinstance(outcome, GossipcacheError):
             failed.append(outcome)
 
-    await world.run_on(machine, lambda node: node.import_files(requests, tell))
+    await world.run_on_node(machine, lambda node: node.import_files(requests, tell))
     assert not failed
 
 
 async def export_all(world: SimCluster, machine: str, count: int) -> list[BatchItemResult]:
     """What came of each, in order."""
-    world.machines[machine].put_file("anything", b"")  # makes the folder
+    world.machines[machine].write_user_file("anything", b"")  # makes the folder
     requests: list[ExportRequest] = [
         make_export_request(f"task {one}", f"out {one}") for one in range(count)
     ]
     found: dict[int, BatchItemResult] = {}
-    await world.run_on(machine, lambda node: node.export_files(requests, found.__setitem__))
+    await world.run_on_node(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(count)]
 
 
 async def export_one(world: SimCluster, machine: str, number: int) -> ExportResult:
-    world.machines[machine].put_file("anything", b"")
+    world.machines[machine].write_user_file("anything", b"")
     request = make_export_request(f"task {number}", f"out {number}")
-    result = await world.run_on(machine, lambda node: node.export(request))
+    result = await world.run_on_node(machine, lambda node: node.export(request))
     assert read(world, machine, f"out {number}") == content(number, result.size)
     return result
 
@@ -236,7 +237,7 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
             async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
                 true = await honest(peer, message)
                 for one in range(4):
-                    await world.run_on(
+                    await world.run_on_node(
                         "n2",
                         lambda node, one=one: node.delete(make_delete_request(f"task {one}")),  # type: ignore[misc]
                     )
@@ -285,7 +286,9 @@ def test_corrupt_small_copy_is_refetched() -> None:
         await export_one(world, "n1", 0)
         store = world.node("n1").services.store
         world.machines["n1"].disk.flip_bit(store.data_path(derive_task_id("task 0", "")), 0)
-        await world.run_on("n1", lambda node: node.export(make_export_request("task 0", "again")))
+        await world.run_on_node(
+            "n1", lambda node: node.export(make_export_request("task 0", "again"))
+        )
         assert read(world, "n1", "again") == content(0)
         assert all(store.verify(one.task_id) == () for one in store.tasks() if one.complete)
 
@@ -334,7 +337,7 @@ def test_inline_fetch_honors_upload_rate() -> None:
 def test_batch_export_keeps_existing_destination() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
-        world.machines["n1"].put_file("out 0", b"mine")
+        world.machines["n1"].write_user_file("out 0", b"mine")
         first, second = await export_all(world, "n1", 2)
         assert isinstance(first, GossipcacheError)
         assert isinstance(second, ExportResult)
@@ -345,7 +348,7 @@ def test_batch_export_keeps_existing_destination() -> None:
 
 async def publish(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> None:
     write_tree(world.machines["n0"].disk, DATA_DIR / cid, dict(files))
-    await world.run_on(
+    await world.run_on_node(
         "n0", lambda node: node.import_file(make_import_request(DATA_DIR / cid, cid))
     )
 
@@ -353,7 +356,7 @@ async def publish(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> No
 async def fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> int:
     """Exports a folder on n1. Returns how much came from other nodes."""
     world.machines["n1"].disk.make_dirs(DATA_DIR)
-    result = await world.run_on(
+    result = await world.run_on_node(
         "n1", lambda node: node.export(make_export_request(cid, f"{cid}-copy"))
     )
     for name, content in files.items():
@@ -417,9 +420,9 @@ def test_fetch_fails_fast_when_content_was_replaced() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "name", 3 * PIECE_BYTES)
         (old,) = world.node("n0").services.store.tasks()
-        path = world.machines["n0"].put_file("new", b"new")
+        path = world.machines["n0"].write_user_file("new", b"new")
         request = make_import_request(path, "name", replace=True)
-        await world.run_on("n0", partial(SimNode.import_file, request=request))
+        await world.run_on_node("n0", partial(SimNode.import_file, request=request))
         started = trio.current_time()
         with pytest.raises(TaskNotFound, match="'name' was replaced"):
             await fetch(world.node("n1").services, old.signed)

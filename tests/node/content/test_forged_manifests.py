@@ -82,7 +82,7 @@ async def hold(
         await trio.sleep(1)
 
     cluster.world.oracle.model.stored.pop(lie.task_id.hex(), None)  # It may send other bytes.
-    await cluster.world.run_on(liar.name, announce_it)
+    await cluster.world.run_on_node(liar.name, announce_it)
 
 
 async def import_true(cluster: AttackScenario, name: str) -> None:
@@ -161,7 +161,7 @@ def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
         for name in cluster.honest:
             question = ReplicateRequest(manifest=lie.signed, wait=True)
             await cluster.request(liar.name, name, question, ReplicateResponse)
-        standing = await cluster.world.run_on(
+        standing = await cluster.world.run_on_node(
             "n0", lambda node: node.services.records.read(lie.task_id, timeout_s=5.0)
         )
         assert standing is not None

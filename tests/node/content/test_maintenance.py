@@ -92,10 +92,10 @@ def test_verify_repairs_corrupt_piece() -> None:
         store = world.node("n1").services.store
         task_id = store.tasks()[0].signed.task_id
         world.machines["n1"].disk.flip_bit(store.data_path(task_id), PIECE_BYTES + 5)
-        found = await world.run_on("n1", lambda node: node.verify(query("report")))
+        found = await world.run_on_node("n1", lambda node: node.verify(query("report")))
         assert (found.bad, found.repaired) == ({"report": (1,)}, {"report": (1,)})
         assert store.tasks()[0].complete
-        assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
 
     run_in_cluster(test)
 
@@ -111,7 +111,7 @@ def test_verify_reports_each_tag_separately() -> None:
         ):
             path = store.data_path(stored.task_id)
             world.machines["n0"].disk.flip_bit(path, piece * PIECE_BYTES + 5)
-        found = await world.run_on("n0", lambda node: node.verify(None))
+        found = await world.run_on_node("n0", lambda node: node.verify(None))
         assert [(one.cid, one.tag, one.bad, one.repaired) for one in found.rotten] == [
             ("report", "v1", (0,), False),
             ("report", "v2", (1,), False),
@@ -131,10 +131,10 @@ def test_verify_continues_when_corruption_cannot_be_recorded() -> None:
         for stored in store.tasks():
             disk.flip_bit(store.data_path(stored.task_id), PIECE_BYTES + 5)
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
-        found = await world.run_on("n1", lambda node: node.verify(None))
+        found = await world.run_on_node("n1", lambda node: node.verify(None))
         assert [(one.cid, one.code) for one in found.unchecked] == [("a", "no_space")]
         assert (found.checked, found.repaired) == (1, {"b": (1,)})
-        again = await world.run_on("n1", lambda node: node.verify(None))
+        again = await world.run_on_node("n1", lambda node: node.verify(None))
         assert (again.checked, again.repaired, again.unchecked) == (2, {"a": (1,)}, ())
 
     run_in_cluster(test)
@@ -150,9 +150,9 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
         disk.flip_bit(node.services.store.data_path(stored.task_id), PIECE_BYTES + 5)
         assert node.services.store.verify(stored.task_id) == (1,)
         disk.fail_next("write", errno.EIO)
-        assert await world.run_on("n1", lambda node: repair(node.services, stored))
+        assert await world.run_on_node("n1", lambda node: repair(node.services, stored))
         assert not node.list_tasks()[0].complete
-        assert await world.run_on("n1", lambda node: repair(node.services, stored)) is None
+        assert await world.run_on_node("n1", lambda node: repair(node.services, stored)) is None
         assert node.list_tasks()[0].complete
 
     run_in_cluster(test)
@@ -162,7 +162,7 @@ def test_wait_for_members_timeout_reports_live_count() -> None:
     async def test(world: SimCluster) -> None:
         assert len(await world.node("n0").wait_for_members(3, 1.0)) == 3
         with pytest.raises(TimedOut, match="3 members are alive"):
-            await world.run_on("n0", lambda node: node.wait_for_members(4, 1.0))
+            await world.run_on_node("n0", lambda node: node.wait_for_members(4, 1.0))
 
     run_in_cluster(test)
 
@@ -186,7 +186,7 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
             await world.export("n1", cid)
         await world.delete("n0", "deleted")
         task_ids = [derive_task_id(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
-        found = await world.run_on("n1", lambda node: node.look_up_stored_tasks(task_ids))
+        found = await world.run_on_node("n1", lambda node: node.look_up_stored_tasks(task_ids))
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 
     run_in_cluster(test)

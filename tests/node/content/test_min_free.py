@@ -53,7 +53,7 @@ def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() 
     async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
         fill_disk(world, "n1", MIN_FREE - SIZE // 2)
-        assert len((await world.run_on("n1", lambda node: node.gc(dry_run=True))).removed) == 1
+        assert len((await world.run_on_node("n1", lambda node: node.gc(dry_run=True))).removed) == 1
         await trio.sleep(1.5 * STORE.gc_interval_s)
         assert held(world, "n1") == ["b", "last"]
         fill_disk(world, "n1", SIZE)
@@ -97,7 +97,7 @@ def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> No
         fill_disk(world, "n1", SIZE // 2)
         request = make_export_request("new", "out", link=True)
         world.machines["n1"].disk.make_dirs(DATA_DIR)
-        await world.run_on("n1", lambda node: node.export(request))
+        await world.run_on_node("n1", lambda node: node.export(request))
         assert held(world, "n1") == ["new"]
 
     run_in_cluster(test, store=STORE)

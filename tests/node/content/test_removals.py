@@ -57,7 +57,7 @@ def test_removal_of_last_copy_is_logged_with_reason(caplog: pytest.LogCaptureFix
         await world.delete("n0", "forced", local=True, force=True)
         await world.import_content("n0", "replaced", 3, content=b"new", replace=True)
         await trio.sleep(6.0)
-        await world.run_on("n0", lambda node: node.gc(dry_run=False))
+        await world.run_on_node("n0", lambda node: node.gc(dry_run=False))
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     run_in_cluster(test, nodes=1)

@@ -153,10 +153,10 @@ def test_replication_timeout_reports_that_import_succeeded() -> None:
 
 def test_import_progress_counts_bytes_of_all_copies() -> None:
     async def test(world: SimCluster) -> None:
-        path = world.machines["n0"].put_file("long", b"x" * LONG)
+        path = world.machines["n0"].write_user_file("long", b"x" * LONG)
         seen = list[Progress]()
         request = make_import_request(path, "report", copies=3)
-        await world.run_on("n0", lambda node: node.import_file(request, progress=seen.append))
+        await world.run_on_node("n0", lambda node: node.import_file(request, progress=seen.append))
         copying = [one for one in seen if one.phase == "copying"]
         assert [one.done_bytes for one in copying] == sorted(one.done_bytes for one in copying)
         assert len({one.done_bytes for one in copying}) > 8
@@ -168,9 +168,11 @@ def test_import_progress_counts_bytes_of_all_copies() -> None:
 def test_batch_import_waits_for_copies_of_each_file() -> None:
     async def test(world: SimCluster) -> None:
         machine, ended = world.machines["n0"], dict[int, BatchItemResult]()
-        paths = [machine.put_file(f"file-{number}", bytes((number,)) * 9) for number in range(40)]
+        paths = [
+            machine.write_user_file(f"file-{number}", bytes((number,)) * 9) for number in range(40)
+        ]
         requests = [make_import_request(path, path.name, copies=2) for path in paths]
-        await world.run_on("n0", lambda node: node.import_files(requests, ended.__setitem__))
+        await world.run_on_node("n0", lambda node: node.import_files(requests, ended.__setitem__))
         assert all(isinstance(one, ImportResult) and one.copies == 2 for one in ended.values())
         assert sum(len(world.node(name).list_tasks()) for name in world.running_names()) == 80
 

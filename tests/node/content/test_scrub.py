@@ -40,7 +40,7 @@ def test_background_scrub_repairs_corruption(is_readable: bool, bad: int) -> Non
             disk.fail_next("read")
         await trio.sleep(150.0)
         assert node.metrics.value("pieces_corrupt") == bad
-        assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
 
     run_in_cluster(test, store=StoreConfig(scrub_age_s=100.0, gc_interval_s=10.0))
 
@@ -51,10 +51,10 @@ def test_verify_refetches_unreadable_task_and_continues() -> None:
             await world.import_content("n0", cid, SIZE)
             await world.export("n1", cid)
         world.machines["n1"].disk.fail_next("read", count=2)  # The digests, then the content.
-        found = await world.run_on("n1", lambda node: node.verify(None))
+        found = await world.run_on_node("n1", lambda node: node.verify(None))
         (bad,) = found.rotten
         assert (found.checked, bad.repaired) == (2, True)
-        assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
 
     run_in_cluster(test)
 
@@ -64,7 +64,7 @@ def test_verify_ignores_missing_pieces_of_partial_download() -> None:
         await world.import_content("n0", "report", 8 * SIZE)
         with pytest.raises(TimedOut):
             await world.export("n1", "report", timeout_s=2.0)
-        found = await world.run_on("n1", lambda node: node.verify(None))
+        found = await world.run_on_node("n1", lambda node: node.verify(None))
         assert (found.checked, found.rotten) == (1, ())
         (task,) = world.node("n1").list_tasks()
         assert 0 < task.pieces_present < task.pieces
@@ -78,7 +78,7 @@ def test_verify_reports_unrepairable_task_and_continues() -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
         world.machines["n0"].disk.fail_next("read", count=2)
-        found = await world.run_on("n0", lambda node: node.verify(None))
+        found = await world.run_on_node("n0", lambda node: node.verify(None))
         assert (found.checked, [bad.repaired for bad in found.rotten]) == (2, [False])
 
     run_in_cluster(test)
@@ -91,7 +91,7 @@ def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
         world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
         for _ in range(2):
             started = trio.current_time()
-            (task,) = (await world.run_on("n0", lambda node: node.verify(None))).rotten
+            (task,) = (await world.run_on_node("n0", lambda node: node.verify(None))).rotten
             assert (task.bad, task.repaired, task.lost) == ((0,), False, True)
             assert "all copies of 'report' are corrupt" in task.cause
             assert trio.current_time() - started < 10.0
@@ -104,14 +104,14 @@ def test_linked_file_is_still_served_after_append() -> None:
 
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
-        log = world.machines["n0"].put_file("log", content)
-        await world.run_on(
+        log = world.machines["n0"].write_user_file("log", content)
+        await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(log, "log", link=True))
         )
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(SIZE, b"more")
         world.machines["n1"].disk.make_dirs(DATA_DIR)
-        await world.run_on("n1", lambda node: node.export(make_export_request("log", "out")))
+        await world.run_on_node("n1", lambda node: node.export(make_export_request("log", "out")))
         assert read(world, "n1", "out") == content
 
     run_in_cluster(test)
@@ -120,8 +120,11 @@ def test_linked_file_is_still_served_after_append() -> None:
 def test_export_waits_while_holder_reverifies_linked_file() -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
-        store, log = world.node("n0").services.store, world.machines["n0"].put_file("log", content)
-        await world.run_on(
+        store, log = (
+            world.node("n0").services.store,
+            world.machines["n0"].write_user_file("log", content),
+        )
+        await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(log, "log", link=True))
         )
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
@@ -129,7 +132,7 @@ def test_export_waits_while_holder_reverifies_linked_file() -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                world.run_on, "n1", lambda node: node.export(make_export_request("log", "out"))
+                world.run_on_node, "n1", lambda node: node.export(make_export_request("log", "out"))
             )
             with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")):
                 await trio.sleep(20.0)
@@ -140,7 +143,7 @@ def test_export_waits_while_holder_reverifies_linked_file() -> None:
 
 def test_failed_reverification_is_retried_with_backoff() -> None:
     async def test(world: SimCluster) -> None:
-        node, log = world.node("n0"), world.machines["n0"].put_file("log", b"x" * SIZE)
+        node, log = world.node("n0"), world.machines["n0"].write_user_file("log", b"x" * SIZE)
         await node.import_file(make_import_request(log, "log", link=True))
         store = node.services.store
         with closing(world.machines["n0"].disk.open(log, "write")) as file:

@@ -36,12 +36,14 @@ async def put(world: SimCluster, name: str, tree: Tree) -> None:
     """n0 imports its folder `name` with these files as `latest`."""
     write_tree(world.machines["n0"].disk, DATA_DIR / name, tree)
     request = make_import_request(DATA_DIR / name, "latest", replace=True)
-    await world.run_on("n0", partial(SimNode.import_file, request=request))
+    await world.run_on_node("n0", partial(SimNode.import_file, request=request))
 
 
 async def received(world: SimCluster, name: str) -> int:
     """Exports `latest` to n1. Returns the number of bytes that came from other nodes."""
-    result = await world.run_on("n1", lambda node: node.export(make_export_request("latest", name)))
+    result = await world.run_on_node(
+        "n1", lambda node: node.export(make_export_request("latest", name))
+    )
     return sum(result.bytes_by_source.values())
 
 
@@ -110,7 +112,7 @@ def test_superseded_content_is_removed_after_retention_period() -> None:
     async def test(world: SimCluster) -> None:
         await replace(world)
         with pytest.raises(TaskNotFound):
-            await world.run_on(
+            await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("latest", "out", local=True))
             )
         await trio.sleep(2 * GC_S)
@@ -146,7 +148,7 @@ def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
         await world.import_content("n1", "mine", SIZE)
         assert kept(world) == 0
         assert {task.cid for task in world.node("n1").list_tasks()} == {"mine", "other"}
-        assert await world.run_on("n1", lambda node: node.stat(query("latest")))
+        assert await world.run_on_node("n1", lambda node: node.stat(query("latest")))
 
     quota_bytes = None if is_disk_full else 2 * SIZE + PIECE_BYTES
     run_in_cluster(test, store=StoreConfig(quota_bytes=quota_bytes))

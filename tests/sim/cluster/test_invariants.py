@@ -16,13 +16,13 @@ from sim.cluster.machine import DATA_DIR
 from sim.faults import DiskFull, Kill, Restart
 from sim.harness.chaos.nemesis import check_liveness
 from sim.harness.registry import RunContext, RunReport, Scenario, run_scenario
-from sim.harness.scenario import ScenarioBody, ScenarioContext, run_body
+from sim.harness.scenario import ScenarioBody, ScenarioContext, run_scenario_body
 from sim.storage import paths
 
 
 def run_test_scenario(body: ScenarioBody) -> RunReport:
     report = RunReport("test", seed=1, nodes=3)
-    run_body(body, RunContext(report), limit_s=300.0)
+    run_scenario_body(body, RunContext(report), limit_s=300.0)
     return report
 
 
@@ -53,7 +53,7 @@ def test_wrong_content_is_reported() -> None:
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start_cluster(ctx.nodes)
         await ctx.cluster.import_content("n0", "a", 1000)
-        ctx.cluster.contents["a", ""] = bytes(1000)
+        ctx.cluster.expected_contents["a", ""] = bytes(1000)
         await ctx.cluster.export("n1", "a")
 
     report = run_test_scenario(body)
@@ -66,7 +66,7 @@ def test_partial_export_output_is_reported() -> None:
         machine = cluster.add_machine()
         cluster.oracle.begin_import(("a", ""), b"all of it")
         with cluster.oracle.track_output(machine.name, DATA_DIR / "out", ("a", "")):
-            machine.put_file("out", b"all of")
+            machine.write_user_file("out", b"all of")
 
     assert any("incomplete" in violation for violation in run_test_scenario(body).violations)
 
@@ -205,7 +205,7 @@ def test_logged_error_is_reported() -> None:
 
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start_cluster(ctx.nodes)
-        await ctx.cluster.run_on("n0", fail)
+        await ctx.cluster.run_on_node("n0", fail)
 
     (violation,) = run_test_scenario(body).violations
     assert "n0 logged an error: a handler failed: KeyError: 'n9'" in violation
@@ -217,7 +217,7 @@ def test_logged_disk_full_error_is_ignored() -> None:
 
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start_cluster(ctx.nodes)
-        await ctx.cluster.run_on("n0", fail)
+        await ctx.cluster.run_on_node("n0", fail)
 
     assert run_test_scenario(body).violations == []
 

@@ -11,7 +11,7 @@ from sim.cluster.invariants import final_checks
 from sim.cluster.light_transport import MessageStream
 from sim.faults import HalfOpen, Kill, Restart
 from sim.harness.registry import RunContext, RunReport
-from sim.harness.scenario import ScenarioBody, ScenarioContext, run_body
+from sim.harness.scenario import ScenarioBody, ScenarioContext, run_scenario_body
 from tests.sim.network import test_network
 
 SIZE = 20 * PIECE_BYTES + 1
@@ -19,7 +19,9 @@ SIZE = 20 * PIECE_BYTES + 1
 
 def run_light(body: ScenarioBody, *, nodes: int = 4, members_only: bool = False) -> RunReport:
     report = RunReport("test", seed=1, nodes=nodes)
-    run_body(body, RunContext(report), limit_s=600.0, light=True, members_only=members_only)
+    run_scenario_body(
+        body, RunContext(report), limit_s=600.0, light=True, members_only=members_only
+    )
     assert report.violations == []
     return report
 

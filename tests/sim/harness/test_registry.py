@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sim.harness.registry import RunContext, register
+from sim.harness.registry import RunContext, register_scenario
 from sim.runner.discovery import load_scenarios
 
 
@@ -15,7 +15,7 @@ def test_register_rejects_duplicate_name() -> None:
     def execute(_run: RunContext) -> None: ...
 
     with pytest.raises(ValueError, match=existing):
-        register(existing, 3, "Another one.", execute)
+        register_scenario(existing, 3, "Another one.", execute)
     assert load_scenarios() == known
 
 

@@ -12,7 +12,7 @@ import trio
 
 from sim.cluster.client import SimNode
 from sim.harness.registry import RunContext, RunReport
-from sim.harness.scenario import ScenarioContext, run_body
+from sim.harness.scenario import ScenarioContext, run_scenario_body
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
@@ -100,10 +100,10 @@ def test_leak_is_reported_as_violation() -> None:
 
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start(ctx.cluster.add_machine().name)
-        await ctx.cluster.run_on("n0", swallow_leak)
+        await ctx.cluster.run_on_node("n0", swallow_leak)
         await trio.sleep(1.0)
 
     report = RunReport("test", seed=1, nodes=1)
-    run_body(body, RunContext(report))
+    run_scenario_body(body, RunContext(report))
     (violation,) = report.violations
     assert "gossipcache.planted:3 on n0 bypassed Env to use time.monotonic" in violation

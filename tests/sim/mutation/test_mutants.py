@@ -6,7 +6,7 @@ from importlib import import_module
 
 import pytest
 
-from sim.mutation.campaign import run_controls, run_mutants
+from sim.mutation.campaign import run_mutants, run_unmutated_controls
 from sim.mutation.mutant import Mutant, MutantError, install_mutant
 from sim.mutation.registry import MUTANTS
 from sim.runner.discovery import load_scenarios
@@ -31,20 +31,20 @@ def test_registry_has_at_least_40_distinct_mutants() -> None:
 @pytest.mark.soak
 def test_mutants_are_detected_and_control_runs_pass() -> None:
     results = list(run_mutants([MUTANTS[name] for name in SAMPLE_MUTANTS], range(1, 2), jobs=1))
-    assert [result.mutant.name for result in results if result.found is not None] == list(
+    assert [result.mutant.name for result in results if result.detecting_run is not None] == list(
         SAMPLE_MUTANTS
     )
-    assert all(result.seeds == 1 for result in results)
-    assert [outcome.violation for outcome in run_controls(results, jobs=1)] == [None] * len(
-        SAMPLE_MUTANTS
-    )
+    assert all(result.seed_count == 1 for result in results)
+    assert [outcome.violation for outcome in run_unmutated_controls(results, jobs=1)] == [
+        None
+    ] * len(SAMPLE_MUTANTS)
 
 
 @pytest.mark.soak
 def test_run_mutants_shrinks_failing_run() -> None:
     (result,) = run_mutants([MUTANTS["conflict-not-seen"]], [1], jobs=1, shrink_s=2.0)
-    assert result.found is not None
-    stats = result.found.shrinkage
+    assert result.detecting_run is not None
+    stats = result.detecting_run.shrinkage
     assert stats is not None
     assert 0 < stats.after <= stats.before
     assert stats.runs > 1

@@ -19,9 +19,15 @@ from sim.harness.registry import (
     StopCondition,
     run_scenario,
 )
-from sim.harness.scenario import ScenarioContext, run_body
+from sim.harness.scenario import ScenarioContext, run_scenario_body
 from sim.runner.discovery import find_scenario
-from sim.runner.recording import Recording, read_recording, record_run, replay, replay_command
+from sim.runner.recording import (
+    Recording,
+    format_replay_command,
+    read_recording,
+    replay,
+    save_recording,
+)
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +36,7 @@ def report() -> RunReport:
 
 
 def test_replay_reproduces_digest(report: RunReport, tmp_path: Path) -> None:
-    recording = read_recording(record_run(report, tmp_path))
+    recording = read_recording(save_recording(report, tmp_path))
     assert [type(fault) for fault in recording.faults or ()] == [Kill]
     assert replay(recording).digest == report.digest
 
@@ -52,8 +58,8 @@ def test_printed_replay_command_reproduces_failure(tmp_path: Path) -> None:
     # Killing the only holder makes the task unavailable, so one of these plans must fail.
     runs = (run_scenario(find_scenario("owner-death"), seed=3, plan=plan) for plan in plans)
     failing = next(run for run in runs if run.violations)
-    path = record_run(failing, tmp_path)
-    line = replay_command(path)
+    path = save_recording(failing, tmp_path)
+    line = format_replay_command(path)
     assert line.startswith("python -m sim ")
     result = CliRunner().invoke(main, line.removeprefix("python -m sim ").split())
     assert result.exit_code == 1
@@ -99,7 +105,7 @@ def test_stop_condition_ends_run_at_violation_or_deadline() -> None:
 
     def run_until(stop: StopCondition) -> list[str]:
         report = RunReport("test", seed=1, nodes=3)
-        run_body(body, RunContext(report, stop=stop))
+        run_scenario_body(body, RunContext(report, stop=stop))
         return report.violations
 
     assert len(run_until(RUN_TO_COMPLETION)) == 10

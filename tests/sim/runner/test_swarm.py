@@ -34,12 +34,12 @@ def test_progress_shows_failures_and_remaining_time() -> None:
     progress = ProgressLine(40)
     for number in range(10):
         progress.record_run(is_failed=number == 3)
-    assert progress.format(elapsed_s=60.0) == "10/40 runs, 1 failed, about 3 min left"
+    assert progress.format_status(elapsed_s=60.0) == "10/40 runs, 1 failed, about 3 min left"
 
 
 def test_summary_lists_failed_and_vacuous_seeds() -> None:
     summary = ScenarioSummary("x")
-    summary.add(RunReport("x", 1, 3, violations=["wrong"], metrics={"s": 1.0}))
-    summary.add(RunReport("x", 2, 3, vacuous=True, metrics={"s": 3.0}))
+    summary.add_report(RunReport("x", 1, 3, violations=["wrong"], metrics={"s": 1.0}))
+    summary.add_report(RunReport("x", 2, 3, vacuous=True, metrics={"s": 3.0}))
     assert (summary.runs, summary.failed, summary.vacuous) == (2, [1], [2])
     assert summary.summarize_metrics() == {"s": {"median": 2.0, "max": 3.0}}

@@ -50,8 +50,8 @@ def test_lost_write_is_masked_by_page_cache(
     disk.medium.defects.append(LostWriteDefect(min_bytes=100))
     new = PurePath("/new")
     write_file(disk, new, b"x" * 100)
-    assert disk.get(new) == b"x" * 100
-    assert disk.crash().get(new) == bytes(100)
+    assert disk.get_file(new) == b"x" * 100
+    assert disk.crash().get_file(new) == bytes(100)
 
 
 def test_misdirected_write_lands_at_wrong_offset(disk: SimDisk) -> None:

@@ -153,7 +153,7 @@ def test_fail_next_raises_once(disk: SimDisk) -> None:
 
 
 def test_operations_cost_virtual_time(disk: SimDisk) -> None:
-    disk.take_cost_s()
+    disk.pop_elapsed_io_s()
     write_file(disk, "a", bytes(5_000), sync=True)
-    assert disk.take_cost_s() > 2 * disk.medium.timing.sync_s
-    assert disk.take_cost_s() == 0
+    assert disk.pop_elapsed_io_s() > 2 * disk.medium.timing.sync_s
+    assert disk.pop_elapsed_io_s() == 0

@@ -364,8 +364,8 @@ def test_bind_mounted_file_is_overwritten_in_place(
 
 def test_overwrite_in_place_keeps_old_content_when_disk_is_full() -> None:
     disk = SimDisk()
-    disk.put(PurePath("/mounted"), b"old")
-    disk.put(PurePath("/new"), random_content(3 * 2**20))
+    disk.put_file(PurePath("/mounted"), b"old")
+    disk.put_file(PurePath("/new"), random_content(3 * 2**20))
     disk.medium.capacity_bytes = 5 * 2**20
     with (
         closing(disk.open(PurePath("/new"), "read")) as new,
@@ -373,7 +373,7 @@ def test_overwrite_in_place_keeps_old_content_when_disk_is_full() -> None:
         pytest.raises(NoSpace),
     ):
         overwrite_in_place(new, mounted, sync=False)
-    assert disk.get(PurePath("/mounted")) == b"old"
+    assert disk.get_file(PurePath("/mounted")) == b"old"
 
 
 @pytest.mark.parametrize("has_links", [True, False])

@@ -13,8 +13,8 @@ from sim.__main__ import main
 from sim.faults import AnyFault, Delay, Duplication, Kill, Loss, Partition
 from sim.harness import registry
 from sim.harness.registry import Scenario, run_scenario
-from sim.harness.scenario import ScenarioContext, run_body
-from sim.runner.recording import Recording, read_recording, record_run, replay
+from sim.harness.scenario import ScenarioContext, run_scenario_body
+from sim.runner.recording import Recording, read_recording, replay, save_recording
 from sim.runner.shrinking.search import ShrinkBudget, shrink_recording
 
 HARMLESS_FAULTS: list[AnyFault] = [
@@ -37,13 +37,13 @@ async def kill_only_holder(ctx: ScenarioContext) -> None:
 
 @pytest.fixture(autouse=True)
 def failing_scenario(monkeypatch: pytest.MonkeyPatch) -> Scenario:
-    scenario = Scenario("lost-holder", "Planted.", 4, partial(run_body, kill_only_holder))
+    scenario = Scenario("lost-holder", "Planted.", 4, partial(run_scenario_body, kill_only_holder))
     monkeypatch.setitem(registry.SCENARIOS, scenario.name, scenario)
     return scenario
 
 
 def test_shrink_keeps_only_causal_fault(failing_scenario: Scenario, tmp_path: Path) -> None:
-    path = record_run(run_scenario(failing_scenario, seed=1), tmp_path)
+    path = save_recording(run_scenario(failing_scenario, seed=1), tmp_path)
     result = CliRunner().invoke(main, ["shrink", str(path), "--json"])
     assert result.exit_code == 0
     found = json.loads(result.stdout)

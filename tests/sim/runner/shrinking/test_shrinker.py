@@ -19,7 +19,7 @@ FailurePredicate = Callable[[ShrinkCase], bool]
 def shrink(case: ShrinkCase, fails: FailurePredicate) -> tuple[ShrinkCase, int]:
     """Return the smallest failing case and the number of runs it took to find."""
     search, runs = Shrinker(case), 0
-    while (proposed := search.propose()) is not None:
+    while (proposed := search.next_case()) is not None:
         runs += 1
         search.report_result(len(proposed.faults) if fails(proposed) else None)
     return search.best, runs
@@ -71,9 +71,9 @@ def test_shrinker_result_is_one_minimal(
 
 def test_shrinker_drops_faults_after_violation() -> None:
     search = Shrinker(make_kill_case(8))
-    assert search.propose() == ShrinkCase(3, ())
+    assert search.next_case() == ShrinkCase(3, ())
     search.report_result(None)
-    proposed = search.propose()
+    proposed = search.next_case()
     assert proposed is not None
     assert killed_nodes(proposed) == {4, 5, 6, 7}
     search.report_result(6)
@@ -105,8 +105,13 @@ def test_shrinker_simplifies_fault_parameters() -> None:
 
 def test_with_nodes_retargets_faults_on_removed_nodes() -> None:
     case = ShrinkCase(9, (Kill(node="n8"), None, Pause(node="n1", for_s=1.0)))
-    assert case.with_nodes(3) == ShrinkCase(3, (Kill(node="n2"), None, Pause(node="n1", for_s=1.0)))
-    assert ShrinkCase(9, tuple(Kill(node=f"n{item}") for item in range(4))).with_nodes(3) is None
+    assert case.with_cluster_size(3) == ShrinkCase(
+        3, (Kill(node="n2"), None, Pause(node="n1", for_s=1.0))
+    )
+    assert (
+        ShrinkCase(9, tuple(Kill(node=f"n{item}") for item in range(4))).with_cluster_size(3)
+        is None
+    )
 
 
 def test_simplify_fault_halves_counts_and_durations() -> None:
