@@ -180,7 +180,8 @@ class DuplicateNodeKey(Conflict):
 
     code = "key_in_use"
     default_hint = (
-        "delete HOME/node.key on one of the two machines, then rejoin it with a new invite token"
+        "delete node.key from the gossipcache home directory on one of the two machines, then"
+        " rejoin it with a new invite token"
     )
 
 

@@ -46,12 +46,11 @@ class ImportRequest(NamedTuple):
     replace: bool = False
     """Whether to replace different content that has the same name."""
     if_digest: str | None = None
-    """Raise `Conflict` unless the current content has this digest. "none" requires a new name."""
+    """Raise `Conflict` unless the current content has this digest ("none": the name is unused)."""
     no_wait: bool = False
     """Whether to return without waiting for `copies` copies."""
     user: int | None = None
-    """The uid of a caller who may modify only their own tasks. None for root and the node's
-    user."""
+    """The uid of an unprivileged caller, who may modify only their own tasks, or None."""
     executable: bool = False
     times: bytes = b""
     """The files' modification times, packed by `transfer.files.mtimes`."""
@@ -130,7 +129,7 @@ class PushRequest(NamedTuple):
 
 
 class DeleteRequest(NamedTuple):
-    """A request to delete a task. With `local`, `force` allows dropping the last copy."""
+    """A request to delete a task. With `local`, `force` allows deleting even the last copy."""
 
     task: TaskQuery
     local: bool = False

@@ -23,7 +23,7 @@ from gossipcache.home.directory import Home
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 START_TIMEOUT_S = 60.0
-"""Generous, because test machines are often overloaded."""
+"""How long a node may take to start. This is generous because test machines are often slow."""
 LOG_TAIL_BYTES = 2000
 CLEANUP_ATTEMPTS = 100
 

@@ -163,7 +163,7 @@ def _convert_click_error(error: click.ClickException) -> UsageError:
         suggestions = error.possibilities or []
     elif isinstance(error, click.NoSuchOption):
         message = f"unknown option {error.option_name!r}"
-        suggestions = error.possibilities or []
+        suggestions = _filter_similar_options(error.option_name, error.possibilities or [])
         # Click suggests only long options, but -o for -O is a common typo.
         other_case = error.option_name.swapcase()
         if ctx is not None and any(other_case in param.opts for param in ctx.command.params):
@@ -175,6 +175,17 @@ def _convert_click_error(error: click.ClickException) -> UsageError:
         return UsageError(message, f"did you mean {suggestions[0]!r}?")
     command_path = "gossipcache" if ctx is None else ctx.command_path
     return UsageError(message, f"run '{command_path} --help' for usage")
+
+
+def _filter_similar_options(name: str, candidates: list[str]) -> list[str]:
+    """Return the candidates that resemble the option `name`, best match first.
+
+    Click counts the leading dashes as a match, which makes unrelated short names look similar.
+    """
+    from difflib import get_close_matches
+
+    by_bare_name = {candidate.lstrip("-"): candidate for candidate in candidates}
+    return [by_bare_name[match] for match in get_close_matches(name.lstrip("-"), by_bare_name)]
 
 
 def _is_json_requested(args: list[str]) -> bool:

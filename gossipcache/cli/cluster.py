@@ -63,7 +63,7 @@ DEFAULT_INVITE_TTL = "30d"
 DEFAULT_PORT = 7101
 RECOVERY_TIMEOUT_S = 40.0
 MIN_RECOMMENDED_SCHEDULERS = 3
-"""The number of record replicas. With fewer schedulers, losing one loses the quorum."""
+"""Equal to the number of record replicas. With fewer, a single failure breaks the quorum."""
 SOLE_COPY_SEARCH_TIMEOUT_S = 5.0
 """How long to search for files that a revocation would make unavailable."""
 _RECOVERY_HINT = "use the recovery file that was written when the cluster was created"
@@ -77,7 +77,7 @@ listen_option = click.option(
 
 @click.command("members", epilog=format_examples("members --expect 3 --timeout 30s"))
 @click.option(
-    "--expect", type=click.IntRange(min=1), metavar="N", help="Wait until exactly N are alive."
+    "--expect", type=click.IntRange(min=1), metavar="N", help="Wait for exactly N live members."
 )
 @click.option("--timeout", type=DURATION, help="Maximum time to wait, including node start-up.")
 @global_options
@@ -145,10 +145,10 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
     from gossipcache.auth.trust import create_cluster
     from gossipcache.protocol.signing import Identity
 
-    home = _lock_home_for_enrollment(options, "cluster init")
+    home = _lock_home_for_enrollment(options)
     if home.read_credentials() is not None:
         raise Conflict(
-            f"cannot create a cluster: {home.path} already belongs to one",
+            f"cannot create a cluster: the node in {home.path} is already a member of one",
             "run 'gossipcache cluster invite' to add machines to it",
         )
     recovery = Path(recovery_file or home.path / "recovery.key").absolute()
@@ -194,8 +194,8 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
 
 @cluster_group.command("invite", epilog=format_examples("cluster invite --ttl 30d"))
 @click.option("--role", type=click.Choice(("peer", "scheduler", "auto")), default="peer",
-              help="Role of the new nodes. Schedulers store metadata and admit nodes; 3 to 15 are"
-              " enough. 'auto' makes the cluster's first five nodes schedulers.",
+              help="Role of the new nodes. Schedulers store metadata and admit nodes; a cluster"
+              " needs 3 to 15. With 'auto', the first five nodes become schedulers.",
               show_default=True)  # fmt: skip
 @click.option("--ttl", default=DEFAULT_INVITE_TTL, metavar="DURATION",
               help="Lifetime of the token, or 'none'.", show_default=True)  # fmt: skip
@@ -236,9 +236,9 @@ def _warn_if_few_schedulers(options: GlobalOptions, client: ControlClient) -> No
     count = sum("scheduler" in node["roles"] and node["state"] == "alive" for node in members)
     if count < MIN_RECOMMENDED_SCHEDULERS:
         options.warn(
-            f"the cluster has only {format_count(count, 'live scheduler')} and this invite adds"
-            " none; files cannot be looked up without one",
-            "run 'gossipcache cluster invite --role auto' for machines that you trust",
+            f"the cluster has only {format_count(count, 'live scheduler')}; at least"
+            f" {MIN_RECOMMENDED_SCHEDULERS} are needed to tolerate a failure",
+            "run 'gossipcache cluster invite --role auto' to add trusted machines as schedulers",
         )
 
 
@@ -299,7 +299,7 @@ def _warn_about_sole_copies(
         options.warn(
             f"{format_task_names(lost)} will become unavailable: the only copies are on"
             f" {', '.join(sorted(leaving))}",
-            "first run 'gossipcache node drain' on that machine, or 'gossipcache export NAME' here",
+            "run 'gossipcache node drain' on those machines first, or export the files here",
         )
     return bool(lost)
 
@@ -403,7 +403,7 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     from gossipcache.protocol.signing import Identity
 
     invite = parse_invite_token(read_token_argument(code))
-    home = _lock_home_for_enrollment(options, "join TOKEN")
+    home = _lock_home_for_enrollment(options)
     # Fail early with `Conflict` if the home belongs to another cluster.
     read_credentials_for_invite(home, invite)
     check_restartable(home)
@@ -437,12 +437,13 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
         options.warn(problem["message"], problem["hint"])
 
 
-def _lock_home_for_enrollment(options: GlobalOptions, command: str) -> Home:
-    """Lock and return the home directory that `command` is about to enroll in a cluster.
+def _lock_home_for_enrollment(options: GlobalOptions) -> Home:
+    """Lock and return the home directory, before it creates or joins a cluster.
 
     Raises:
-        NotPermitted: This user's commands go to the system-wide node, which would not join.
-        HomeInUse: Another host is running a node in the home.
+        NotPermitted: The caller is using the system-wide node, which only its administrator can
+            enroll.
+        HomeInUse: Another host is using the home directory.
     """
     home = options.home
     if home.is_default and not home.is_locked() and not home.cluster_path.exists():
@@ -450,8 +451,7 @@ def _lock_home_for_enrollment(options: GlobalOptions, command: str) -> Home:
         if client.is_listening() and client.uses_system_node:
             raise NotPermitted(
                 "cannot change the cluster of the system-wide node while its service is running",
-                "ask its administrator, or start your own node with"
-                f" 'gossipcache --home DIR {command}'",
+                "ask its administrator, or add '--home ~/gossipcache' to run your own node",
             )
     return click.get_current_context().with_resource(options.lock_home(Home.lock_enrollment))
 
@@ -512,7 +512,7 @@ def _restart_as_member(
     changes: dict[str, object] = {} if listen is None else {"listen": listen}
     flags: dict[str, object] = {"join": seeds}
     if current_credentials is None and settings.origin("join") == "file":
-        # Saved loopback seeds were joined without credentials, so they are not cluster members.
+        # Saved loopback seeds predate the credentials, so they are not members of this cluster.
         remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
         changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
     with stop_for_restart(options), home.lock_startup():
@@ -528,9 +528,8 @@ def _restart_as_member(
                 any_port: dict[str, object] = {"listen": str(replace(default_address, port=0))}
                 ready = start_and_save_settings(options, flags | any_port, changes | any_port)
         except (GossipcacheError, OSError):
-            if (
-                current_credentials is None and not home.is_locked()
-            ):  # A slow start may still succeed.
+            # If the home is locked, the node is only slow to start and still needs its credentials.
+            if current_credentials is None and not home.is_locked():
                 home.cluster_path.unlink(missing_ok=True)
             raise
     ready_fields = parse_ready_line(ready)
@@ -538,7 +537,7 @@ def _restart_as_member(
     if default_address is not None and port != str(DEFAULT_PORT):
         options.warn(
             f"port {DEFAULT_PORT} is in use; listening on port {port} instead",
-            f"open port {port} in your firewall, or choose another with --listen HOST:PORT",
+            f"open port {port} in your firewall, or choose a different port with --listen",
         )
     return ready_fields
 

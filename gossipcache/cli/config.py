@@ -121,7 +121,7 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
         running = home.read_running_node()
         if running is not None and running.mode in ("foreground", "embedded"):
             options.print_hint(
-                f"restart process {running.pid} to apply this; its flags take precedence"
+                f"restart the node (pid {running.pid}) to apply this; its flags override the file"
             )
         else:
             options.print_hint("run 'gossipcache node restart' to apply this to the running node")
@@ -145,7 +145,7 @@ def _check_node_can_start(home: Home, old_text: str, new_text: str) -> None:
     try:
         check(old_text)
     except GossipcacheError:
-        return  # A repair may take several changes.
+        return  # Fixing a broken configuration may take several steps.
     check(new_text)
 
 

@@ -105,7 +105,7 @@ def _run_sender(
         else:
             if stdin is not None:
                 options.notify(
-                    "note: the receiver saves this as 'stdin', unless it passes -O PATH or -O -"
+                    "note: the file will be saved as 'stdin' unless the receiver passes -O"
                 )
             receiver = listen_and_run(
                 listen,

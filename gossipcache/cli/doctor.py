@@ -37,7 +37,7 @@ MIN_FREE_DISK_BYTES = 2**30
 CHECK_TIMEOUT_S = 3.0
 INBOUND_CHECK_TIMEOUT_S = 15.0
 MAX_CLOCK_SKEW_S = 60.0
-"""Well below the 5 minutes that the protocol allows."""
+"""Warn well before the skew reaches the protocol's limit of 5 minutes."""
 MAX_LISTED_PASSING_CHECKS = 20
 """Above this many passing checks of one kind, the report shows only their count."""
 ROUND_TRIP_TIMEOUT_S = 15.0

@@ -1,7 +1,7 @@
 """Estimate a broadcast's duration and traffic from a lower bound and measured overheads.
 
-The factors come from the scenarios `broadcast-zones` and `broadcast-zone-dies` with 30 nodes, and
-a soak test in `tests/cli/test_plan.py` compares them. With 1,000 nodes the times are about 8 %
+The factors were measured in the 30-node scenarios `broadcast-zones` and `broadcast-zone-dies`, and
+a soak test in `tests/cli/test_plan.py` keeps them accurate. With 1,000 nodes the times are about 8%
 longer (`sim/RESULTS.md`).
 """
 
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from gossipcache.errors import UsageError
 
-# Times, as multiples of the bound.
+# Durations, as multiples of the lower bound.
 FIRST_COPY_FACTOR = 1.19
 MEDIAN_COPY_FACTOR = 1.22
 LAST_COPY_FACTOR = 1.26
@@ -75,9 +75,9 @@ def estimate_broadcast(broadcast: Broadcast) -> BroadcastEstimate:
         or not 1 <= broadcast.zones <= broadcast.nodes
         or broadcast.size_bytes < 1
     ):
-        hint = "specify a size, at least 2 nodes, and at most as many zones as nodes"
         raise UsageError(
-            "invalid broadcast: the size or the number of nodes or zones is out of range", hint
+            "the file size, node count or zone count is out of range",
+            "specify a non-zero size, at least 2 nodes, and no more zones than nodes",
         )
     copies = ZONE_TRAFFIC_FACTOR if broadcast.zones > 1 else 0.0
     return BroadcastEstimate(

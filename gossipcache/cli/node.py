@@ -115,7 +115,7 @@ def node_group() -> None:
 @node_group.command("run", epilog=format_examples("node run --listen 127.0.0.1:7101"))
 @_add_setting_options
 @click.option("--invite", metavar="TOKEN",
-              help="Invite token or token file to join with, if needed.")  # fmt: skip
+              help="Invite token or token file for joining a cluster.")  # fmt: skip
 @global_options
 @pass_options
 def run_command(options: GlobalOptions, /, invite: str | None, **flags: object) -> None:
@@ -149,9 +149,9 @@ def start_command(options: GlobalOptions, /, **flags: object) -> None:
     Returns once the node is ready, or immediately if it is already running with these flags. The
     flags are saved in config.toml for later starts; remove one with 'gossipcache config unset KEY'.
 
-    If no member is reachable, the node runs alone and keeps retrying. The exit code is then 4 on
-    the first join, and 0 with a warning on later starts. It is 10 if --join points to a different
-    cluster.
+    If no member is reachable, the node runs alone and keeps retrying. On the first join this exits
+    with code 4; later starts only print a warning. The exit code is 10 if --join points to a
+    different cluster.
     """
     _start_node(options, _flags_to_settings(flags))
 
@@ -195,9 +195,9 @@ def stop_for_restart(options: GlobalOptions) -> Iterator[None]:
                 start_background_node(home, "background", {})
             except (GossipcacheError, OSError):  # The original error is the one to report.
                 options.warn(
-                    f"the node is now stopped: it cannot start with the settings in"
+                    f"the node is stopped and cannot restart with the settings in"
                     f" {home.config_path}",
-                    "fix the error below, or run 'gossipcache config unset KEY'",
+                    "fix the error below, then run 'gossipcache node start'",
                 )
         raise
 
@@ -230,7 +230,7 @@ def start_and_save_settings(
     try:
         ready = start_background_node(options.home, "background", flags)
     except (TimedOut, KeyboardInterrupt):
-        if options.home.is_locked():  # We have stopped waiting, but the node is still coming up.
+        if options.home.is_locked():  # We stopped waiting, but the node is still starting.
             _save_settings(options, changes)
         raise
     _save_settings(options, changes)
@@ -308,7 +308,7 @@ def stop_command(options: GlobalOptions) -> None:
 
 
 def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
-    """Stop the system-wide node, as `stop_node` does for a user's node.
+    """Stop the system-wide node, and return its report of the tasks that no other node has.
 
     Raises `NotPermitted` if the caller is an unprivileged user.
     """
@@ -317,8 +317,8 @@ def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
     while client.is_listening() and client.uses_system_node:
         if time.monotonic() >= deadline:
             raise TimedOut(
-                "timed out waiting for the system-wide node to stop",
-                "run 'systemctl stop gossipcache'",
+                f"the system-wide node did not stop within {STOP_TIMEOUT_S:g} seconds",
+                "run 'sudo systemctl stop gossipcache'",
             )
         time.sleep(0.02)
     return response.get("only_here")
@@ -327,7 +327,8 @@ def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
 def _warn_about_sole_copies(options: GlobalOptions, sole_copies: dict[str, Any]) -> None:
     if tasks := sole_copies["tasks"]:
         options.warn(
-            f"only this node has {format_task_names(tasks)}; unavailable until it starts again",
+            f"only this node has {format_task_names(tasks)}, which will be unavailable while it"
+            " is stopped",
             "run 'gossipcache node start' and then 'gossipcache node drain' to move the files to"
             " other nodes",
         )
@@ -348,11 +349,11 @@ def format_task_names(tasks: list[dict[str, Any]]) -> str:
 def drain_command(options: GlobalOptions) -> None:
     """Copy files to other nodes, then stop the node.
 
-    Each file ends up with as many copies on other nodes as it was imported with, or one per live
-    node if there are fewer. If some files cannot be copied, the command lists them and exits with
-    code 9. The node keeps running in that case, and after Ctrl-C.
+    Each file is copied until other nodes hold as many copies as were requested at import, or until
+    every live node has one. If some files cannot be copied, the command lists them and exits with
+    code 9. The node keeps running if the command fails or is interrupted.
 
-    The last scheduler cannot be drained while other members depend on it (exit code 10).
+    The last scheduler cannot be drained while the cluster has other members (exit code 10).
     """
     home = options.home
     home.check_node_can_be_stopped()
@@ -454,7 +455,7 @@ def stop_node(home: Home, *, report_sole_copies: bool = False) -> dict[str, Any]
     """Stop the node in `home` gracefully, falling back to signals.
 
     Returns:
-        With `look`, the node's report of the tasks that no other node has, if it sent one.
+        With `report_sole_copies`, the node's report of the tasks that no other node has.
 
     Raises:
         HomeInUse: The node is embedded in another program.
@@ -464,7 +465,7 @@ def stop_node(home: Home, *, report_sole_copies: bool = False) -> dict[str, Any]
     home.check_node_can_be_stopped()
     response: dict[str, Any] = {}
     client = ControlClient(Home(home.path))  # An explicit path excludes the system-wide node.
-    wait_for_starting_node(client)  # A node that is just starting would be killed below.
+    wait_for_starting_node(client)  # Otherwise we would kill a node that is still starting.
     try:
         body = {"look": report_sole_copies}
         response = client.call("POST", "/v1/stop", body=body, timeout_s=STOP_TIMEOUT_S)
@@ -497,8 +498,8 @@ def _signal_node(home: Home, signum: signal.Signals) -> None:
             os.kill(holder.pid, signum)
     elif not home.wait_until_unlocked(KILL_TIMEOUT_S):
         raise HomeInUse(
-            f"cannot stop the node in {home.path}: its process is not visible from here",
-            "stop it on the host or in the container that started it",
+            f"cannot stop the node in {home.path}: it is running on another host or in a container",
+            "run 'gossipcache node stop' there",
         )
 
 

@@ -72,10 +72,10 @@ MAX_PATHS_IN_WARNING = 3
         "import -i model --replace - < weights.bin",
     ),
 )
-@click.option("-i", "--cid", metavar="NAME", help="Name to store it under (default: its digest).")
+@click.option("-i", "--cid", metavar="NAME", help="Name of the entry (default: its digest).")
 @tag_option
 @click.option("-I", "--input", "source", metavar="PATH", hidden=True, help="Same as PATH.")
-@click.option("--ttl", "ttl_s", type=LIFETIME, help="Delete it from all nodes after this long.")
+@click.option("--ttl", "ttl_s", type=LIFETIME, help="Time until the entry expires on all nodes.")
 @click.option(
     "--copies",
     "--replicas",
@@ -299,7 +299,7 @@ def _derive_file_name(cid: str) -> str:
     name = cid.rpartition("/")[2]
     if name in ("", os.curdir, os.pardir):
         raise UsageError(
-            f"cannot derive a file name from {cid!r}", "specify the output with -O PATH"
+            f"cannot derive a file name from {cid!r}", "specify an output path with -O"
         )
     return name
 
@@ -424,7 +424,7 @@ def _print_import_warnings(
 def _iter_stdin_chunks(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:
     """Yield stdin in chunks.
 
-    While no input arrives, empty chunks let the uploader notice that the node has aborted.
+    While stdin is idle, yield empty chunks so that the caller can detect a closed connection.
     """
     sent_bytes = 0
     poller = select.poll()

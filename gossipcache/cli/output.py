@@ -18,7 +18,7 @@ from gossipcache.model.units import format_size
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-# A quoted command, unless the text goes on to place it on another machine or to cite its output.
+# Matches a quoted command, unless it is meant for another machine or the text refers to its output.
 _LOCAL_COMMAND_PATTERN = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
 
 

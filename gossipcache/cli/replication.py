@@ -53,7 +53,7 @@ def push_command(
     Pushed copies can be evicted; use 'gossipcache import --copies N' for permanent ones.
     """
     if not targets:
-        raise UsageError("missing option '--to'", "add --to all, --to NODE or --to zone=ZONE")
+        raise UsageError("missing option '--to'", "add '--to all', or name a node or zone")
     body = task_query_fields(task) | {"to": targets, "no_wait": no_wait, "timeout_s": timeout_s}
     with options.create_progress_bar("copying") as bar:
         result = options.connect().run(task_path(task.cid, "push"), body=body, on_progress=bar)

@@ -51,11 +51,11 @@ NDJSON_TYPE = "application/x-ndjson"
 OCTET_STREAM_TYPE = "application/octet-stream"
 FRAMED_TYPE = "application/vnd.gossipcache.framed"
 RESPONSE_GRACE_S = 5.0
-"""Added to the node's own timeout, so that the node gets to report the timeout first."""
+"""Extra time on top of the node's timeout, so that the node can report the timeout itself."""
 RECONNECT_DELAY_S = 0.5
 COPY_BUFFER_BYTES = 1024 * 1024
 MAX_SEND_ATTEMPTS = 10
-"""How often to send a request if the node keeps closing the connection without reading it."""
+"""The maximum number of attempts when the node closes connections without reading the request."""
 
 
 class ControlClient:
@@ -340,12 +340,12 @@ class ControlClient:
             raise NodeUnreachable(f"no node is running in {self.home.path}") from error
         except PermissionError as error:
             raise NotPermitted(
-                f"cannot use the home {self.home.path}: it belongs to another user",
-                "pass a --home that you own",
+                f"the home directory {self.home.path} belongs to another user",
+                "use --home to choose a directory that you own",
             ) from error
         except OSError as error:
             raise NodeUnreachable(
-                f"cannot connect to the node on {self.home.path}: {error.strerror or error}"
+                f"cannot connect to the node in {self.home.path}: {error.strerror or error}"
             ) from error
 
 
@@ -369,7 +369,7 @@ def _send_request(
         )
     if response.status != STATUS_CONTINUE:
         return response
-    connection.send_chunked_body(body)  # Errors of the parts are raised unchanged.
+    connection.send_chunked_body(body)  # Errors raised by `body` must propagate unchanged.
     with _map_connection_errors():
         return connection.read_response()
 
@@ -383,7 +383,7 @@ def _map_connection_errors() -> Iterator[None]:
         raise TimedOut("timed out waiting for the node to respond") from error
     except (OSError, MalformedResponse, ValueError) as error:
         raise NodeUnreachable(
-            "lost the connection to the node before its response was complete",
+            "lost the connection to the node",
             "run 'gossipcache node logs'",
         ) from error
 
@@ -418,7 +418,7 @@ class _ApiResponse:
         while count:
             part = self.read(min(count, COPY_BUFFER_BYTES))
             if not part:
-                raise NodeUnreachable("the node stopped in the middle of its response")
+                raise NodeUnreachable("the node closed the connection mid-response")
             count -= len(part)
             yield part
 
@@ -586,5 +586,5 @@ def _unwrap_result(line: dict[str, Any]) -> dict[str, Any]:
         raise decode_error(error)
     result = line.get("result")
     if not isinstance(result, dict):
-        raise NodeUnreachable("invalid response from the node: it has no result")
+        raise NodeUnreachable("invalid response on the control socket: missing result")
     return result

@@ -23,10 +23,10 @@ AnyPath = str | os.PathLike[str]
 AnyContent = Union["ReadableBuffer", IO[bytes], Iterable["ReadableBuffer"]]
 """Any buffer such as `bytes`, a binary file object, or an iterable of buffers."""
 CHUNK_BYTES = 2**20
-"""The size of each read from a file, and of a run of coalesced small chunks."""
+"""The size of file reads, and the target size when coalescing small chunks."""
 COALESCE_BELOW_BYTES = 64 * 1024
 MAX_PENDING_REQUESTS = 10_000
-"""Bounds the memory that `import_files` and `export_files` use for a long iterable."""
+"""The most requests that `import_files` and `export_files` hold in memory at a time."""
 
 _BINARY_MODE_HINT = 'open the file with mode "rb"'
 
@@ -102,13 +102,13 @@ def _as_byte_view(value: object) -> memoryview | None:
         return None
     except (ValueError, BufferError) as error:  # NumPy raises this for datetime arrays.
         raise WrongType(
-            f"cannot read the bytes of the {type(value).__name__}: {error}",
-            "convert it to bytes first",
+            f"cannot convert {type(value).__name__} to bytes: {error}",
+            "serialize it first, or convert it to a numeric type",
         ) from error
     if "O" in "".join(view.format.split(":")[::2]):  # Skip field names, which colons enclose.
         raise WrongType(
-            f"invalid content: the {type(value).__name__} holds Python objects",
-            "serialize it to bytes first",
+            f"cannot import an array of Python objects ({type(value).__name__})",
+            "serialize it first, for example with pickle.dumps()",
         )
     if not view.c_contiguous:
         return memoryview(view.tobytes())
@@ -116,7 +116,7 @@ def _as_byte_view(value: object) -> memoryview | None:
         return view.cast("B")
     from pickle import PickleBuffer  # Unlike `cast`, it handles every item format.
 
-    # Not from `view`: CPython can crash when it collects an exported memoryview in a cycle.
+    # Wrap `value`, not `view`: CPython can crash collecting an exported memoryview in a cycle.
     return PickleBuffer(value).raw()  # type: ignore[arg-type]
 
 
@@ -124,7 +124,7 @@ def _require_byte_view(chunk: object) -> memoryview:
     view = _as_byte_view(chunk)
     if view is None:
         raise WrongType(
-            f"invalid chunk of content: expected bytes, not {type(chunk).__name__}",
+            f"invalid chunk: expected bytes, not {type(chunk).__name__}",
             "pass an iterable of buffers",
         )
     return view
@@ -169,7 +169,7 @@ def _check_not_at_end(file: Any) -> None:
     with suppress(AttributeError, OSError):
         if file.seekable() and (offset := file.tell()):
             raise UsageError(
-                f"cannot import the stream: it is positioned at its end (offset {offset})",
+                f"cannot import the file: it is already at EOF (offset {offset})",
                 "call seek(0) on it first",
             )
 

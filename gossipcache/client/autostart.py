@@ -167,8 +167,8 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
         f"{key}={json.dumps(new)}" for key, new in flags.items() if new != current.get(key)
     ]:
         raise HomeInUse(
-            f"process {running.pid} is already running a node on {home.path}"
-            f" without {', '.join(differing)}",
+            f"a node is already running in {home.path} (pid {running.pid}),"
+            f" but not with {', '.join(differing)}",
             "run 'gossipcache node restart' with these flags, or omit them",
         )
     return running.ready
@@ -202,10 +202,10 @@ def ensure_node_listening(
             _stop_if_idle(home)
         if not client.is_listening():
             if read_settings(home, {}).has_listeners:
-                announce(f"starting the node on {home.path} with its configured addresses")
+                announce(f"starting the node in {home.path}")
             else:
                 announce(
-                    f"starting a node for this user only on {home.path} (no network port)"
+                    f"starting a node for this user only in {home.path} (no network port)"
                     + explain_system_node_access(home)
                 )
             start_background_node(home, "auto", {})
@@ -250,7 +250,7 @@ def _can_autostart(home: Home) -> bool:
     if home.read_credentials() is not None or home.has_saved_members():
         return False
     settings = read_settings(home, {})
-    # A container that sets the address in its environment is about to run its own node.
+    # A listen address in the environment indicates a container that will start its own node.
     return not settings["join"] and settings.origin("listen") != "environment"
 
 

@@ -54,9 +54,7 @@ def import_files(
             (request_fields(requests[index]) | attributes.pop(index) | {"bytes": len(data)}, data)
             for index, data in batch
         ]
-        with suppress(
-            GossipcacheError
-        ):  # `_run_unbatched_requests` retries the entries individually.
+        with suppress(GossipcacheError):  # The entries are then retried individually.
             for line, _ in client.run_batch("/v1/imports", entries):
                 index = batch[line["entry"]][0]
                 results[index] = _parse_import_result(requests[index].path, line)
@@ -123,7 +121,7 @@ def _run_unbatched_requests(
     results: dict[int, BatchResult[B]],
     work: Callable[[Q], B],
 ) -> list[BatchResult[B]]:
-    """Run each request that has no result yet on its own, and return all results in order."""
+    """Run the requests that have no result yet individually, and return all results in order."""
 
     def run(index: int) -> None:
         path = requests[index].path

@@ -16,8 +16,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from gossipcache.client.api import ControlClient, request_fields, task_path, task_query_fields
-from gossipcache.client.api import RawProgressCallback as OnEvent
+from gossipcache.client.api import (
+    ControlClient,
+    RawProgressCallback,
+    request_fields,
+    task_path,
+    task_query_fields,
+)
 from gossipcache.client.arguments import (
     AnyContent,
     AnyPath,
@@ -274,8 +279,7 @@ class Cache:
             A path under `~/.cache/gossipcache`, or under `files` in an explicitly chosen home. It
             is valid while the node stores the content, and for an hour afterwards. It expires
             earlier after `delete` or `gc`, once `get` has returned two newer versions, or if
-            checkouts exceed the node's quota; see docs/how-to/python.md. You may delete it at any
-            time.
+            checkouts exceed the node's quota. You may delete it at any time.
 
         Raises:
             TaskNotFound: If the entry does not exist.
@@ -295,7 +299,7 @@ class Cache:
             )
 
         if self._checkout_root != self._home.checkouts_path:
-            with suppress(OSError):  # It exists already, or this user has no node.
+            with suppress(OSError):  # The link already exists, or this user has no node.
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
         info, deadline = fetch_info(), math.inf
@@ -303,7 +307,7 @@ class Cache:
             wanted = task._replace(digest=info.digest)
 
             def write(path: Path, wanted: TaskQuery = wanted) -> None:
-                # Later calls trust the file, so it must be durable before it gets its name.
+                # Later calls trust the file, so it must be on disk before it is renamed into place.
                 request = build_export_request(
                     wanted, path, link=True, timeout_s=timeout_s, sync=True
                 )
@@ -745,7 +749,7 @@ def _convert_response(value: object, kind: type[R]) -> R:
     return msgspec.convert(value, kind)
 
 
-def _adapt_progress(progress: ProgressCallback | None) -> OnEvent | None:
+def _adapt_progress(progress: ProgressCallback | None) -> RawProgressCallback | None:
     if progress is None:
         return None
     return lambda event: progress(msgspec.convert(event, Progress))

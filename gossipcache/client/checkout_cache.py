@@ -7,8 +7,8 @@ TASK_ID/DIGEST-SIZE/.mtime     the checkout's modification time when it was crea
 TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
 ```
 
-`Cache.get` documents how long a checkout stays. Checkouts are removed by their owner's processes,
-because a system-wide node runs as another user.
+`Cache.get` documents when a checkout expires. Clients remove their own checkouts, because a
+system-wide node runs as a different user.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class CheckoutCache:
         store = look_up(list_task_ids(checkouts))
         orphans = [checkout for checkout in checkouts if not _is_stored(checkout, store)]
         if not dry_run:
-            self._empty_trash()  # A killed process may have left some.
+            self._empty_trash()  # A killed process may have left trash behind.
             orphans = self._remove_checkouts(orphans)
         return [checkout for checkout in orphans if checkout.is_complete]
 
@@ -186,7 +186,7 @@ class CheckoutCache:
 
 
 def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup:
-    """Ask the node which content it stores for each of the given tasks."""
+    """Query the node for the digest that it stores for each task."""
     digests: dict[str, str] = {}
     deleted: tuple[str, ...] = ()
     quota_bytes = 0
@@ -228,6 +228,7 @@ def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterat
 
 
 def _has_expired(marker: Path) -> bool:
+    """Return whether the grace period in `marker` is over, starting it if there is no marker."""
     with suppress(OSError):
         if marker.exists():
             return _get_age_s(marker) >= ORPHAN_TTL_S
@@ -261,8 +262,8 @@ def _lock_checkout_directory(directory: Path, timeout_s: float) -> Iterator[None
         with lock:
             if not lock.acquire(deadline - time.monotonic()):
                 raise TimedOut(
-                    f"cannot lock {directory}: another process has been writing it"
-                    f" for {timeout_s:g} s"
+                    f"timed out after {timeout_s:g} s waiting for another process to finish"
+                    f" writing {directory}"
                 )
             if lock.is_at(directory / ".lock"):  # Otherwise it was removed while we waited.
                 yield

@@ -63,7 +63,7 @@ M = TypeVar("M", bound=Message)
 
 
 def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, list[str]]:
-    """Ask a scheduler to admit this node, and return its credentials and some member addresses.
+    """Request admission from a scheduler, and return the credentials and some member addresses.
 
     Retries for up to a minute while the schedulers are busy with other joining nodes.
 
@@ -138,7 +138,7 @@ def read_credentials_for_invite(home: Home, invite: InviteToken) -> Credentials 
     current = home.read_credentials()
     if current is not None and not invite.root_hash.startswith(current.cluster_id):
         raise Conflict(
-            f"cannot join: the home {home.path} belongs to another cluster",
+            f"cannot join: the node in {home.path} belongs to another cluster",
             f"pass a different --home, or remove {home.cluster_path} to leave that cluster"
             " (files published from this machine move to the new one)",
         )

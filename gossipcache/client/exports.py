@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from gossipcache.system.filesystem import DiskFile
 
 NO_TIMES_WARNING = (
-    "modification times were not restored: none were recorded, because the content was imported"
-    " from a stream or has too many files"
+    "cannot restore modification times: they are not recorded for streams or for directories with"
+    " very many files"
 )
 _MAX_SYMLINK_DEPTH = 40
 
@@ -110,9 +110,9 @@ def _export_to_path(
     disk, target, token = OsDisk(), PurePath(path), os.urandom(8).hex()
     with ExitStack() as stack:
         file: DiskFile
-        if fd is None:  # The output may go to another disk than that of the store.
+        if fd is None:  # The store is full, but the destination may be on another disk.
             output = stack.enter_context(
-                closing(open_scratch_output(disk, target, f"{token}-room"))
+                closing(open_scratch_output(disk, target, f"{token}-scratch"))
             )
             file = stack.enter_context(closing(output.create_scratch_file()))
             result, fd = client.fetch(request.fetch_request, on_progress, file.fileno())
@@ -291,7 +291,6 @@ def _fetch_to_file(
 
 
 def _build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
-    """Return a fetch request that does not ask for a hard link."""
     return FetchRequest(request.task, local=request.local, timeout_s=request.timeout_s)
 
 

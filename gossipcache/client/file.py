@@ -79,7 +79,7 @@ class TaskFile(io.RawIOBase):
         self._last_request_end = 0
         self._content: ContentInfo | None = None
         self._is_version_pinned = False
-        """Whether the caller has seen the size or any data. Until then, a new version is fine."""
+        """Whether the caller has seen the size or any data, so the version must not change."""
         if whole:  # Start the download now; the first read waits for it.
             self._load_window(at_once=True)
         else:

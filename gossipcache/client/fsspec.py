@@ -106,7 +106,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     ) -> bytes:
         """Return the bytes `[start, end)`. Negative offsets count from the end."""
         if (start or 0) < 0 or (end or 0) < 0:
-            # One open file, so that the size and the bytes belong to the same version.
+            # Use a single open file, so that the size and the data come from the same version.
             with self._open(self._strip_protocol(path)) as file, _map_not_found(path):
                 start, end, _step = slice(start, end).indices(file.seek(0, os.SEEK_END))
                 file.seek(start)
@@ -241,8 +241,8 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if listing.silent:
             names = ", ".join(node.name for node in listing.silent)
             raise TimedOut(
-                f"cannot list {prefix!r}: the schedulers {names} are not responding",
-                "run 'gossipcache members', and try again when they are back",
+                f"cannot list {prefix!r}: no response from schedulers {names}",
+                "run 'gossipcache members' to check their state, then try again",
             )
         return listing.tasks
 

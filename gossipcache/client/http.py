@@ -127,7 +127,7 @@ class HttpConnection:
         user = get_peer_uid(self._socket.getsockopt)
         if user not in (0, self._uid):
             raise NotPermitted(
-                f"cannot use the node on {self._home.path}: it runs as user {user},"
+                f"cannot use the node in {self._home.path}: it runs as user {user},"
                 f" but you are user {self._uid}",
                 "set HOME to your own home directory, as 'sudo -H' does, or pass --home",
             )
@@ -424,7 +424,7 @@ def _splice_to_socket(part: PipeChunk, sock: socket.socket) -> None:
             sock.sendall(data)
             moved = len(data)
         if not moved:
-            raise SourceChanged("another process has read from the same pipe")
+            raise SourceChanged("another process is reading from the same pipe")
         remaining -= moved
 
 

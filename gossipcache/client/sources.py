@@ -24,7 +24,7 @@ class ImportSource(NamedTuple):
     path: str
     is_directory: bool
     is_regular_file: bool
-    """False also for files in /proc and /sys, for which stat(2) reports the wrong size."""
+    """False for files in /proc and /sys, because stat(2) reports the wrong size for them."""
 
     @classmethod
     def from_path(cls, path: str) -> ImportSource:
@@ -111,8 +111,8 @@ def check_stdin_position() -> None:
         status = os.fstat(0)
         if stat.S_ISREG(status.st_mode) and 0 < status.st_size <= os.lseek(0, 0, os.SEEK_CUR):
             raise UsageError(
-                "cannot read stdin: it is a file that is positioned at its end",
-                "name the file instead of `-`, or rewind it first",
+                "cannot read stdin: it is already at EOF",
+                "pass the file's path instead of '-', or rewind it first",
             )
 
 

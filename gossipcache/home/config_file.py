@@ -21,10 +21,12 @@ def read_config_text(home: Home) -> str:
         return ""
     except NotADirectoryError as error:
         raise UsageError(
-            f"invalid home: {home.path} is not a directory", "pass a different --home"
+            f"{home.path} is not a directory", "use --home to choose a different path"
         ) from error
     except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read {home.config_path}: {error}", "correct the file") from error
+        raise UsageError(
+            f"cannot read {home.config_path}: {error}", "check its permissions and encoding"
+        ) from error
 
 
 def update_config(
@@ -72,13 +74,13 @@ def _edit_toml(text: str, changes: Mapping[str, object]) -> str:
 
 
 def _replace_file(path: Path, text: str) -> None:
-    target = Path(os.path.realpath(path))  # Keep a symlink, as into a repository of dotfiles.
+    target = Path(os.path.realpath(path))  # Preserve a symlink, such as one into a dotfiles repo.
     mode = stat.S_IMODE(target.stat().st_mode) if target.exists() else None
-    # rename(2) would replace a read-only file, so we have to check for ourselves.
+    # rename(2) would replace a read-only file, so check the permissions explicitly.
     if mode is not None and not (mode & 0o222 and os.access(target, os.W_OK)):
         raise NotPermitted(
             f"cannot write {path}: it is read-only",
-            "make it writable, or change it where it is managed",
+            "make it writable, or change the setting in the tool that manages the file",
         )
     write_private(target, text.encode())
     if mode is not None and mode != stat.S_IMODE(target.stat().st_mode):

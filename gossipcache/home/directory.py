@@ -51,11 +51,12 @@ SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
 """The control socket of the system-wide node, which serves all users of this machine."""
 MAX_SOCKET_PATH_BYTES = 100
 _PER_HOST_PREFIX = "host-"
-_OTHER_HOME_HINT = "pass a different --home"
+_OTHER_HOME_HINT = "use --home to choose a different directory"
+_OWN_HOME_HINT = "use --home to choose a directory that you own, or run the command as its owner"
 NODE_LOCK_TIMEOUT_S = 0.2
-"""How long a starting node waits for its lock, which `Home.is_locked` briefly takes too."""
+"""How long a starting node waits for the lock, because `Home.is_locked` also holds it briefly."""
 COMMAND_LOCK_TIMEOUT_S = 60.0
-"""Long enough for two starts, each of which may take 30 s."""
+"""How long a command waits for another one. This covers two node starts of up to 30 s each."""
 
 NOBODY_UID = 65534
 """The apparent owner of files whose real owner is not mapped into this container."""
@@ -94,7 +95,7 @@ class Home:
     def __init__(self, path: Path, *, is_default: bool = False) -> None:
         self.path = Path(absolute_path(str(path)))
         self.is_default = is_default
-        """Whether the user chose no home. If so, clients fall back to the system-wide node."""
+        """Whether this is the default home, which may fall back to the system-wide node."""
         self.config_path = self.path / "config.toml"
         self.key_path = self.path / "node.key"
         self.cluster_path = self.path / CREDENTIALS_FILE_NAME
@@ -102,8 +103,7 @@ class Home:
         self.token_path = self.path / "http.token"
         self.checkouts_path = self.path / "files"
         self.checkouts_link_path = self.path / "files.link"
-        """A symlink to the checkouts of `Cache.get` if they are elsewhere, for the node to
-        prune."""
+        """A symlink that lets the node find and prune checkouts stored outside the home."""
         self.members_path = self.path / "members.json"
         """The members known in the last run; see `gossipcache.dht.membership.snapshot`."""
         self._port_path = self.path / "node.port"
@@ -161,18 +161,16 @@ class Home:
             UsageError: If the path is not a directory.
         """
         if self.is_per_host and not self.path.exists():
-            warn_once(f"creating the home {self.path} for this host, as other hosts share $HOME")
+            warn_once(f"$HOME is shared with other hosts; using {self.path} for this host")
         try:
             make_private_directories(self.path)
         except (FileExistsError, NotADirectoryError) as error:
-            raise UsageError(
-                f"invalid home: {self.path} is not a directory", _OTHER_HOME_HINT
-            ) from error
+            raise UsageError(f"{self.path} is not a directory", _OTHER_HOME_HINT) from error
         except OSError as error:
             if isinstance(typed := from_os_error(error), NoSpace):
                 raise typed from error
             raise NotPermitted(
-                f"cannot create the home {self.path}: {error.strerror}", _OTHER_HOME_HINT
+                f"cannot create the home directory {self.path}: {error.strerror}", _OTHER_HOME_HINT
             ) from error
         self._check_owner()
         self.check_version()
@@ -186,8 +184,8 @@ class Home:
             if error.errno != errno.EROFS:
                 raise
             raise NotPermitted(
-                f"cannot initialize the home {self.path}: the file system is read-only",
-                "pass a writable --home; only config.toml may be read-only",
+                f"cannot initialize {self.path}: the file system is read-only",
+                "use --home to choose a writable directory; only config.toml may be read-only",
             ) from error
 
     def check_version(self) -> None:
@@ -198,7 +196,7 @@ class Home:
             return
         if not text.isdigit() or int(text) > HOME_VERSION:
             raise UnsupportedVersion(
-                f"cannot use the home {self.path}: it has format version {text!r},"
+                f"the home directory {self.path} has format version {text!r},"
                 f" but this release supports up to {HOME_VERSION}"
             )
 
@@ -206,11 +204,10 @@ class Home:
         """Verify the owner, and remove other users' access to the directory if possible."""
         status = self.path.stat()
         if not stat.S_ISDIR(status.st_mode):
-            raise UsageError(f"invalid home: {self.path} is not a directory", _OTHER_HOME_HINT)
+            raise UsageError(f"{self.path} is not a directory", _OTHER_HOME_HINT)
         if not self._is_usable(status):
             raise NotPermitted(
-                f"cannot use the home {self.path}: it belongs to another user",
-                "pass a --home that you own, or run the command as that user",
+                f"the home directory {self.path} belongs to another user", _OWN_HOME_HINT
             )
         if not status.st_mode & 0o077:
             return
@@ -218,7 +215,7 @@ class Home:
         with suppress(OSError):
             os.chmod(self.path, 0o700)
         if self.path.stat().st_mode & 0o077:
-            warn_once(f"cannot change the mode of the home {self.path}: other users can open it")
+            warn_once(f"{self.path} is accessible to other users, and its mode cannot be changed")
 
     def _is_usable(self, directory: os.stat_result) -> bool:
         """Return whether this user may run a node in the directory, given its stat result.
@@ -240,8 +237,8 @@ class Home:
         )
         if self.path.parent.stat().st_mode & stat.S_ISVTX:
             is_group_writable = False  # Any member of the group could have planted it in /tmp.
-        is_provided = is_group_writable or directory.st_uid in (0, NOBODY_UID)
-        return bool(is_provided) and os.access(self.path, os.W_OK | os.X_OK)
+        is_volume = is_group_writable or directory.st_uid in (0, NOBODY_UID)
+        return bool(is_volume) and os.access(self.path, os.W_OK | os.X_OK)
 
     def _check_looks_like_home(self) -> None:
         """Raise `NotPermitted` if the directory is not empty but contains no gossipcache files.
@@ -253,8 +250,9 @@ class Home:
         expected = {path.name for path in files if path != self.path}
         if names and not names & {"store", *expected}:
             raise NotPermitted(
-                f"cannot use {self.path} as a home: it is shared and holds unrelated files",
-                "pass a --home that is empty or does not exist yet",
+                f"cannot use {self.path} as the home directory: it is shared and contains"
+                " unrelated files",
+                "use --home to choose a new or empty directory",
             )
 
     def ensure_node_seed(self) -> bytes:
@@ -314,7 +312,7 @@ class Home:
         )
 
     def write_seeds(self, seeds: list[str]) -> None:
-        """Record the addresses of members that a scheduler sent when this node joined."""
+        """Save the member addresses received during enrollment."""
         write_private(self._seeds_path, json.dumps({"seeds": seeds}).encode())
 
     def has_saved_members(self) -> bool:
@@ -329,10 +327,10 @@ class Home:
                 self.check_host()
                 running = self.read_running_node()
                 holder = f"process {running.pid}" if running else "another process"
-                raise HomeInUse(f"{holder} is already running a node on {self.path}")
+                raise HomeInUse(f"{holder} is already running a node in {self.path}")
             # A killed node leaves this file behind, and its pid may have been reused.
             self._remove_running_file()
-            with suppress(OSError):  # A node also runs on a full or read-only disk.
+            with suppress(OSError):  # The node must start even on a full or read-only disk.
                 self._record_lock_holder({})
                 if not self.has_run_on_this_host():
                     hosts = (*self._read_hosts(), get_host_name())
@@ -357,7 +355,7 @@ class Home:
             if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
                     f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another process"
-                    f" to start a node on {self.path}",
+                    f" to start a node in {self.path}",
                     f"see {self.log_path}, or pass a different --home",
                 )
             yield
@@ -387,9 +385,9 @@ class Home:
         with FileLock(self._cluster_lock_path) as lock:
             if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
-                    f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another command"
-                    f" that is adding the node on {self.path} to a cluster",
-                    "wait for that command, then run this one again",
+                    f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another 'join' or"
+                    f" 'cluster init' in {self.path}",
+                    "wait for it to finish, then try again",
                 )
             yield
 
@@ -399,8 +397,8 @@ class Home:
         with FileLock(self._config_lock_path) as lock:
             if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
-                    f"cannot edit {self.config_path}: another command is editing it",
-                    "wait for that command, then run this one again",
+                    f"{self.config_path} is locked by another command",
+                    "wait for it to finish, then try again",
                 )
             yield
 
@@ -425,15 +423,15 @@ class Home:
         if holder is None or holder.is_on_this_host():
             return None
         if holder.host == get_host_name() and os.statvfs(self.path).f_flag & os.ST_RDONLY:
-            return None  # Our node could not replace the record from before the reboot.
+            return None  # The record predates a reboot, and the read-only disk kept it in place.
         return holder.host
 
     def check_host(self) -> None:
         """Raise `HomeInUse` if a node on another host is using this directory."""
         if (host := self.find_other_host()) is not None:
             raise HomeInUse(
-                f"cannot use the home {self.path}: another host, {host}, runs a node on it",
-                f"run the command on {host}, or give this host its own directory with --home",
+                f"the home directory {self.path} is in use by a node on host {host}",
+                f"run the command on {host}, or use --home to choose a different directory",
             )
 
     def has_run_on_this_host(self) -> bool:
@@ -450,8 +448,8 @@ class Home:
         """Log a warning if the store is on a network file system."""
         if is_on_network_file_system(self.path / "store"):
             warn_once(
-                f"the store in {self.path} is on a network file system, so every transfer also"
-                " loads the file server; set GOSSIPCACHE_HOME to a directory on a local disk"
+                f"{self.path} is on a network file system, which slows down transfers and loads"
+                " the file server; set GOSSIPCACHE_HOME to a directory on a local disk"
             )
 
     def read_running_node(self) -> RunningNode | None:
@@ -468,7 +466,7 @@ class Home:
         running = self.read_running_node()
         if running is not None and running.mode == "embedded" and self.is_locked():
             raise HomeInUse(
-                f"the node on {self.path} runs inside another program (process {running.pid})",
+                f"the node in {self.path} is embedded in another program (pid {running.pid})",
                 "stop that program, or pass a different --home",
             )
 
@@ -480,7 +478,7 @@ class Home:
         running = self.read_running_node()
         if running is None or running.mode != "auto" or not running.limits:
             return False
-        from gossipcache.system.daemonize import find_low_hard_limits  # not needed as a rule
+        from gossipcache.system.daemonize import find_low_hard_limits  # Rarely needed.
 
         own = find_low_hard_limits()
         is_lower = any(own.get(name, math.inf) > limit for name, limit in running.limits.items())
@@ -572,9 +570,7 @@ def _require_owned_by_user(directory: str) -> str:
     """Return `directory`, or raise `NotPermitted` if it exists and another user owns it."""
     with suppress(FileNotFoundError):
         if os.lstat(directory).st_uid != os.geteuid():
-            raise NotPermitted(
-                f"cannot use {directory}: it belongs to another user", "pass a --home that you own"
-            )
+            raise NotPermitted(f"{directory} belongs to another user", _OWN_HOME_HINT)
     return directory
 
 
@@ -684,16 +680,14 @@ def _restrict_secret_mode(descriptor: int, path: Path) -> None:
         os.fchmod(descriptor, 0o600)
     mode = os.fstat(descriptor).st_mode
     if not mode & 0o077:
-        warn_once(f"the secret {path} was readable by other users; changed its mode to 600")
+        warn_once(f"{path} was readable by other users; changed its mode to 600")
     elif mode & 0o004 and path.parent.stat().st_mode & 0o001 and _supports_file_modes(path.parent):
         raise NotPermitted(
-            f"cannot use the secret {path}: other users can read it",
+            f"refusing to use {path}: it is readable by other users",
             f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440 and an fsGroup",
         )
     else:
-        warn_once(
-            f"cannot change the mode of the secret {path}: other users may be able to read it"
-        )
+        warn_once(f"{path} may be readable by other users, and its mode cannot be changed")
 
 
 def _supports_file_modes(directory: Path) -> bool:
@@ -752,8 +746,7 @@ class FileLock:
             except OSError as error:
                 if error.errno == errno.EACCES:
                     raise NotPermitted(
-                        f"cannot use the home {path.parent}: it belongs to another user",
-                        "pass a --home that you own, or run the command as that user",
+                        f"the home directory {path.parent} belongs to another user", _OWN_HOME_HINT
                     ) from error
                 if error.errno != errno.EROFS:
                     raise

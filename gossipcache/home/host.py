@@ -1,4 +1,4 @@
-"""Identify hosts, processes and network file systems, for homes that several hosts can see."""
+"""Identify hosts, processes and network file systems, to support shared home directories."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 MOUNT_TABLE = Path("/proc/self/mounts")
-# 9p and virtiofs are absent because they back the volumes of desktop containers, whose host name
+# 9p and virtiofs are omitted because they back the volumes of desktop containers, whose host name
 # changes with every run.
 NETWORK_FILE_SYSTEMS = frozenset((
     "afs", "beegfs", "ceph", "ceph-fuse", "cifs", "dvs", "gfs2", "glusterfs", "gpfs", "juicefs",
@@ -67,7 +67,7 @@ def identify_process(pid: int) -> ProcessIdentity:
 
 def is_on_network_file_system(path: Path) -> bool:
     """Return whether `path`, which need not exist yet, is on a network file system."""
-    resolved = Path(os.path.realpath(path))  # First, because this triggers the automounter.
+    resolved = Path(os.path.realpath(path))  # Do this first, because it triggers the automounter.
     types: dict[str, str] = {}
     for line in _read_text(MOUNT_TABLE).split("\n")[:-1]:
         _, escaped, kind, *_ = line.split(" ")

@@ -1,4 +1,4 @@
-"""Load a node's settings from flags, the environment and `config.toml`, in that precedence.
+"""Load a node's settings from flags, the environment and `config.toml`, in that order.
 
 Keys are those of `config.toml`: top-level keys, and one table for each section class in
 `gossipcache.model.config`. In the environment, `store.quota_bytes` is spelled
@@ -187,8 +187,9 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
     exposed = [address for address in addresses if address is not None and not address.is_loopback]
     if exposed and not in_cluster:
         raise NotPermitted(
-            f"cannot use {exposed[0]}: a node outside a cluster is limited to loopback addresses",
-            "run 'gossipcache cluster init' on one machine, 'gossipcache join TOKEN' on the rest",
+            f"cannot use {exposed[0]}: a standalone node can only use loopback addresses",
+            "run 'gossipcache cluster init' on one machine, then run the command that it prints"
+            " on the others",
         )
     own: Address = settings["advertise"] or settings["listen"]
     # A plain host name may resolve to this machine, whereas `dns:` implies several machines.
@@ -196,13 +197,13 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
     remote = [seed for seed in seeds if not seed.is_loopback]
     if remote and own.is_loopback:
         raise UsageError(
-            f"cannot join {remote[0]}: this node's address ({own.host}) is loopback-only",
+            f"cannot join {remote[0]}: other machines cannot reach this node at {own.host}",
             f"add --listen with this machine's address, such as --listen 0.0.0.0:{remote[0].port}",
         )
     http: Address | None = settings["http"]
     if http is not None and not http.is_loopback and not settings["insecure_plaintext"]:
         raise NotPermitted(
-            f"cannot serve --http on {http}: its token would cross the network unencrypted",
+            f"cannot serve --http on {http}: its token would be sent unencrypted",
             "use a loopback address behind a TLS proxy, or pass --insecure-plaintext",
         )
     gateway: Address | None = settings["gateway.listen"]
@@ -211,12 +212,12 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
     if settings["gateway.tokens"] is None:
         raise NotPermitted(
             f"cannot serve --gateway on {gateway} without tokens: anyone could read and write",
-            "pass --gateway-tokens FILE",
+            "pass a file of access tokens with --gateway-tokens",
         )
     if settings["gateway.cert"] is None and not settings["insecure_plaintext"]:
         raise NotPermitted(
             f"cannot serve --gateway on {gateway}: tokens and content would be sent unencrypted",
-            "pass --gateway-cert FILE and --gateway-key FILE, or --insecure-plaintext",
+            "enable TLS with --gateway-cert and --gateway-key, or pass --insecure-plaintext",
         )
 
 
@@ -272,7 +273,7 @@ def parse_config(text: str, name: str) -> dict[str, object]:
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise UsageError(f"invalid TOML in {name}: {error}", "correct the file") from error
+        raise UsageError(f"invalid TOML in {name}: {error}", "fix the syntax error") from error
     version = document.pop("version", CONFIG_VERSION)
     if not isinstance(version, int) or version > CONFIG_VERSION:
         raise UnsupportedVersion(

@@ -57,6 +57,7 @@ def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: FakeDaemon
         ("node strat", "start"),
         ("ls --al", "--all"),
         ("export x -o y", "-O"),
+        ("delete x --froce", "--force"),
     ],
 )
 def test_misspelled_command_or_option_gets_suggestion(
@@ -65,6 +66,12 @@ def test_misspelled_command_or_option_gets_suggestion(
     result = run(*line.split())
     assert result.code == 2
     assert result.err.endswith(f"hint: did you mean {suggestion!r}?\n")
+
+
+def test_unknown_option_gets_no_suggestion_when_none_is_similar(run: RunCli) -> None:
+    result = run("export", "x", "--froce")
+    assert result.code == 2
+    assert "did you mean" not in result.err
 
 
 def test_stat_does_not_import_slow_modules(daemon: FakeDaemon) -> None:

@@ -112,7 +112,7 @@ async def test_cli_can_use_but_not_stop_embedded_node(tmp_path: Path) -> None:
             [*command, "node", "stop"], check=False, capture_stderr=True
         )
         assert stopped.returncode == 1
-        assert f"inside another program (process {os.getpid()})".encode() in stopped.stderr
+        assert f"embedded in another program (pid {os.getpid()})".encode() in stopped.stderr
         assert await cache.exists("x")
 
 

@@ -73,7 +73,7 @@ def test_export_warns_that_stream_has_no_mtime(
 ) -> None:
     importer.client.upload("/v1/tasks", query={"cid": "stream"}, parts=[b"x"])
     result = exporter.export("stream", tmp_path / "copy", times=True)
-    assert "modification times were not restored" in result["warnings"][0]
+    assert "cannot restore modification times" in result["warnings"][0]
 
 
 @pytest.mark.parametrize("in_folder", [False, True])

@@ -56,7 +56,7 @@ MISTAKES = [
     ("--home new join 127.0.0.1:7101", 2, "gossipcache cluster invite"),
     ("--home new join missing.txt", 2, "invalid invite token"),
     ("--home weights.bin ls", 2, "weights.bin is not a directory"),
-    ("--home /proc/new ls", 10, "cannot create the home /proc/new"),
+    ("--home /proc/new ls", 10, "cannot create the home directory /proc/new"),
 ]
 
 

@@ -116,7 +116,7 @@ def test_world_readable_key_is_rejected_when_chmod_has_no_effect(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_world_readable(home, monkeypatch)
-    with pytest.raises(NotPermitted, match="other users can read") as caught:
+    with pytest.raises(NotPermitted, match="readable by other users") as caught:
         home.ensure_node_seed()
     assert "chmod 600" in caught.value.hint
 
@@ -207,7 +207,7 @@ def test_error_names_home_owned_by_another_user(
     with home.lock_node():
         pass
     monkeypatch.setattr("gossipcache.home.directory.open_private", refuse)
-    with pytest.raises(NotPermitted, match=f"the home {home.path}: it belongs to another user"):
+    with pytest.raises(NotPermitted, match=f"{home.path} belongs to another user"):
         home.is_locked()
 
 

@@ -175,7 +175,7 @@ async def import_file(
         raise TimedOut(
             f"imported {format_task_name(result.cid, result.tag)}, but timed out after"
             f" {request.timeout_s:g} s waiting for {request.copies} copies",
-            "replication continues in the background; check it with 'gossipcache stat NAME'",
+            "replication continues in the background; run 'gossipcache ls --all' to check on it",
         )
     raise TimedOut(
         f"cannot import {request.path or 'the stream'}: timed out after {request.timeout_s:g} s"
@@ -461,8 +461,8 @@ async def _replace_false(
     raise IntegrityError(
         f"cannot import {content.cid!r}: the existing entry has the same digest but different data"
         f" ({services.get_member_name(standing.publisher)} published a forged manifest{failure})",
-        "on a scheduler, run 'gossipcache cluster revoke NODE' and delete the entry, then import it"
-        " again",
+        f"run 'gossipcache cluster revoke {standing.publisher.hex()}' on a scheduler, then delete"
+        " the entry and import it again",
     )
 
 

@@ -100,7 +100,7 @@ async def why_absent(services: NodeContext, query: TaskQuery) -> GossipcacheErro
         return NodeUnreachable(
             f"cannot look up {format_task_name(query.cid, query.tag)}: no other member is online",
             "run 'gossipcache members', then start the other nodes or restart this one with"
-            " --join HOST:PORT",
+            " --join and the address of a member",
         )
     known = await ask_replicas(services, query.cid, query.tag)
     tags = set(known.tags) | {
@@ -128,7 +128,7 @@ async def why_absent(services: NodeContext, query: TaskQuery) -> GossipcacheErro
             query,
             "it is not on this standalone node",
             "run 'gossipcache cluster init' on the machine that has it, then run the printed join"
-            " command here; to share a node between users, see docs/how-to/system-wide-node.md",
+            " command here; users of one machine can share a system-wide node instead",
         )
     return not_found_error(query, "no such file in the cluster", advice)
 

@@ -378,10 +378,11 @@ class Budget:
         if excess_bytes > 0:
             can_fit = size_bytes <= self.quota_bytes
             delete = "delete unused files (see 'gossipcache ls'), or " if can_fit else ""
+            required_gib = -(-(self.quota_bytes + excess_bytes) // 2**30)
             full = NoSpace(
                 f"cannot store {format_size(size_bytes)}: the cache would exceed its quota of"
                 f" {format_size(self.quota_bytes)} by {format_size(excess_bytes)}",
-                f"{delete}run 'gossipcache node restart --quota SIZE'",
+                f"{delete}run 'gossipcache node restart --quota {required_gib}GiB'",
             )
             full.required_bytes = size_bytes
             raise full
