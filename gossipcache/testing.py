@@ -155,7 +155,7 @@ def _wait_for_ring(node: LocalNode, schedulers: int) -> None:
         time.sleep(0.02)
 
 
-def _exit_with_parent(home: Path) -> None:
+def _exit_when_parent_dies(home: Path) -> None:
     """Exit and remove the cluster's files once the test process has died."""
     sys.stdin.read()  # Returns when the parent's end of the socket is closed.
     for _ in range(CLEANUP_ATTEMPTS):
@@ -171,7 +171,7 @@ def _main() -> None:
 
     home = Path(sys.argv[1])
     flags = json.loads(sys.stdin.readline() or "{}")
-    threading.Thread(target=_exit_with_parent, args=(home,), daemon=True).start()
+    threading.Thread(target=_exit_when_parent_dies, args=(home,), daemon=True).start()
     try:
         run_foreground(Home(home), flags)
     except GossipcacheError as error:

@@ -44,19 +44,19 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import (
-    SEED_BYTES,
+    KEY_SEED_BYTES,
     Home,
     RunningNode,
     parse_ready_line,
-    read_seed,
-    write_private,
+    read_key_seed,
+    write_private_file,
 )
 from gossipcache.model.ids import Address, parse_address, selector_matches_node
 from gossipcache.model.units import format_count, parse_duration_with_unit
 from gossipcache.requests import TaskQuery
 
 MEMBERS_TIMEOUT_S = 10.0
-MIN_TIMEOUT_S = 0.1
+MIN_REQUEST_TIMEOUT_S = 0.1
 
 INITIAL_INVITE_TTL_S = 86400.0
 DEFAULT_INVITE_TTL = "30d"
@@ -95,7 +95,7 @@ def members_command(options: GlobalOptions, expect: int | None, timeout: float |
     if timeout is not None:
         deadline = time.monotonic() + timeout
         wait_until_listening(client, timeout)
-        timeout = max(MIN_TIMEOUT_S, deadline - time.monotonic())
+        timeout = max(MIN_REQUEST_TIMEOUT_S, deadline - time.monotonic())
     if expect is not None:
         query = {"expect": expect, "timeout_s": timeout}
     result = client.call("GET", "/v1/members", query=query, timeout_s=timeout)
@@ -155,15 +155,15 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
     if recovery.exists():
         raise Conflict(f"{recovery} already exists", "choose another path with --recovery-file")
     check_restartable(home)
-    root_seed = os.urandom(SEED_BYTES)
+    root_seed = os.urandom(KEY_SEED_BYTES)
     credentials = create_cluster(
-        root_seed, os.urandom(SEED_BYTES), Identity(home.ensure_node_seed())
+        root_seed, os.urandom(KEY_SEED_BYTES), Identity(home.ensure_node_key_seed())
     )
-    write_private(recovery, root_seed.hex().encode() + b"\n")
+    write_private_file(recovery, root_seed.hex().encode() + b"\n")
     try:
         ready = _restart_as_member(options, credentials, [], listen)
     except (GossipcacheError, OSError):
-        if not home.cluster_path.exists():
+        if not home.credentials_path.exists():
             recovery.unlink()
         raise
     body = {"ttl_s": INITIAL_INVITE_TTL_S}
@@ -219,7 +219,7 @@ def invite_command(
     body = {"ttl_s": ttl_s, "addresses": addresses} | ({} if role == "auto" else {"role": role})
     invite = client.call("POST", "/v1/invites", body=body)
     if target is not None:
-        write_private(Path(target).absolute(), invite["code"].encode() + b"\n")
+        write_private_file(Path(target).absolute(), invite["code"].encode() + b"\n")
         join_line = shlex.join(("gossipcache", "join", target))
     else:
         join_line = f"gossipcache join {invite['code']}"
@@ -284,7 +284,7 @@ def _warn_about_sole_copies(
     lost: list[dict[str, Any]] = []
     deadline = time.monotonic() + SOLE_COPY_SEARCH_TIMEOUT_S
     with suppress(GossipcacheError):
-        for page in client.iter_cluster_pages():
+        for page in client.iter_cluster_task_pages():
             for task in page["tasks"]:
                 leaving_holders = [
                     node
@@ -331,7 +331,7 @@ def recover_command(options: GlobalOptions, file: str, without: tuple[str, ...],
     offline = ", ".join(node["name"] for node in remaining if node["state"] != "alive")
     if not yes and sys.stdin.isatty():
         click.confirm(f"These schedulers will receive the new key: {names}. Continue?", abort=True)
-    body = {"root_key": read_seed(Path(file), _RECOVERY_HINT).hex(), "without": without}
+    body = {"root_key": read_key_seed(Path(file), _RECOVERY_HINT).hex(), "without": without}
     result = client.call("POST", "/v1/recovery", body=body, timeout_s=RECOVERY_TIMEOUT_S)
     options.print_result(
         result,
@@ -356,7 +356,7 @@ def settings_group() -> None:
 def show_settings_command(options: GlobalOptions) -> None:
     """Show cluster-wide settings and revocations."""
     result = ControlClient(options.home).call("GET", "/v1/cluster")
-    options.print_result(result, lambda: _format_settings(result))
+    options.print_result(result, lambda: _format_cluster_settings(result))
 
 
 @settings_group.command("set", epilog=format_examples("cluster settings set write=anyone"))
@@ -377,7 +377,7 @@ def set_settings_command(options: GlobalOptions, changes: tuple[str, ...]) -> No
             raise click.UsageError(f"invalid setting {change!r}: expected NAME=VALUE")
     body = dict(change.partition("=")[::2] for change in changes)
     result = ControlClient(options.home).call("PUT", "/v1/cluster", body=body)
-    options.print_result(result, lambda: _format_settings(result))
+    options.print_result(result, lambda: _format_cluster_settings(result))
 
 
 @click.command("join", epilog=format_examples("join gc1-..."))
@@ -408,7 +408,10 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     read_credentials_for_invite(home, invite)
     check_restartable(home)
     credentials, seeds = request_admission(home, invite)
-    current_credentials, node = home.read_credentials(), Identity(home.ensure_node_seed()).node_id
+    current_credentials, node = (
+        home.read_credentials(),
+        Identity(home.ensure_node_key_seed()).node_id,
+    )
     if current_credentials is not None and can_keep_credentials(
         credentials, current_credentials, node
     ):
@@ -446,9 +449,9 @@ def _lock_home_for_enrollment(options: GlobalOptions) -> Home:
         HomeInUse: Another host is using the home directory.
     """
     home = options.home
-    if home.is_default and not home.is_locked() and not home.cluster_path.exists():
+    if home.is_default and not home.is_locked() and not home.credentials_path.exists():
         client = ControlClient(home)
-        if client.is_listening() and client.uses_system_node:
+        if client.is_node_listening() and client.uses_system_node:
             raise NotPermitted(
                 "cannot change the cluster of the system-wide node while its service is running",
                 "ask its administrator, or add '--home ~/gossipcache' to run your own node",
@@ -519,7 +522,7 @@ def _restart_as_member(
         try:
             if credentials is not None:
                 home.write_credentials(credentials)
-            home.write_seeds(seeds)
+            home.write_seed_addresses(seeds)
             try:
                 ready = start_and_save_settings(options, flags | {"listen": listen}, changes)
             except UsageError:
@@ -530,7 +533,7 @@ def _restart_as_member(
         except (GossipcacheError, OSError):
             # If the home is locked, the node is only slow to start and still needs its credentials.
             if current_credentials is None and not home.is_locked():
-                home.cluster_path.unlink(missing_ok=True)
+                home.credentials_path.unlink(missing_ok=True)
             raise
     ready_fields = parse_ready_line(ready)
     port = ready_fields["listen"].rpartition(":")[2]
@@ -568,7 +571,7 @@ def _can_bind(address: Address) -> bool:
         return True
 
 
-def _format_settings(result: dict[str, Any]) -> list[str]:
+def _format_cluster_settings(result: dict[str, Any]) -> list[str]:
     closed_invites = set(result["closed_invites"]) - set(result["revoked_invites"])
     return format_fields(
         [

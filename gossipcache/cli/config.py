@@ -14,19 +14,23 @@ import click
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options, pass_options
 from gossipcache.cli.output import format_table
 from gossipcache.client.api import ControlClient
-from gossipcache.client.autostart import LIVE_SETTINGS, fetch_running_settings, read_settings
+from gossipcache.client.autostart import (
+    RUNTIME_ADJUSTABLE_SETTINGS,
+    fetch_running_settings,
+    read_settings,
+)
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.home.config_file import read_config_text, update_config
 from gossipcache.home.directory import Home, absolute_path
 from gossipcache.home.settings import (
     Setting,
-    check_exposure,
+    check_network_settings,
     is_path_setting,
     load_settings,
     parse_config,
 )
 
-APPLY_TIMEOUT_S = 5.0
+APPLY_SETTING_TIMEOUT_S = 5.0
 
 
 @click.group("config")
@@ -49,7 +53,10 @@ def show_command(options: GlobalOptions) -> None:
         {"home": str(home.path), "config_file": str(home.config_path), "settings": rows},
         lambda: format_table(
             tuple(map(str.upper, columns)),
-            (tuple(_format_value(row[column]) or "-" for column in columns) for row in rows),
+            (
+                tuple(_format_setting_value(row[column]) or "-" for column in columns)
+                for row in rows
+            ),
         ),
     )
 
@@ -66,10 +73,12 @@ def get_command(options: GlobalOptions, key: str) -> None:
     stderr.
     """
     setting = read_settings(options.home, {}).lookup(key)
-    options.print_result(_setting_to_dict(setting), lambda: [_format_value(setting.json_value)])
+    options.print_result(
+        _setting_to_dict(setting), lambda: [_format_setting_value(setting.json_value)]
+    )
     current = fetch_running_settings(options.home).get(key, setting.json_value)
     if current != setting.json_value:
-        options.notify(f"note: the running node uses {_format_value(current) or 'none'}")
+        options.notify(f"note: the running node uses {_format_setting_value(current) or 'none'}")
 
 
 @config_group.command("set", epilog=format_examples("config set transfer.upload_rate 100MiB/s"))
@@ -107,14 +116,16 @@ def unset_command(options: GlobalOptions, key: str) -> None:
 def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None:
     home = options.home
     home.prepare()
-    home.check_host()
+    home.check_not_used_by_other_host()
     update_config(home, {key: value}, partial(_check_node_can_start, home))
     setting = read_settings(home, {}).lookup(key)
     warn_if_overridden(options, [key])
-    needs_restart = not _apply_setting(home, setting)
+    needs_restart = not _apply_to_running_node(home, setting)
     options.print_result(
         _setting_to_dict(setting) | {"restart_needed": needs_restart},
-        lambda: [f"{key} = {_format_value(setting.json_value) or 'none'} ({setting.origin})"],
+        lambda: [
+            f"{key} = {_format_setting_value(setting.json_value) or 'none'} ({setting.origin})"
+        ],
     )
     client = ControlClient(home)
     if needs_restart:
@@ -125,7 +136,7 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
             )
         else:
             options.print_hint("run 'gossipcache node restart' to apply this to the running node")
-    elif client.is_listening() and client.uses_system_node:
+    elif client.is_node_listening() and client.uses_system_node:
         options.warn(
             f"changed {home.config_path}, but your commands use the system-wide node, which has"
             " its own configuration"
@@ -140,7 +151,7 @@ def _check_node_can_start(home: Home, old_text: str, new_text: str) -> None:
 
     def check(text: str) -> None:
         settings = load_settings({}, os.environ, text, str(home.config_path))
-        check_exposure(settings, in_cluster=home.cluster_path.exists())
+        check_network_settings(settings, in_cluster=home.credentials_path.exists())
 
     try:
         check(old_text)
@@ -149,14 +160,16 @@ def _check_node_can_start(home: Home, old_text: str, new_text: str) -> None:
     check(new_text)
 
 
-def _apply_setting(home: Home, setting: Setting) -> bool:
+def _apply_to_running_node(home: Home, setting: Setting) -> bool:
     """Apply `setting` to the running node, if there is one. Return False if it needs a restart."""
     if not home.is_locked():
         return True
-    if setting.key in LIVE_SETTINGS:
-        body = {LIVE_SETTINGS[setting.key]: setting.value or 0}
+    if setting.key in RUNTIME_ADJUSTABLE_SETTINGS:
+        body = {RUNTIME_ADJUSTABLE_SETTINGS[setting.key]: setting.value or 0}
         with suppress(NodeUnreachable, TimedOut):
-            ControlClient(home).call("PUT", "/v1/limits", body=body, timeout_s=APPLY_TIMEOUT_S)
+            ControlClient(home).call(
+                "PUT", "/v1/limits", body=body, timeout_s=APPLY_SETTING_TIMEOUT_S
+            )
             return True
     current = fetch_running_settings(home)
     return setting.key in current and current[setting.key] == setting.json_value
@@ -176,7 +189,7 @@ def _setting_to_dict(setting: Setting) -> dict[str, Any]:
     return asdict(setting) | {"value": setting.json_value}
 
 
-def _format_value(value: Any) -> str:
+def _format_setting_value(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return ",".join(value) if isinstance(value, list) else "" if value is None else str(value)

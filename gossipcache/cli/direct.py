@@ -17,7 +17,7 @@ from gossipcache.cli.options import (
     pass_options,
     read_token_argument,
 )
-from gossipcache.cli.output import format_list, print_stderr
+from gossipcache.cli.output import format_truncated_list, print_stderr
 from gossipcache.errors import Interrupted, UsageError
 from gossipcache.model.units import format_size
 
@@ -90,13 +90,13 @@ def _run_sender(
         stdin = spool_stdin(bar) if path == "-" else None
         source = SendSource(path, follow_links=follow_links, stdin=stdin)
         if source.skipped:
-            skipped = format_list(source.skipped, MAX_PATHS_IN_WARNING)
+            skipped = format_truncated_list(source.skipped, MAX_PATHS_IN_WARNING)
             options.warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
         session = partial(run_sender, source=source, progress=bar)
         if code is not None:
             hint = "omit --to, so that the receiver connects to this machine instead"
             receiver = connect_and_run(
-                _parse_code_argument(code),
+                _read_transfer_code(code),
                 session,
                 options.notify,
                 hint,
@@ -196,7 +196,7 @@ def get_command(
                 " the sender connects to this machine"
             )
             result = connect_and_run(
-                _parse_code_argument(code),
+                _read_transfer_code(code),
                 session,
                 options.notify,
                 hint,
@@ -215,7 +215,7 @@ def get_command(
         print_stderr(json.dumps(result))
 
 
-def _parse_code_argument(text: str) -> TransferCode:
+def _read_transfer_code(text: str) -> TransferCode:
     """Parse a transfer code, ignoring the `gossipcache get` command that may precede it."""
     from gossipcache.auth.invites import parse_transfer_code
 

@@ -24,12 +24,12 @@ from gossipcache.cli.options import (
     pass_options,
     tag_option,
 )
-from gossipcache.cli.output import add_home_option
-from gossipcache.client.api import ControlClient, task_path
+from gossipcache.cli.output import insert_home_flag
+from gossipcache.client.api import ControlClient, task_url_path
 from gossipcache.client.autostart import read_settings
 from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
 from gossipcache.home.directory import Home
-from gossipcache.home.settings import check_exposure
+from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
 from gossipcache.model.units import format_size, format_time
 
@@ -62,9 +62,9 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Pa
     """
     findings = list(run_checks(options.home))
     if cid is not None:
-        findings += _check_task(ControlClient(options.home), cid, tag)
+        findings += _diagnose_task(ControlClient(options.home), cid, tag)
     findings = [
-        replace(finding, hint=add_home_option(finding.hint, options.home_path))
+        replace(finding, hint=insert_home_flag(finding.hint, options.home_path))
         for finding in findings
     ]
     ok = all(finding.ok for finding in findings)
@@ -110,7 +110,7 @@ def format_report(findings: Sequence[DoctorFinding]) -> Iterator[str]:
 def run_checks(home: Home) -> Iterator[DoctorFinding]:
     """Run every applicable check in order, continuing after failures."""
     client = ControlClient(home)
-    if not (client.is_listening() and client.uses_system_node):
+    if not (client.is_node_listening() and client.uses_system_node):
         yield from _run_offline_checks(home)
     node = _run_check("node", lambda: _check_node_running(client))
     yield node
@@ -119,7 +119,7 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
         yield from _convert_errors_to_findings("members", _check_members(client))
         yield from _convert_errors_to_findings("reach", _check_inbound_connectivity(client))
         yield from _convert_errors_to_findings("clocks", _check_clocks(client))
-        yield _run_check("round trip", lambda: _check_round_trip(client))
+        yield _run_check("round trip", lambda: _check_import_and_export(client))
 
 
 def _run_offline_checks(home: Home) -> Iterator[DoctorFinding]:
@@ -159,12 +159,12 @@ def _check_home(home: Home) -> str:
 
 def _check_settings(home: Home) -> str:
     cluster = home.read_credentials()
-    check_exposure(read_settings(home, {}), in_cluster=cluster is not None)
+    check_network_settings(read_settings(home, {}), in_cluster=cluster is not None)
     return f"cluster {cluster.cluster_id.hex()}" if cluster else "no cluster, loopback only"
 
 
 def _check_node_key(home: Home) -> str:
-    home.ensure_node_seed()
+    home.ensure_node_key_seed()
     return f"{home.key_path}, mode 0600"
 
 
@@ -256,19 +256,19 @@ def _check_clocks(client: ControlClient) -> Iterator[DoctorFinding]:
         yield DoctorFinding(f"clock {view['name']}", ok, detail, "" if ok else hint)
 
 
-def _check_task(client: ControlClient, cid: str, tag: str) -> Iterator[DoctorFinding]:
+def _diagnose_task(client: ControlClient, cid: str, tag: str) -> Iterator[DoctorFinding]:
     """Check a task's record, its schedulers and holders, and its last export."""
     complete = set[str]()
 
     def stat() -> str:
         found = client.call(
-            "GET", task_path(cid), query={"tag": tag}, timeout_s=ROUND_TRIP_TIMEOUT_S
+            "GET", task_url_path(cid), query={"tag": tag}, timeout_s=ROUND_TRIP_TIMEOUT_S
         )
         complete.update(holder["node"] for holder in found["holders"] if holder["complete"])
         return f"{format_size(found['size'])}, {found['digest']}"
 
     yield _run_check(f"task {cid}", stat)
-    path = task_path(cid, "diagnosis")
+    path = task_url_path(cid, "diagnosis")
     try:
         response = client.call("GET", path, query={"tag": tag}, timeout_s=ROUND_TRIP_TIMEOUT_S)
     except GossipcacheError as error:
@@ -303,7 +303,7 @@ def _check_tcp_connection(text: str) -> str:
     return "connected"
 
 
-def _check_round_trip(client: ControlClient) -> str:
+def _check_import_and_export(client: ControlClient) -> str:
     sample = secrets.token_bytes(TEST_FILE_BYTES)
     cid = f"gossipcache-doctor-{secrets.token_hex(8)}"
     query: dict[str, object] = {
@@ -314,8 +314,8 @@ def _check_round_trip(client: ControlClient) -> str:
     client.upload("/v1/tasks", query=query, parts=[sample])
     try:
         limits: dict[str, object] = {"timeout_s": ROUND_TRIP_TIMEOUT_S}
-        if b"".join(client.stream_content(task_path(cid, "content"), query=limits)) != sample:
+        if b"".join(client.stream_content(task_url_path(cid, "content"), query=limits)) != sample:
             raise IntegrityError("the exported test file is corrupt", "run 'gossipcache verify'")
     finally:
-        client.call("DELETE", task_path(cid), timeout_s=ROUND_TRIP_TIMEOUT_S)
+        client.call("DELETE", task_url_path(cid), timeout_s=ROUND_TRIP_TIMEOUT_S)
     return f"imported and exported {format_size(TEST_FILE_BYTES)}"

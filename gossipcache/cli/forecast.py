@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from gossipcache.errors import UsageError
 
 # Durations, as multiples of the lower bound.
-FIRST_COPY_FACTOR = 1.19
-MEDIAN_COPY_FACTOR = 1.22
-LAST_COPY_FACTOR = 1.26
-ZONE_FAILURE_FACTOR = 1.22
+FIRST_COPY_TIME_FACTOR = 1.19
+MEDIAN_COPY_TIME_FACTOR = 1.22
+LAST_COPY_TIME_FACTOR = 1.26
+ZONE_FAILURE_TIME_FACTOR = 1.22
 
 # Traffic, as multiples of the file's size.
 PUBLISHER_TRAFFIC_FACTOR = 1.22
@@ -37,7 +37,7 @@ class Broadcast:
     zones: int
 
     @property
-    def bound_s(self) -> float:
+    def min_duration_s(self) -> float:
         """The lower bound on the duration, from Mundinger, Weber and Weiss (2008).
 
         It assumes that each node uploads one piece while it downloads another.
@@ -81,12 +81,12 @@ def estimate_broadcast(broadcast: Broadcast) -> BroadcastEstimate:
         )
     copies = ZONE_TRAFFIC_FACTOR if broadcast.zones > 1 else 0.0
     return BroadcastEstimate(
-        half_s=MEDIAN_COPY_FACTOR * broadcast.bound_s,
-        last_s=LAST_COPY_FACTOR * broadcast.bound_s,
-        bound_s=broadcast.bound_s,
+        half_s=MEDIAN_COPY_TIME_FACTOR * broadcast.min_duration_s,
+        last_s=LAST_COPY_TIME_FACTOR * broadcast.min_duration_s,
+        bound_s=broadcast.min_duration_s,
         sent_by_publisher_bytes=round(PUBLISHER_TRAFFIC_FACTOR * broadcast.size_bytes),
         into_a_zone_bytes=round(copies * broadcast.size_bytes),
         between_zones_bytes=round(broadcast.zones * copies * broadcast.size_bytes),
-        safe_after_s=FIRST_COPY_FACTOR * broadcast.bound_s,
-        last_without_zone_s=ZONE_FAILURE_FACTOR * broadcast.bound_s,
+        safe_after_s=FIRST_COPY_TIME_FACTOR * broadcast.min_duration_s,
+        last_without_zone_s=ZONE_FAILURE_TIME_FACTOR * broadcast.min_duration_s,
     )

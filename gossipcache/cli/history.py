@@ -19,7 +19,7 @@ from gossipcache.cli.options import (
     task_argument,
     timeout_option,
 )
-from gossipcache.client.api import ControlClient, task_path, task_query_fields
+from gossipcache.client.api import ControlClient, task_query_fields, task_url_path
 from gossipcache.errors import GossipcacheError, Interrupted
 from gossipcache.model.units import format_utc
 from gossipcache.requests import TaskQuery
@@ -40,7 +40,7 @@ def history_command(
     """
     query = {"tag": task.tag, "timeout_s": timeout_s}
     client = options.connect(autostart=not no_start)
-    path = task_path(task.cid, "history")
+    path = task_url_path(task.cid, "history")
     response = client.call("GET", path, query=query, timeout_s=timeout_s or None)
     options.print_result(response, lambda: map(_format_version, response["versions"]))
 
@@ -65,7 +65,7 @@ def watch_command(
     that are replaced quickly may be skipped, but the latest is always reported.
     """
     client = options.connect(autostart=not no_start)
-    warn_if_missing(options, client, task)
+    warn_if_task_missing(options, client, task)
     last_version = 0
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to stop, not an error.
         while True:
@@ -84,10 +84,10 @@ def watch_command(
     return Interrupted.exit_code
 
 
-def warn_if_missing(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
+def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
     """Warn if `task` does not exist yet, because the user may have mistyped its name or tag."""
     try:
-        client.call("GET", task_path(task.cid), query=task_query_fields(task))
+        client.call("GET", task_url_path(task.cid), query=task_query_fields(task))
     except GossipcacheError as error:
         options.notify(f"waiting for content: {error.message}")
         options.print_hint(error.hint)

@@ -16,7 +16,7 @@ from gossipcache.cli.options import (
     tag_option,
 )
 from gossipcache.cli.output import format_fields, format_task_name
-from gossipcache.client.api import task_path
+from gossipcache.client.api import task_url_path
 from gossipcache.model.units import format_size
 
 
@@ -58,7 +58,7 @@ def limits_command(options: GlobalOptions, /, cid: str | None, tag: str, **flags
             options.print_hint(f"run '{command}' to keep this limit after a restart")
     else:
         _check_per_task_flags(changes, reset)
-        path = task_path(cid, "limits")
+        path = task_url_path(cid, "limits")
         if reset:
             result = client.call("DELETE", path, query={"tag": tag})
         elif changes:

@@ -20,7 +20,7 @@ from gossipcache.cli.options import (
     pass_options,
     read_token_argument,
 )
-from gossipcache.cli.output import format_fields, format_list, format_task_name
+from gossipcache.cli.output import format_fields, format_task_name, format_truncated_list
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
@@ -35,7 +35,7 @@ from gossipcache.model.units import format_count, format_size
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_SETTING_KEYS = {
+_FLAG_TO_SETTING_KEY = {
     "quota": "store.quota_bytes",
     "upload_rate": "transfer.upload_rate",
     "download_rate": "transfer.download_rate",
@@ -51,7 +51,7 @@ KILL_TIMEOUT_S = 2.0
 MAX_NAMES_IN_WARNING = 10
 
 
-def _resolve_path(
+def _resolve_path_option(
     _context: click.Context, _option: click.Parameter, path: str | None
 ) -> str | None:
     """Resolve a path option now, because the node may have a different working directory."""
@@ -81,15 +81,15 @@ def _add_setting_options(command: F) -> F:
                      help="Serve the control API over TCP, with token authentication."),
         click.option("--gateway", metavar="HOST:PORT",
                      help="Serve the HTTP, S3, OCI and Hugging Face gateway on this address."),
-        click.option("--gateway-tokens", metavar="FILE", callback=_resolve_path,
+        click.option("--gateway-tokens", metavar="FILE", callback=_resolve_path_option,
                      help="File of gateway access tokens, with lines such as 'write TOKEN'."),
-        click.option("--gateway-cert", metavar="FILE", callback=_resolve_path, hidden=True,
+        click.option("--gateway-cert", metavar="FILE", callback=_resolve_path_option, hidden=True,
                      help="TLS certificate for the gateway (PEM)."),
-        click.option("--gateway-key", metavar="FILE", callback=_resolve_path, hidden=True,
+        click.option("--gateway-key", metavar="FILE", callback=_resolve_path_option, hidden=True,
                      help="TLS private key for the gateway (PEM)."),
         click.option("--metrics", metavar="HOST:PORT",
                      help="Serve Prometheus metrics on this address."),
-        click.option("--shared-socket", metavar="PATH", callback=_resolve_path, hidden=True,
+        click.option("--shared-socket", metavar="PATH", callback=_resolve_path_option, hidden=True,
                      help="Additional control socket for users in its directory's group."),
         click.option("--quota", metavar="SIZE", help="Maximum size of the cache, such as 100GiB."),
         click.option("--upload-rate", metavar="RATE", help="Upload limit, such as 100MiB/s."),
@@ -297,7 +297,7 @@ def stop_command(options: GlobalOptions) -> None:
     was_running, sole_copies = home.is_locked(), None
     if was_running:
         sole_copies = stop_node(home, report_sole_copies=True)
-    elif client.is_listening() and client.uses_system_node:
+    elif client.is_node_listening() and client.uses_system_node:
         was_running, sole_copies = True, _stop_system_node(client)
     sole_copies = sole_copies or {"tasks": []}
     _warn_about_sole_copies(options, sole_copies)
@@ -314,7 +314,7 @@ def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
     """
     response = client.call("POST", "/v1/stop", body={"look": True}, timeout_s=STOP_TIMEOUT_S)
     deadline = time.monotonic() + STOP_TIMEOUT_S
-    while client.is_listening() and client.uses_system_node:
+    while client.is_node_listening() and client.uses_system_node:
         if time.monotonic() >= deadline:
             raise TimedOut(
                 f"the system-wide node did not stop within {STOP_TIMEOUT_S:g} seconds",
@@ -340,7 +340,7 @@ def _warn_about_sole_copies(options: GlobalOptions, sole_copies: dict[str, Any])
 
 def format_task_names(tasks: list[dict[str, Any]]) -> str:
     """Return an abbreviated list of the names of `tasks`, for use in a warning."""
-    return format_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_WARNING)
+    return format_truncated_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_WARNING)
 
 
 @node_group.command("drain", epilog=format_examples("node drain"))
@@ -358,8 +358,8 @@ def drain_command(options: GlobalOptions) -> None:
     home = options.home
     home.check_node_can_be_stopped()
     with options.create_progress_bar("draining") as bar:
-        result = ControlClient(home).run("/v1/drain", body={}, on_progress=bar)
-    _wait_for_exit(home)
+        result = ControlClient(home).run_operation("/v1/drain", body={}, on_progress=bar)
+    _wait_for_exit_or_kill(home)
     options.print_result(result, lambda: _format_drain_result(result))
 
 
@@ -447,7 +447,9 @@ def _flags_to_settings(flags: dict[str, object]) -> dict[str, object]:
     """Return the flags that the user passed, keyed by setting."""
     absent = (None, (), False)
     return {
-        _SETTING_KEYS.get(name, name): value for name, value in flags.items() if value not in absent
+        _FLAG_TO_SETTING_KEY.get(name, name): value
+        for name, value in flags.items()
+        if value not in absent
     }
 
 
@@ -471,11 +473,11 @@ def stop_node(home: Home, *, report_sole_copies: bool = False) -> dict[str, Any]
         response = client.call("POST", "/v1/stop", body=body, timeout_s=STOP_TIMEOUT_S)
     except (NodeUnreachable, TimedOut):
         _signal_node(home, signal.SIGTERM)
-    _wait_for_exit(home)
+    _wait_for_exit_or_kill(home)
     return response.get("only_here")
 
 
-def _wait_for_exit(home: Home) -> None:
+def _wait_for_exit_or_kill(home: Home) -> None:
     """Wait for a stopping node to exit, and kill it if it takes too long."""
     if home.wait_until_unlocked(STOP_TIMEOUT_S):
         return
@@ -493,7 +495,7 @@ def _signal_node(home: Home, signum: signal.Signals) -> None:
     Raises `HomeInUse` if the process runs on another host or in a container.
     """
     holder = home.find_lock_holder()
-    if holder is not None and holder.is_alive_here():
+    if holder is not None and holder.is_running_locally():
         with suppress(ProcessLookupError):
             os.kill(holder.pid, signum)
     elif not home.wait_until_unlocked(KILL_TIMEOUT_S):

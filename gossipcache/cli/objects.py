@@ -22,7 +22,7 @@ import click
 from gossipcache.cli.options import (
     LIFETIME,
     GlobalOptions,
-    check_digest,
+    check_digest_format,
     format_examples,
     global_options,
     no_start_option,
@@ -36,15 +36,15 @@ from gossipcache.cli.output import (
     escape_control_chars,
     format_address,
     format_fields,
-    format_list,
     format_task_name,
+    format_truncated_list,
     print_error,
     print_stderr,
 )
-from gossipcache.client.api import ControlClient, request_fields, task_path, task_query_fields
+from gossipcache.client.api import ControlClient, request_fields, task_query_fields, task_url_path
 from gossipcache.client.exports import export, get_umask, is_stdout
 from gossipcache.client.http import PipeChunk
-from gossipcache.client.sources import ImportSource, check_stdin_position
+from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
@@ -130,13 +130,13 @@ def import_command(
     if not paths or "" in paths:
         raise click.UsageError("missing argument 'PATH'")
     if len(paths) > 1:
-        _check_multiple_paths(paths, request.cid)
+        _validate_multi_path_import(paths, request.cid)
     if request.cid is not None:
         encode_task_name(request.cid, request.tag)
     if request.if_digest not in (None, "none"):
-        check_digest(request.if_digest)
+        check_digest_format(request.if_digest)
     if paths == ("-",):
-        check_stdin_position()
+        check_stdin_not_at_eof()
     elif len(paths) == 1:
         # Reject an invalid path before starting a node.
         ImportSource.from_path(absolute_path(paths[0]))
@@ -154,7 +154,7 @@ def import_command(
             request = request._replace(path=PurePath(absolute_path(source)))
             result = client.import_path(request, bar)
     _print_import_warnings(options, result, request.ttl_s)
-    options.print_result(result, lambda: _format_import(source, result))
+    options.print_result(result, lambda: _format_import_result(source, result))
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2"))
@@ -174,7 +174,7 @@ def stat_command(
     """
     query = task_query_fields(task) | {"local": local, "timeout_s": timeout_s}
     client = options.connect(autostart=not no_start)
-    info = client.call("GET", task_path(task.cid), query=query, timeout_s=timeout_s or None)
+    info = client.call("GET", task_url_path(task.cid), query=query, timeout_s=timeout_s or None)
     if local and not info["local"]["complete"]:
         raise TaskNotFound(
             f"{task.cid!r} is not fully cached on this node",
@@ -182,7 +182,7 @@ def stat_command(
         )
     for warning in info["warnings"]:
         options.warn(warning)
-    options.print_result(info, lambda: _format_stat(info))
+    options.print_result(info, lambda: _format_stat_result(info))
 
 
 @click.command(
@@ -231,7 +231,7 @@ def export_command(
     client = options.connect(autostart=not no_start)
     if target.endswith("/") and os.path.isdir(target):
         query = task_query_fields(task) | {"local": flags["local"], "timeout_s": flags["timeout_s"]}
-        if client.call("GET", task_path(task.cid), query=query)["kind"] == "file":
+        if client.call("GET", task_url_path(task.cid), query=query)["kind"] == "file":
             target += _derive_file_name(task.cid)
     requires_directory, umask = target.endswith("/"), get_umask()
     # Compare before normalizing, because `./-` is an ordinary file.
@@ -242,7 +242,7 @@ def export_command(
     for warning in result["warnings"]:
         options.warn(warning)
     if not is_stdout(target):
-        options.print_result(result, lambda: _format_export(result))
+        options.print_result(result, lambda: _format_export_result(result))
     elif options.is_json:
         print_stderr(json.dumps(result))
 
@@ -283,9 +283,11 @@ def delete_command(
     name = format_task_name({"cid": task.cid, "tag": task.tag})
     # Leave the node time to report the holders that timed out.
     response_timeout_s = 2 * timeout_s or None
-    result = client.call("DELETE", task_path(task.cid), query=query, timeout_s=response_timeout_s)
+    result = client.call(
+        "DELETE", task_url_path(task.cid), query=query, timeout_s=response_timeout_s
+    )
     CheckoutCache(find_checkout_root(options.home)).remove_task(task)
-    options.print_result(result, lambda: _format_delete(name, result["copies"], local=local))
+    options.print_result(result, lambda: _format_delete_result(name, result["copies"], local=local))
     if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
         nodes = "; ".join(f"{_format_node(copy)}: {copy['cause']}" for copy in pending)
         raise PartialFailure(
@@ -309,7 +311,7 @@ def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
 
     Raises `Interrupted` if the user declines.
     """
-    path = task_path(task.cid, "history")
+    path = task_url_path(task.cid, "history")
     versions = client.call("GET", path, query={"tag": task.tag})["versions"]
     if not versions or not versions[-1]["digest"]:
         return  # Already deleted.
@@ -321,7 +323,7 @@ def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
         raise Interrupted("deletion cancelled", "pass --yes to skip the prompt")
 
 
-def _check_multiple_paths(paths: tuple[str, ...], cid: str | None) -> None:
+def _validate_multi_path_import(paths: tuple[str, ...], cid: str | None) -> None:
     if cid is not None:
         raise UsageError(
             f"cannot import {len(paths)} paths under one name",
@@ -354,7 +356,7 @@ def _import_multiple(
             else:
                 _print_import_warnings(options, result, request.ttl_s)
                 options.print_result(
-                    {"path": path} | result, partial(_format_batch_import, path, result)
+                    {"path": path} | result, partial(_format_batch_import_result, path, result)
                 )
     hint = "fix the errors above and import those paths again"
     if len(errors) == len(paths):
@@ -414,7 +416,7 @@ def _print_import_warnings(
             options.notify(f"note: keeping the later expiry time, {format_utc(expires_at)}")
     if skipped := result.get("skipped"):
         options.warn(
-            f"skipped {format_list(skipped, MAX_PATHS_IN_WARNING)}: special files, partial"
+            f"skipped {format_truncated_list(skipped, MAX_PATHS_IN_WARNING)}: special files, partial"
             " downloads and node home directories cannot be imported"
         )
     for warning in result["warnings"]:
@@ -460,12 +462,12 @@ def _peek_stdin_pipe() -> PipeChunk:
     return PipeChunk(0, int.from_bytes(size_bytes, sys.byteorder))
 
 
-def _format_batch_import(path: str, result: dict[str, Any]) -> list[str]:
+def _format_batch_import_result(path: str, result: dict[str, Any]) -> list[str]:
     suffix = ", already cached" if result["already_present"] else ""
     return [f"imported {path} as {format_task_name(result)}: {format_size(result['size'])}{suffix}"]
 
 
-def _format_import(source: str, result: dict[str, Any]) -> Iterator[str]:
+def _format_import_result(source: str, result: dict[str, Any]) -> Iterator[str]:
     name, size = format_task_name(result), format_size(result["size"])
     # Without --copies the node does not count other holders, so 1 is only a lower bound.
     copies = f", {result['copies']} copies" if result["copies"] > 1 else ""
@@ -484,7 +486,7 @@ def _format_import(source: str, result: dict[str, Any]) -> Iterator[str]:
     yield f"to download it on another machine: {shlex.join(command)}"
 
 
-def _format_stat(info: dict[str, Any]) -> list[str]:
+def _format_stat_result(info: dict[str, Any]) -> list[str]:
     publisher_id = info["publisher"]  # Shown in full, because --publisher takes it.
     publisher_name = info["names"].get(publisher_id)
     fields = [
@@ -505,7 +507,7 @@ def _format_stat(info: dict[str, Any]) -> list[str]:
     return format_fields(fields)
 
 
-def _format_delete(name: str, copies: list[dict[str, Any]], *, local: bool) -> Iterator[str]:
+def _format_delete_result(name: str, copies: list[dict[str, Any]], *, local: bool) -> Iterator[str]:
     yield f"deleted the local copy of {name}" if local else f"deleted {name}"
     for copy in copies:
         if not copy["dropped"]:
@@ -518,7 +520,7 @@ def _format_node(node: dict[str, Any]) -> str:
     return f"{node['name']} ({format_address(node['address'])})"
 
 
-def _format_export(result: dict[str, Any]) -> Iterator[str]:
+def _format_export_result(result: dict[str, Any]) -> Iterator[str]:
     seconds = result["seconds"]
     rate = f", {format_size(result['size'] / seconds)}/s" if seconds > 0 else ""
     yield f"wrote {result['path']}: {format_size(result['size'])} in {seconds:.2f} s{rate}"

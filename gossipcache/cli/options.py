@@ -16,8 +16,8 @@ import click
 
 from gossipcache.cli.output import (
     ProgressBar,
-    add_home_option,
     escape_control_chars,
+    insert_home_flag,
     print_stderr,
 )
 from gossipcache.client.api import ControlClient
@@ -65,7 +65,7 @@ class GlobalOptions:
                 # Another host may have claimed the default home while we waited for the lock.
                 self._home = resolve_home(self.home_path)
                 if self._home.path == home.path:
-                    home.check_host()
+                    home.check_not_used_by_other_host()
                     yield home
                     return
 
@@ -91,7 +91,7 @@ class GlobalOptions:
         """
         home = self.home
         client = ControlClient(home)
-        if client.is_listening() and not home.has_lower_process_limits():
+        if client.is_node_listening() and not home.node_has_lower_rlimits():
             return client
         from gossipcache.client.autostart import ensure_node_listening
 
@@ -105,7 +105,7 @@ class GlobalOptions:
     def notify(self, message: str) -> None:
         """Print `message` to stderr, unless `--quiet` is set."""
         if not self.quiet:
-            print_stderr(escape_control_chars(add_home_option(message, self.home_path)))
+            print_stderr(escape_control_chars(insert_home_flag(message, self.home_path)))
 
     def warn(self, message: str, hint: str | None = None) -> None:
         """Print a `warning:` line and an optional `hint:` line, unless `--quiet` is set."""
@@ -133,24 +133,24 @@ def global_options(command: F) -> F:
     """Add the global options to a command, so that they are also accepted after its name."""
     for decorate in reversed((
         click.option("--home", type=click.Path(), metavar="DIR",
-                     **_build_option_kwargs("home_path"),
+                     **_global_option_kwargs("home_path"),
                      help="Directory for the node's configuration and cache."),
         click.option("--format", type=click.Choice(OUTPUT_FORMATS),
-                     **_build_option_kwargs("format"),
+                     **_global_option_kwargs("format"),
                      hidden=True, help="Output format (default: human)."),
-        click.option("--json", "as_json", flag_value="json", **_build_option_kwargs("format"),
+        click.option("--json", "as_json", flag_value="json", **_global_option_kwargs("format"),
                      help="Print the result as JSON."),
-        click.option("-q", "--quiet", is_flag=True, default=None, **_build_option_kwargs("quiet"),
+        click.option("-q", "--quiet", is_flag=True, default=None, **_global_option_kwargs("quiet"),
                      help="Print only results and errors."),
         click.option("--no-progress", is_flag=True, default=None,
-                     **_build_option_kwargs("no_progress"),
+                     **_global_option_kwargs("no_progress"),
                      hidden=True, help="Hide progress bars."),
     )):  # fmt: skip
         command = decorate(command)
     return command
 
 
-def _build_option_kwargs(attribute: str) -> dict[str, Any]:
+def _global_option_kwargs(attribute: str) -> dict[str, Any]:
     """Return the `click.option` arguments that store the value in `GlobalOptions`."""
 
     def store(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
@@ -230,7 +230,7 @@ def task_argument(
             if not cid:
                 raise click.UsageError("missing argument 'NAME'")
             if digest is not None:
-                check_digest(digest)
+                check_digest_format(digest)
             return command(*args, task=TaskQuery(cid, tag, digest, publisher), **kwargs)
 
         metavar = ("[NAME]" if optional else "NAME") + (" [PATH]" if path_option else "")
@@ -264,7 +264,7 @@ def _fill_from_positional_args(
     return filled
 
 
-def check_digest(digest: str) -> None:
+def check_digest_format(digest: str) -> None:
     """Raise `UsageError` if `digest` has no algorithm prefix."""
     if ":" not in digest:
         raise UsageError(

@@ -30,7 +30,7 @@ def print_stderr(line: str) -> None:
 
 def print_error(error: GossipcacheError, *, home: str | None, as_json: bool) -> None:
     """Print the `error:` and `hint:` lines, followed by a JSON object if `as_json` is set."""
-    hint = add_home_option(error.hint, home)
+    hint = insert_home_flag(error.hint, home)
     print_stderr(f"error: {_to_single_line(error.message)}")
     print_stderr(f"hint: {_to_single_line(hint)}")
     if as_json:
@@ -38,7 +38,7 @@ def print_error(error: GossipcacheError, *, home: str | None, as_json: bool) -> 
         print_stderr(json.dumps({"error": fields}))
 
 
-def add_home_option(text: str, home: str | None) -> str:
+def insert_home_flag(text: str, home: str | None) -> str:
     """Insert `--home` into the commands quoted in `text`, so that they work as printed.
 
     A command that is followed by "on <machine>" or "there" is left unchanged, because `home` is a
@@ -76,7 +76,7 @@ def format_fields(fields: Sequence[tuple[str, str]]) -> list[str]:
     return [f"{label + ':':<{width}} {value}" for label, value in fields]
 
 
-def format_list(items: Sequence[str], limit: int) -> str:
+def format_truncated_list(items: Sequence[str], limit: int) -> str:
     """Join the first `limit` items with commas, and count the rest: `a, b and 3 more`."""
     rest = f" and {len(items) - limit} more" if len(items) > limit else ""
     return ", ".join(items[:limit]) + rest

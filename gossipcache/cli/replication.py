@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from gossipcache.cli.history import warn_if_missing
+from gossipcache.cli.history import warn_if_task_missing
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
@@ -17,7 +17,7 @@ from gossipcache.cli.options import (
     timeout_option,
 )
 from gossipcache.cli.output import format_table, format_task_name
-from gossipcache.client.api import task_path, task_query_fields
+from gossipcache.client.api import task_query_fields, task_url_path
 from gossipcache.errors import PartialFailure, UsageError
 from gossipcache.model.units import format_count
 from gossipcache.requests import TaskQuery
@@ -56,7 +56,9 @@ def push_command(
         raise UsageError("missing option '--to'", "add '--to all', or name a node or zone")
     body = task_query_fields(task) | {"to": targets, "no_wait": no_wait, "timeout_s": timeout_s}
     with options.create_progress_bar("copying") as bar:
-        result = options.connect().run(task_path(task.cid, "push"), body=body, on_progress=bar)
+        result = options.connect().run_operation(
+            task_url_path(task.cid, "push"), body=body, on_progress=bar
+        )
     options.print_result(result, lambda: map(_format_copy_state, result["copies"]))
     if missing := [copy for copy in result["copies"] if copy["state"] == "missing"]:
         raise PartialFailure(
@@ -97,9 +99,9 @@ def follow_command(
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
     client = options.connect(autostart=not no_start)
-    followed = client.call("PUT", task_path(task.cid, "follow"), query={"tag": task.tag})
+    followed = client.call("PUT", task_url_path(task.cid, "follow"), query={"tag": task.tag})
     options.print_result(followed, lambda: [f"following {format_task_name(followed)}"])
-    warn_if_missing(options, client, task)
+    warn_if_task_missing(options, client, task)
 
 
 @click.command("unfollow", epilog=format_examples("unfollow policy -t latest"))
@@ -111,7 +113,7 @@ def unfollow_command(options: GlobalOptions, task: TaskQuery) -> None:
 
     The local copy stays in the cache until it is evicted.
     """
-    path = task_path(task.cid, "follow")
+    path = task_url_path(task.cid, "follow")
     result = options.connect().call("DELETE", path, query={"tag": task.tag})
     options.print_result(result, lambda: [f"stopped following {format_task_name(result)}"])
 

@@ -16,8 +16,8 @@ from gossipcache.cli.options import (
     pass_options,
     task_argument,
 )
-from gossipcache.cli.output import format_list, format_table, format_task_name
-from gossipcache.client.api import task_path, task_query_fields
+from gossipcache.cli.output import format_table, format_task_name, format_truncated_list
+from gossipcache.client.api import task_query_fields, task_url_path
 from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
 from gossipcache.model.units import format_age, format_count, format_size, format_utc
 from gossipcache.requests import TaskQuery
@@ -41,7 +41,7 @@ def ls_command(options: GlobalOptions, whole_cluster: bool, no_start: bool, pref
     """
     client = options.connect(autostart=not no_start)
     if whole_cluster:
-        _print_cluster_listing(options, client.list_cluster(prefix))
+        _print_cluster_listing(options, client.list_cluster_tasks(prefix))
         return
     listing = client.call("GET", "/v1/tasks", query={"prefix": prefix})
     header = ("NAME", "TAG", "SIZE", "CACHED", "PINNED", "LAST USED", "EXPIRES")
@@ -75,7 +75,7 @@ def _print_cluster_listing(options: GlobalOptions, listing: dict[str, Any]) -> N
 @pass_options
 def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Protect this node's copy of a file from eviction."""
-    _set_pin(options, "PUT", task)
+    _send_pin_request(options, "PUT", task)
 
 
 @click.command("unpin", epilog=format_examples("unpin model -t v2"))
@@ -84,7 +84,7 @@ def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
 @pass_options
 def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Allow this node's copy of a file to be evicted."""
-    _set_pin(options, "DELETE", task)
+    _send_pin_request(options, "DELETE", task)
 
 
 @click.command("gc", epilog=format_examples("gc --dry-run"))
@@ -141,13 +141,13 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     """
     body = None if task is None else task._asdict()
     result = options.connect().call("POST", "/v1/verify", body=body)
-    options.print_result(result, lambda: _format_verify(result))
+    options.print_result(result, lambda: _format_verify_result(result))
     if result["bad"]:
         repaired = sum(bool(task["repaired"]) for task in result["rotten"])
         lost = [format_task_name(task) for task in result["rotten"] if task["lost"]]
         hint = "check the disk for errors"
         if lost:
-            hint = f"import {format_list(lost, MAX_NAMES_IN_HINT)} again"
+            hint = f"import {format_truncated_list(lost, MAX_NAMES_IN_HINT)} again"
         raise IntegrityError(
             f"found {format_count(len(result['rotten']), 'corrupt file')} on this node:"
             f" {repaired} repaired, {len(lost)} lost",
@@ -162,9 +162,9 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
         )
 
 
-def _set_pin(options: GlobalOptions, method: str, task: TaskQuery) -> None:
+def _send_pin_request(options: GlobalOptions, method: str, task: TaskQuery) -> None:
     result = options.connect().call(
-        method, task_path(task.cid, "pin"), query=task_query_fields(task)
+        method, task_url_path(task.cid, "pin"), query=task_query_fields(task)
     )
     verb = "pinned" if result["pinned"] else "unpinned"
     name = format_task_name({"cid": task.cid, "tag": task.tag})
@@ -202,7 +202,7 @@ def _format_optional_time(seconds: float | None) -> str:
     return "-" if seconds is None else format_utc(seconds)
 
 
-def _format_verify(result: dict[str, Any]) -> list[str]:
+def _format_verify_result(result: dict[str, Any]) -> list[str]:
     lines = [f"checked {format_count(result['checked'], 'file')}, {len(result['rotten'])} corrupt"]
     for task in result["rotten"]:
         outcome = "repaired" if task["repaired"] else "not repaired"

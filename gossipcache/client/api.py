@@ -82,9 +82,9 @@ class ControlClient:
         for connection in list(self._active):
             connection.shut_down()
 
-    def is_listening(self) -> bool:
+    def is_node_listening(self) -> bool:
         """Return whether a node accepts connections. The connection is kept for the next call."""
-        if self.is_connected():
+        if self.has_idle_connection():
             return True
         connection = HttpConnection(self.home)
         try:
@@ -96,7 +96,7 @@ class ControlClient:
         self._pool.release(connection)
         return True
 
-    def is_connected(self) -> bool:
+    def has_idle_connection(self) -> bool:
         """Return whether the pool has a usable connection, without blocking."""
         connection = self._pool.acquire()
         if connection is None:
@@ -124,20 +124,20 @@ class ControlClient:
         with closing(self._send(method, path, query, body, timeout_s=timeout_s)) as response:
             return _parse_json_object(response.read())
 
-    def list_cluster(self, prefix: str) -> dict[str, Any]:
+    def list_cluster_tasks(self, prefix: str) -> dict[str, Any]:
         """List the tasks in the cluster whose names start with `prefix`.
 
         The result has the keys `tasks` and `silent` (the schedulers that did not respond).
         """
         tasks: list[dict[str, Any]] = []
         silent: dict[str, dict[str, Any]] = {}
-        for page in self.iter_cluster_pages(prefix):
+        for page in self.iter_cluster_task_pages(prefix):
             tasks += page["tasks"]
             silent |= {scheduler["node"]: scheduler for scheduler in page["silent"]}
         return {"tasks": tasks, "silent": list(silent.values())}
 
-    def iter_cluster_pages(self, prefix: str = "") -> Iterator[dict[str, Any]]:
-        """Yield the pages of `list_cluster`, requesting each one on demand."""
+    def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[dict[str, Any]]:
+        """Yield the pages of `list_cluster_tasks`, requesting each one on demand."""
         after = None, None
         while after is not None:
             query = {"all": True, "prefix": prefix, "after_cid": after[0], "after_tag": after[1]}
@@ -145,7 +145,7 @@ class ControlClient:
             yield page
             after = page["next"]
 
-    def run(
+    def run_operation(
         self,
         path: str,
         *,
@@ -171,7 +171,7 @@ class ControlClient:
         If the store is full, the node writes the content to `scratch_fd` instead and no descriptor
         is returned. Without `scratch_fd`, this raises `NoSpace`.
         """
-        path = task_path(request.task.cid, "fetch")
+        path = task_url_path(request.task.cid, "fetch")
         with closing(
             self._send("POST", path, None, request_fields(request), file=scratch_fd)
         ) as response:
@@ -189,7 +189,9 @@ class ControlClient:
         if source.is_regular_file:
             with source.open() as file:
                 body = {**fields, **file_attribute_fields(os.fstat(file.fileno()))}
-                return self.run("/v1/tasks", body=body, on_progress=on_progress, file=file.fileno())
+                return self.run_operation(
+                    "/v1/tasks", body=body, on_progress=on_progress, file=file.fileno()
+                )
         stream = source.open_stream(follow_links=request.follow_links)
         query = {**fields, "is_tree": source.is_directory, "times": stream.times}
         result = self.upload("/v1/tasks", query=query, parts=stream.parts, on_progress=on_progress)
@@ -229,7 +231,7 @@ class ControlClient:
         Pass 0 to accept any version. Keeps waiting across restarts of the node.
         """
         query = task_query_fields(task) | {"after": after, "timeout_s": LONG_POLL_TIMEOUT_S}
-        path = task_path(task.cid, "next")
+        path = task_url_path(task.cid, "next")
         while True:
             try:
                 version = self.call("GET", path, query=query, timeout_s=LONG_POLL_TIMEOUT_S)[
@@ -288,7 +290,7 @@ class ControlClient:
         if isinstance(body, Mapping):
             body, headers = json.dumps(_encode_fields(body)).encode(), {"Content-Type": JSON_TYPE}
         socket_timeout_s = None if timeout_s is None else timeout_s + RESPONSE_GRACE_S
-        target = _build_target(path, query)
+        target = _build_request_target(path, query)
         for _ in range(MAX_SEND_ATTEMPTS):
             connection = self._pool.acquire() or self._open_connection(socket_timeout_s)
             self._active.append(connection)
@@ -336,7 +338,7 @@ class ControlClient:
         try:
             connection.connect(timeout_s)
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
-            self.home.check_host()
+            self.home.check_not_used_by_other_host()
             raise NodeUnreachable(f"no node is running in {self.home.path}") from error
         except PermissionError as error:
             raise NotPermitted(
@@ -530,7 +532,7 @@ def task_query_fields(task: TaskQuery) -> dict[str, object]:
     return {"tag": task.tag, "digest": task.digest, "publisher": task.publisher}
 
 
-def task_path(cid: str, *parts: str) -> str:
+def task_url_path(cid: str, *parts: str) -> str:
     """Return the URL path of a task, followed by `parts`.
 
     Raises `UsageError` if `cid` is invalid.
@@ -539,7 +541,7 @@ def task_path(cid: str, *parts: str) -> str:
     return "/".join(("/v1/tasks", quote(cid, safe=""), *parts))
 
 
-def _build_target(path: str, query: Fields | None) -> str:
+def _build_request_target(path: str, query: Fields | None) -> str:
     params = {
         name: _format_query_value(value) for name, value in _encode_fields(query or {}).items()
     }

@@ -136,7 +136,7 @@ def _iter_file_chunks(file: Any, read: Callable[[int], object]) -> Iterator[memo
         try:
             chunk = read(CHUNK_BYTES)
         except ValueError as error:  # Includes `io.UnsupportedOperation`.
-            _check_readable(file, error)
+            _raise_if_unreadable(file, error)
             raise
         if isinstance(chunk, str):
             raise WrongType("invalid content: the file is in text mode", _BINARY_MODE_HINT)
@@ -147,13 +147,13 @@ def _iter_file_chunks(file: Any, read: Callable[[int], object]) -> Iterator[memo
         view = _require_byte_view(chunk)
         if not view:
             if is_first:
-                _check_not_at_end(file)
+                _check_not_at_eof(file)
             return
         is_first = False
         yield view
 
 
-def _check_readable(file: Any, cause: ValueError) -> None:
+def _raise_if_unreadable(file: Any, cause: ValueError) -> None:
     """Raise `UsageError` if reading `file` failed because it is closed or write-only."""
     if getattr(file, "closed", False):
         raise UsageError("cannot import the file: it is closed", _BINARY_MODE_HINT) from cause
@@ -163,7 +163,7 @@ def _check_readable(file: Any, cause: ValueError) -> None:
         ) from cause
 
 
-def _check_not_at_end(file: Any) -> None:
+def _check_not_at_eof(file: Any) -> None:
     """Reject a file that produced no data only because it was already positioned at EOF."""
     # We do not seek to find the size, because a compressed stream would be read twice.
     with suppress(AttributeError, OSError):

@@ -26,7 +26,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.config_file import read_config_text
-from gossipcache.home.directory import SYSTEM_SOCKET, Home, RunMode, open_private
+from gossipcache.home.directory import SYSTEM_SOCKET, Home, RunMode, open_private_file
 from gossipcache.requests import LimitsChange
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 START_TIMEOUT_S = 30.0
 SYSTEM_NODE_RESTART_TIMEOUT_S = 10.0
 """How long to wait for the system-wide node, whose socket stays in place while it restarts."""
-MAX_REPORT_BYTES = 64 * 1024
-LIVE_SETTINGS = {f"transfer.{name}": name for name in LimitsChange._fields}
+MAX_STARTUP_REPORT_BYTES = 64 * 1024
+RUNTIME_ADJUSTABLE_SETTINGS = {f"transfer.{name}": name for name in LimitsChange._fields}
 """The settings that a running node can change, with their names in `/v1/limits`."""
 _INHERITED_VARIABLES = frozenset((
     "HOME", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "LOGNAME", "PATH", "PYTHONDONTWRITEBYTECODE",
@@ -92,7 +92,9 @@ def fetch_running_settings(home: Home) -> dict[str, Any]:
     limits = {}
     with suppress(NodeUnreachable, TimedOut):
         limits = ControlClient(Home(home.path)).call("GET", "/v1/limits", timeout_s=5.0)
-    return running.settings | {key: limits[name] for key, name in LIVE_SETTINGS.items() if limits}
+    return running.settings | {
+        key: limits[name] for key, name in RUNTIME_ADJUSTABLE_SETTINGS.items() if limits
+    }
 
 
 @contextmanager
@@ -189,8 +191,8 @@ def ensure_node_listening(
         HomeInUse: If the home's node runs on another host.
     """
     home = client.home
-    if client.is_listening() or wait_for_starting_node(client):
-        if not (home.has_lower_process_limits() and start and _can_autostart(home)):
+    if client.is_node_listening() or wait_for_starting_node(client):
+        if not (home.node_has_lower_rlimits() and start and _can_autostart(home)):
             return client
     elif not (start and _can_autostart(home)):
         raise NodeUnreachable(
@@ -198,9 +200,9 @@ def ensure_node_listening(
         )
     home.prepare()
     with home.lock_startup():
-        if client.is_listening() and home.has_lower_process_limits():
+        if client.is_node_listening() and home.node_has_lower_rlimits():
             _stop_if_idle(home)
-        if not client.is_listening():
+        if not client.is_node_listening():
             if read_settings(home, {}).has_listeners:
                 announce(f"starting the node in {home.path}")
             else:
@@ -265,16 +267,16 @@ def wait_for_starting_node(client: ControlClient) -> bool:
         is_expected = client.home.is_locked() or _can_use_system_socket(client.home)
         if not is_expected or time.monotonic() > started + limit_s:
             return False
-        if client.is_listening():
+        if client.is_node_listening():
             return True
-        client.home.check_host()
+        client.home.check_not_used_by_other_host()
         time.sleep(0.02)
 
 
 def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
     """Wait until the node accepts connections, raising `NodeUnreachable` on timeout."""
     deadline = time.monotonic() + timeout_s
-    while not client.is_listening():
+    while not client.is_node_listening():
         if time.monotonic() >= deadline:
             raise NodeUnreachable(f"the node in {client.home.path} is not responding")
         time.sleep(0.02)
@@ -284,7 +286,7 @@ def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
 def _open_log(home: Home) -> Iterator[int]:
     """Open the node's log for appending, or /dev/null if the home is read-only."""
     try:
-        descriptor = open_private(home.log_path, os.O_WRONLY | os.O_APPEND)
+        descriptor = open_private_file(home.log_path, os.O_WRONLY | os.O_APPEND)
     except OSError as error:
         if error.errno != errno.EROFS:
             raise
@@ -315,10 +317,10 @@ def _read_startup_report(report: socket.socket) -> dict[str, str]:
     """Read the new node's startup report, which is empty if the node exited without sending it."""
     data = b""
     deadline = time.monotonic() + START_TIMEOUT_S
-    while len(data) < MAX_REPORT_BYTES:
+    while len(data) < MAX_STARTUP_REPORT_BYTES:
         report.settimeout(max(0.001, deadline - time.monotonic()))
         try:
-            part = report.recv(MAX_REPORT_BYTES)
+            part = report.recv(MAX_STARTUP_REPORT_BYTES)
         except TimeoutError:
             raise TimedOut(
                 "timed out waiting for the node to start",

@@ -20,8 +20,8 @@ from gossipcache.client.api import (
     ControlClient,
     RawProgressCallback,
     request_fields,
-    task_path,
     task_query_fields,
+    task_url_path,
 )
 from gossipcache.client.arguments import (
     AnyContent,
@@ -106,7 +106,7 @@ class Cache:
         self._home = resolve_home(None if home is None else os.fspath(home))
         self._checkout_root = find_checkout_root(self._home)
         self._start = start
-        self._use_pool(ConnectionPool(self._home))
+        self._set_connection_pool(ConnectionPool(self._home))
 
     def close(self) -> None:
         """Close idle connections to the node. This is optional, and later calls reconnect."""
@@ -130,7 +130,7 @@ class Cache:
         if self._home.is_default:  # We may be on another host, which has its own default home.
             self._home = resolve_home(None)
             self._checkout_root = find_checkout_root(self._home)
-        self._use_pool(ConnectionPool(self._home))
+        self._set_connection_pool(ConnectionPool(self._home))
 
     def import_file(
         self,
@@ -192,7 +192,7 @@ class Cache:
             replace=replace,
             if_digest=if_digest,
         )
-        result = self._ensure_node().import_path(request, _adapt_progress(progress))
+        result = self._ensure_node().import_path(request, _wrap_progress_callback(progress))
         return _convert_response(result, ImportResult)
 
     def import_bytes(
@@ -238,7 +238,7 @@ class Cache:
             no_wait=no_wait,
             if_digest=if_digest,
         )
-        query, on_event = request_fields(request), _adapt_progress(progress)
+        query, on_event = request_fields(request), _wrap_progress_callback(progress)
         response = self._ensure_node().upload(
             "/v1/tasks", query=query, parts=parts, on_progress=on_event
         )
@@ -311,7 +311,7 @@ class Cache:
                 request = build_export_request(
                     wanted, path, link=True, timeout_s=timeout_s, sync=True
                 )
-                export(client, request, _adapt_progress(progress))
+                export(client, request, _wrap_progress_callback(progress))
 
             try:
                 return checkouts.get_or_create(wanted, info.size, write, look_up, timeout_s)
@@ -413,7 +413,7 @@ class Cache:
             NodeUnreachable: If no node with a copy is reachable.
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
-        response = self._ensure_node().call("GET", task_path(cid, "files"), query=query)
+        response = self._ensure_node().call("GET", task_url_path(cid, "files"), query=query)
         return _convert_response(response["files"], tuple[DirectoryFile, ...])
 
     def export(
@@ -466,7 +466,7 @@ class Cache:
             sync=sync,
             times=times,
         )
-        result = export(self._ensure_node(), request, _adapt_progress(progress))
+        result = export(self._ensure_node(), request, _wrap_progress_callback(progress))
         return _convert_response(result, ExportResult)
 
     def export_files(
@@ -528,7 +528,9 @@ class Cache:
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         query |= {"local": local, "timeout_s": timeout_s}
         limit_s = timeout_s or None
-        response = self._ensure_node().call("GET", task_path(cid), query=query, timeout_s=limit_s)
+        response = self._ensure_node().call(
+            "GET", task_url_path(cid), query=query, timeout_s=limit_s
+        )
         return _convert_response(response, StatResult)
 
     def watch(self, cid: str, tag: str = "") -> Iterator[TaskVersion]:
@@ -555,7 +557,7 @@ class Cache:
         """
         query = {"tag": tag, "timeout_s": timeout_s}
         response = self._ensure_node().call(
-            "GET", task_path(cid, "history"), query=query, timeout_s=timeout_s or None
+            "GET", task_url_path(cid, "history"), query=query, timeout_s=timeout_s or None
         )
         return _convert_response(response, HistoryResult)
 
@@ -593,9 +595,9 @@ class Cache:
         body = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         names = (to,) if isinstance(to, str) else tuple(to)
         body |= {"to": names, "no_wait": not wait, "timeout_s": timeout_s}
-        path, on_event = task_path(cid, "push"), _adapt_progress(progress)
+        path, on_event = task_url_path(cid, "push"), _wrap_progress_callback(progress)
         return _convert_response(
-            self._ensure_node().run(path, body=body, on_progress=on_event), PushResult
+            self._ensure_node().run_operation(path, body=body, on_progress=on_event), PushResult
         )
 
     def follow(self, cid: str, tag: str = "") -> FollowedTask:
@@ -604,7 +606,7 @@ class Cache:
         The setting persists across restarts, and the entry does not have to exist yet. The node
         retains the previous version until the new one has downloaded.
         """
-        response = self._ensure_node().call("PUT", task_path(cid, "follow"), query={"tag": tag})
+        response = self._ensure_node().call("PUT", task_url_path(cid, "follow"), query={"tag": tag})
         return _convert_response(response, FollowedTask)
 
     def unfollow(self, cid: str, tag: str = "") -> None:
@@ -613,7 +615,7 @@ class Cache:
         Raises:
             TaskNotFound: If this node does not follow the entry.
         """
-        self._ensure_node().call("DELETE", task_path(cid, "follow"), query={"tag": tag})
+        self._ensure_node().call("DELETE", task_url_path(cid, "follow"), query={"tag": tag})
 
     def followed(self) -> tuple[FollowedTask, ...]:
         """Return the entries that this node follows, and whether each is up to date."""
@@ -653,7 +655,7 @@ class Cache:
         query |= {"local": local, "force": force, "timeout_s": timeout_s}
         limit_s = 2 * timeout_s or None
         response = self._ensure_node().call(
-            "DELETE", task_path(cid), query=query, timeout_s=limit_s
+            "DELETE", task_url_path(cid), query=query, timeout_s=limit_s
         )
         CheckoutCache(self._checkout_root).remove_task(TaskQuery(cid, tag))
         return _convert_response(response, DeleteResult)
@@ -667,7 +669,7 @@ class Cache:
             TaskNotFound: If this node has no matching copy.
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
-        self._ensure_node().call("PUT", task_path(cid, "pin"), query=query)
+        self._ensure_node().call("PUT", task_url_path(cid, "pin"), query=query)
 
     def unpin(
         self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
@@ -678,7 +680,7 @@ class Cache:
             TaskNotFound: If this node has no matching copy.
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
-        self._ensure_node().call("DELETE", task_path(cid, "pin"), query=query)
+        self._ensure_node().call("DELETE", task_url_path(cid, "pin"), query=query)
 
     def tasks(self, prefix: str = "") -> tuple[LocalTask, ...]:
         """List the entries cached on this node.
@@ -702,7 +704,7 @@ class Cache:
         Raises:
             TimedOut: If no scheduler responds.
         """
-        return _convert_response(self._ensure_node().list_cluster(prefix), ClusterTasks)
+        return _convert_response(self._ensure_node().list_cluster_tasks(prefix), ClusterTasks)
 
     def members(self) -> tuple[MemberInfo, ...]:
         """List the members of the cluster."""
@@ -712,7 +714,7 @@ class Cache:
 
     def _ensure_node(self) -> ControlClient:
         """Return a client for the node, starting the node first if necessary and allowed."""
-        if not self._client.is_connected():
+        if not self._client.has_idle_connection():
             self._check_not_on_node_thread()
             announce = partial(print, file=sys.stderr)
             ensure_node_listening(self._client, start=self._start, announce=announce)
@@ -724,20 +726,20 @@ class Cache:
         if trio is None or not trio.lowlevel.in_trio_run():
             return
         holder = self._home.find_lock_holder()
-        if holder is not None and holder.pid == os.getpid() and holder.is_alive_here():
+        if holder is not None and holder.pid == os.getpid() and holder.is_running_locally():
             raise UsageError(
                 "cannot make a blocking call from the thread that runs the node",
                 "use the AsyncCache that open_node() yields",
             )
 
-    def _use_pool(self, pool: ConnectionPool) -> None:
+    def _set_connection_pool(self, pool: ConnectionPool) -> None:
         self._pool = pool
         self._client = ControlClient(self._home, pool)
 
     def _clone(self) -> Self:
         """Return a copy that shares the connection pool but can be aborted independently."""
         clone = copy(self)
-        clone._use_pool(self._pool)
+        clone._set_connection_pool(self._pool)
         return clone
 
     def _abort_calls(self) -> None:
@@ -749,7 +751,7 @@ def _convert_response(value: object, kind: type[R]) -> R:
     return msgspec.convert(value, kind)
 
 
-def _adapt_progress(progress: ProgressCallback | None) -> RawProgressCallback | None:
+def _wrap_progress_callback(progress: ProgressCallback | None) -> RawProgressCallback | None:
     if progress is None:
         return None
     return lambda event: progress(msgspec.convert(event, Progress))

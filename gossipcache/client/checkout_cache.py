@@ -37,7 +37,7 @@ ORPHAN_TTL_S = 3600.0
 MAX_VERSIONS_PER_TASK = 2
 MAX_TASKS_OVER_QUOTA = 2
 PRUNE_INTERVAL_S = 10.0
-MAX_TASKS_ALWAYS_SCANNED = 100
+MAX_TASKS_FOR_FULL_SCAN = 100
 _TRASH_PREFIX = ".trash-"
 _WRITE_BITS = 0o222
 
@@ -85,7 +85,7 @@ class CheckoutCache:
             with _lock_checkout_directory(directory, math.inf if timeout_s is None else timeout_s):
                 if is_new := not _is_intact(path):
                     staged = directory / ".staged"
-                    _remove(staged)  # A killed process may have left it behind.
+                    _remove_file_or_tree(staged)  # A killed process may have left it behind.
                     write(staged)
                     _make_read_only(staged)
                     (directory / ".mtime").write_text(str(staged.stat().st_mtime_ns))
@@ -112,7 +112,7 @@ class CheckoutCache:
         with suppress(GossipcacheError, OSError):
             stamp = self.path / ".pruned"
             is_due = not stamp.exists() or abs(_get_age_s(stamp)) >= PRUNE_INTERVAL_S
-            if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_ALWAYS_SCANNED):
+            if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_FOR_FULL_SCAN):
                 checkouts = self.scan()
                 with suppress(OSError):  # A full disk must not prevent pruning.
                     _touch(stamp)
@@ -154,7 +154,7 @@ class CheckoutCache:
         """Remove and return all checkouts whose content is not in the store."""
         checkouts = self.scan()
         store = look_up(list_task_ids(checkouts))
-        orphans = [checkout for checkout in checkouts if not _is_stored(checkout, store)]
+        orphans = [checkout for checkout in checkouts if not _is_in_node_store(checkout, store)]
         if not dry_run:
             self._empty_trash()  # A killed process may have left trash behind.
             orphans = self._remove_checkouts(orphans)
@@ -210,14 +210,16 @@ def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterat
             continue
         versions[checkout.task_id] += 1
         marker = checkout.directory / ".orphaned"
-        if _is_stored(checkout, store):
+        if _is_in_node_store(checkout, store):
             with suppress(OSError):
                 marker.unlink()
             free_bytes -= checkout.size_bytes
             continue
         # Content larger than the quota is never stored, so its absence means nothing.
         has_ttl = checkout.size_bytes <= store.quota_bytes or versions[checkout.task_id] > 1
-        if versions[checkout.task_id] > MAX_VERSIONS_PER_TASK or (has_ttl and _has_expired(marker)):
+        if versions[checkout.task_id] > MAX_VERSIONS_PER_TASK or (
+            has_ttl and _start_or_check_grace_period(marker)
+        ):
             yield checkout
         elif checkout.size_bytes <= free_bytes:
             free_bytes -= checkout.size_bytes
@@ -227,7 +229,7 @@ def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterat
             yield checkout
 
 
-def _has_expired(marker: Path) -> bool:
+def _start_or_check_grace_period(marker: Path) -> bool:
     """Return whether the grace period in `marker` is over, starting it if there is no marker."""
     with suppress(OSError):
         if marker.exists():
@@ -236,7 +238,7 @@ def _has_expired(marker: Path) -> bool:
     return False
 
 
-def _is_stored(checkout: Checkout, store: StoreLookup) -> bool:
+def _is_in_node_store(checkout: Checkout, store: StoreLookup) -> bool:
     return _shorten_digest(store.digests.get(checkout.task_id, "")) == checkout.digest_prefix
 
 
@@ -265,7 +267,7 @@ def _lock_checkout_directory(directory: Path, timeout_s: float) -> Iterator[None
                     f"timed out after {timeout_s:g} s waiting for another process to finish"
                     f" writing {directory}"
                 )
-            if lock.is_at(directory / ".lock"):  # Otherwise it was removed while we waited.
+            if lock.refers_to(directory / ".lock"):  # Otherwise it was removed while we waited.
                 yield
                 return
 
@@ -309,7 +311,7 @@ def _make_read_only(checkout: Path) -> None:
             path.chmod(mode & ~_WRITE_BITS)
 
 
-def _remove(path: Path) -> None:
+def _remove_file_or_tree(path: Path) -> None:
     if path.is_dir():
         shutil.rmtree(path)
     else:

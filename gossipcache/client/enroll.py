@@ -71,7 +71,10 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
         NotPermitted: If a scheduler rejects the invite.
         NodeUnreachable: If none of the invite's addresses responds.
     """
-    identity, deadline = Identity(home.ensure_node_seed()), time.monotonic() + BUSY_RETRY_TIMEOUT_S
+    identity, deadline = (
+        Identity(home.ensure_node_key_seed()),
+        time.monotonic() + BUSY_RETRY_TIMEOUT_S,
+    )
     while True:
         failures: dict[Address, OSError | GossipcacheError] = {}
         for address in _resolve_addresses(invite.addresses):
@@ -106,7 +109,7 @@ def join_before_start(home: Home, invite: InviteToken) -> list[str]:
     used, we try it anyway, because the signing key may have been rotated while the node was
     offline.
     """
-    home.check_host()
+    home.check_not_used_by_other_host()
     current = read_credentials_for_invite(home, invite)
     if current is not None and current.code == _fingerprint_invite(invite):
         return []
@@ -117,11 +120,11 @@ def join_before_start(home: Home, invite: InviteToken) -> list[str]:
             raise
         return []
     if current is not None:
-        node = Identity(home.ensure_node_seed()).node_id
+        node = Identity(home.ensure_node_key_seed()).node_id
         if can_keep_credentials(credentials, current, node):
             credentials = current._replace(code=credentials.code)
     home.write_credentials(credentials)
-    home.write_seeds(seeds)
+    home.write_seed_addresses(seeds)
     return seeds
 
 
@@ -139,7 +142,7 @@ def read_credentials_for_invite(home: Home, invite: InviteToken) -> Credentials 
     if current is not None and not invite.root_hash.startswith(current.cluster_id):
         raise Conflict(
             f"cannot join: the node in {home.path} belongs to another cluster",
-            f"pass a different --home, or remove {home.cluster_path} to leave that cluster"
+            f"pass a different --home, or remove {home.credentials_path} to leave that cluster"
             " (files published from this machine move to the new one)",
         )
     return current

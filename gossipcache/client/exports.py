@@ -23,8 +23,8 @@ from gossipcache.client.api import (
     COPY_BUFFER_BYTES,
     ControlClient,
     RawProgressCallback,
-    task_path,
     task_query_fields,
+    task_url_path,
 )
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, UsageError, from_os_error
 from gossipcache.home.directory import absolute_path
@@ -33,7 +33,7 @@ from gossipcache.requests import ExportRequest, FetchRequest
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import DiskFile
 
-NO_TIMES_WARNING = (
+MISSING_MTIMES_WARNING = (
     "cannot restore modification times: they are not recorded for streams or for directories with"
     " very many files"
 )
@@ -133,7 +133,7 @@ def _export_to_path(
         link, options = result["may_link"] and is_owned, OutputOptions.from_request(request)
         method = materialize_content(disk, content, target, options, token=token, link=link)
     if request.times and not content.times:
-        result["warnings"] = [*result["warnings"], NO_TIMES_WARNING]
+        result["warnings"] = [*result["warnings"], MISSING_MTIMES_WARNING]
     return result, method
 
 
@@ -149,7 +149,9 @@ def _check_task_is_directory(client: ControlClient, target: str, request: Export
     `target` is a directory or ends with a slash. Like `cp`, we never write a file named `dir/`.
     """
     if (
-        client.call("GET", task_path(request.task.cid), query=_build_content_query(request))["kind"]
+        client.call("GET", task_url_path(request.task.cid), query=_build_content_query(request))[
+            "kind"
+        ]
         == "file"
     ):
         from gossipcache.system.disk import OsDisk
@@ -222,7 +224,7 @@ def _export_to_stream(
     on_progress: RawProgressCallback | None,
 ) -> dict[str, Any]:
     """Write the content to `file`, as a tar archive for a directory. Return the node's result."""
-    path = task_path(request.task.cid, "content")
+    path = task_url_path(request.task.cid, "content")
     try:
         content = client.stream_content(
             path, query=_build_content_query(request), on_progress=on_progress

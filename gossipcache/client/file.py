@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from gossipcache.client.api import ControlClient, task_path, task_query_fields
+from gossipcache.client.api import ControlClient, task_query_fields, task_url_path
 from gossipcache.requests import TaskQuery
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def read_range(
     `query` holds the parameters of the control API's content route. Raises `Conflict` if `digest`
     is given and does not match.
     """
-    path = task_path(cid, "content")
+    path = task_url_path(cid, "content")
     with client.stream_content(path, query=query, start=start, stop=stop, digest=digest) as content:
         for part in content:
             write(part)
@@ -81,9 +81,9 @@ class TaskFile(io.RawIOBase):
         self._is_version_pinned = False
         """Whether the caller has seen the size or any data, so the version must not change."""
         if whole:  # Start the download now; the first read waits for it.
-            self._load_window(at_once=True)
+            self._fill_readahead_window(at_once=True)
         else:
-            self._request(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
+            self._request_range(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
 
     def readable(self) -> bool:
         """Return True, because the file is always readable."""
@@ -122,7 +122,7 @@ class TaskFile(io.RawIOBase):
             self._window_bytes = min(window_bytes, MAX_READAHEAD_BYTES)
             if count >= self._window_bytes:
                 return self._read_unbuffered(view[:count])
-            self._load_window()
+            self._fill_readahead_window()
         start = self._offset - self._window_start
         data = self._window[start : start + count]
         view[: len(data)] = data
@@ -132,7 +132,7 @@ class TaskFile(io.RawIOBase):
         """Read from the current position to the end."""
         buffer = io.BytesIO()  # getvalue() does not copy the data.
         if self._offset < self._size:
-            self._request(buffer.write, self._offset, None)
+            self._request_range(buffer.write, self._offset, None)
             self._advance_offset(buffer.tell())
         return buffer.getvalue()
 
@@ -149,7 +149,7 @@ class TaskFile(io.RawIOBase):
             view[filled : filled + len(part)] = part
             filled += len(part)
 
-        self._request(write, self._offset, self._offset + len(view))
+        self._request_range(write, self._offset, self._offset + len(view))
         return self._advance_offset(filled)
 
     def _advance_offset(self, count: int) -> int:
@@ -157,13 +157,13 @@ class TaskFile(io.RawIOBase):
         self._is_version_pinned = True
         return count
 
-    def _load_window(self, *, at_once: bool = False) -> None:
+    def _fill_readahead_window(self, *, at_once: bool = False) -> None:
         buffer = io.BytesIO()
         stop = self._offset + self._window_bytes
-        self._request(buffer.write, self._offset, stop, at_once=at_once)
+        self._request_range(buffer.write, self._offset, stop, at_once=at_once)
         self._window, self._window_start = buffer.getbuffer(), self._offset
 
-    def _request(
+    def _request_range(
         self,
         write: Callable[[bytes], object],
         start: int,

@@ -59,7 +59,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         base, tag = _split_tag(path)
         sizes: dict[str, int] = {}
         with suppress(FileNotFoundError):
-            task, member = self._resolve(base, tag)
+            task, member = self._resolve_path(base, tag)
             sizes = self._get_file_sizes(task, member)
             if "" in sizes:
                 return [_build_file_info(path, task, sizes[""]) if detail else path]
@@ -80,7 +80,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         name, tag = _split_tag(path)
         directory = {"name": path, "size": 0, "type": "directory"}
         try:
-            task, member = self._resolve(name, tag)
+            task, member = self._resolve_path(name, tag)
         except FileNotFoundError:
             if name and not self._get_task_sizes_under(name, tag):
                 raise
@@ -96,7 +96,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Return a key for fsspec's file cache that changes whenever the containing task does."""
         name, tag = _split_tag(self._strip_protocol(path))
         try:
-            task, member = self._resolve(name, tag)
+            task, member = self._resolve_path(name, tag)
         except FileNotFoundError:
             return str(self.info(path))
         return f"{task.digest}/{member}"
@@ -112,7 +112,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 file.seek(start)
                 return file.read(max(0, end - start))
         name, tag = _split_tag(self._strip_protocol(path))
-        task, member = self._resolve(name, tag)
+        task, member = self._resolve_path(name, tag)
         first = start or 0
         count = None if end is None else max(0, end - first)
         with _map_not_found(path):
@@ -190,11 +190,11 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             return _StagedUpload(self._cache, name, tag, is_new=is_new, autocommit=autocommit)
         if mode != "rb":
             raise UsageError(f"invalid mode: {mode!r}", "use 'rb', 'wb' or 'xb'")
-        task, member = self._resolve(name, tag)
+        task, member = self._resolve_path(name, tag)
         with _map_not_found(path):
             return self._cache.open(task.cid, tag, path=member or None, whole=self._whole)
 
-    def _resolve(self, name: str, tag: str) -> tuple[StatResult, str]:
+    def _resolve_path(self, name: str, tag: str) -> tuple[StatResult, str]:
         """Split `name` into a task and the path within it, or raise `FileNotFoundError`."""
         parts = name.split("/")
         cuts = sorted(

@@ -42,7 +42,7 @@ STATUS_REQUEST_TIMEOUT = 408
 """The node closed an idle connection without reading a request (RFC 9110, section 15.5.9)."""
 SEND_BUFFER_BYTES = 2**20
 """A large socket buffer lets the client keep sending while the node is busy."""
-MAX_COPIED_CHUNK_BYTES = 64 * 1024
+MAX_COALESCED_CHUNK_BYTES = 64 * 1024
 """A chunk up to this size is joined with its framing, to send it in one system call."""
 
 
@@ -200,7 +200,7 @@ class HttpConnection:
                     return
                 continue
             head, end = b"%x\r\n" % size, b"\r\n"
-            if isinstance(part, PipeChunk) or size > MAX_COPIED_CHUNK_BYTES:
+            if isinstance(part, PipeChunk) or size > MAX_COALESCED_CHUNK_BYTES:
                 is_sent = self._send(head, part, end)
             else:
                 is_sent = self._send(b"".join((head, part, end)))
@@ -299,7 +299,7 @@ class HttpResponse:
     """
 
     def __init__(self, reader: BufferedReader) -> None:
-        self._reading = reader
+        self._reader = reader
         words = _read_crlf_line(reader).split(b" ", 2)
         if len(words) < 2 or words[0] != b"HTTP/1.1" or not words[1].isdigit():
             raise MalformedResponse("invalid status line")
@@ -326,14 +326,14 @@ class HttpResponse:
             return b"".join(iter(lambda: self.read(MAX_LINE_BYTES), b""))
         if not self._has_more_body():
             return b""
-        return self._consume_body_bytes(self._reading.read(min(count, self._remaining_bytes)))
+        return self._consume_body_bytes(self._reader.read(min(count, self._remaining_bytes)))
 
     def read_line(self) -> bytes:
         """Read one line, including its newline if it has one."""
         line = b""
         while not line.endswith(b"\n") and self._has_more_body():
             line += self._consume_body_bytes(
-                self._reading.readline(min(self._remaining_bytes, MAX_LINE_BYTES))
+                self._reader.readline(min(self._remaining_bytes, MAX_LINE_BYTES))
             )
             if len(line) > MAX_LINE_BYTES:
                 raise MalformedResponse("line too long")
@@ -342,13 +342,13 @@ class HttpResponse:
     def _has_more_body(self) -> bool:
         """Return whether more of the body follows, reading the next chunk header if necessary."""
         if self._chunked and not self._remaining_bytes and not self.is_complete:
-            size = _read_crlf_line(self._reading).partition(b";")[0]
+            size = _read_crlf_line(self._reader).partition(b";")[0]
             try:
                 self._remaining_bytes = int(size, 16)
             except ValueError as error:
                 raise MalformedResponse("invalid chunk size") from error
             if self._remaining_bytes == 0:
-                _read_headers(self._reading)
+                _read_headers(self._reader)
                 self.is_complete = True
         return self._remaining_bytes > 0
 
@@ -359,7 +359,7 @@ class HttpResponse:
         if self._remaining_bytes == 0:
             if not self._chunked:
                 self.is_complete = True
-            elif _read_crlf_line(self._reading):
+            elif _read_crlf_line(self._reader):
                 raise MalformedResponse("chunk exceeds its declared size")
         return data
 

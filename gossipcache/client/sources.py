@@ -105,7 +105,7 @@ class SourceStream(NamedTuple):
     """The paths in a directory that could not be included."""
 
 
-def check_stdin_position() -> None:
+def check_stdin_not_at_eof() -> None:
     """Raise `UsageError` if stdin is a non-empty file that is positioned at its end."""
     with suppress(OSError):  # A pipe has no position, and the read reports a closed stdin.
         status = os.fstat(0)

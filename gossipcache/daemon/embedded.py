@@ -25,7 +25,7 @@ from gossipcache.client.checkout_cache import CheckoutCache, list_task_ids
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
 from gossipcache.home.directory import Home, RunningNode, resolve_home
-from gossipcache.home.settings import Settings, check_exposure
+from gossipcache.home.settings import Settings, check_network_settings
 from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
 from gossipcache.protocol.policy import decode_unverified_admission
@@ -52,7 +52,7 @@ def prepare_home(home: Home, settings: Settings) -> Credentials | None:
     home.prepare()
     home.warn_if_store_is_remote()
     credentials = home.read_credentials()
-    check_exposure(settings, in_cluster=credentials is not None)
+    check_network_settings(settings, in_cluster=credentials is not None)
     return credentials
 
 
@@ -65,12 +65,12 @@ async def running_node(
     The caller must hold the home directory's lock. With `networked=False` the node opens no port. A
     port assigned by the OS is saved and reused at the next start.
     """
-    credentials, identity = prepare_home(home, settings), Identity(home.ensure_node_seed())
+    credentials, identity = prepare_home(home, settings), Identity(home.ensure_node_key_seed())
     if credentials is not None:
         admission = decode_unverified_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
             raise NotPermitted(
-                f"the credentials in {home.cluster_path} do not match the key in {home.key_path}",
+                f"the credentials in {home.credentials_path} do not match the key in {home.key_path}",
                 "run 'gossipcache cluster invite' on a member, then run the printed command here",
             )
     config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
@@ -89,7 +89,7 @@ async def running_node(
         if settings.origin("listen") in ("file", "default"):
             config = replace(config, listen=await _reuse_previous_port(home, config.listen))
         if credentials is not None and not config.join:
-            config = replace(config, join=tuple(map(parse_address, home.read_seeds())))
+            config = replace(config, join=tuple(map(parse_address, home.read_seed_addresses())))
     node = Node(create_real_env(), config, identity, credentials)
     async with trio.open_nursery() as nursery:
         try:

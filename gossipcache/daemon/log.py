@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from gossipcache.home.directory import open_private
+from gossipcache.home.directory import open_private_file
 
 LogFormat = Literal["human", "json"]
 
@@ -153,7 +153,7 @@ class LineWriter:
                 with suppress(FileNotFoundError):
                     os.replace(f"{path}.{number}", f"{path}.{number + 1}")
             os.replace(path, f"{path}.1")
-        new = open_private(path, os.O_WRONLY | os.O_APPEND)
+        new = open_private_file(path, os.O_WRONLY | os.O_APPEND)
         os.dup2(new, self._descriptor)
         os.close(new)
 

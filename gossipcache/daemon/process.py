@@ -128,7 +128,7 @@ def run_daemon(home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCal
 
 def stop_autostarted_node(home: Home) -> None:
     """Stop the auto-started node in `home`, if there is one, and wait for it to exit."""
-    home.check_host()
+    home.check_not_used_by_other_host()
     running = home.read_running_node()
     if running is None or running.mode != "auto" or not home.is_locked():
         return

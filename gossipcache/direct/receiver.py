@@ -22,7 +22,7 @@ from typing import Any
 import trio
 
 from gossipcache.client.api import RawProgressCallback
-from gossipcache.client.exports import NO_TIMES_WARNING, check_destination
+from gossipcache.client.exports import MISSING_MTIMES_WARNING, check_destination
 from gossipcache.direct.rendezvous import PeerConnection, progress_event
 from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
@@ -252,7 +252,7 @@ async def run_receiver(
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
         "sender": peer.name,
-        "warnings": [NO_TIMES_WARNING] if options.times and not offer.times else [],
+        "warnings": [MISSING_MTIMES_WARNING] if options.times and not offer.times else [],
     }
 
 

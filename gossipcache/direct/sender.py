@@ -17,7 +17,7 @@ import trio
 
 from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.exports import open_scratch_file
-from gossipcache.client.sources import ImportSource, check_stdin_position
+from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
 from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection, progress_event
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
@@ -49,7 +49,7 @@ def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
 
     Raises `NoSpace` if the temporary directory fills up.
     """
-    check_stdin_position()
+    check_stdin_not_at_eof()
     file, size = open_scratch_file(), 0
     try:
         while part := os.read(0, PART_BYTES):

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipcache.errors import NotPermitted, UsageError
-from gossipcache.home.directory import Home, write_private
+from gossipcache.home.directory import Home, write_private_file
 from gossipcache.home.settings import load_settings, parse_config, to_toml_value
 
 
@@ -82,6 +82,6 @@ def _replace_file(path: Path, text: str) -> None:
             f"cannot write {path}: it is read-only",
             "make it writable, or change the setting in the tool that manages the file",
         )
-    write_private(target, text.encode())
+    write_private_file(target, text.encode())
     if mode is not None and mode != stat.S_IMODE(target.stat().st_mode):
         target.chmod(mode)

@@ -45,7 +45,7 @@ from gossipcache.home.host import (
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 HOME_VERSION = 1
-SEED_BYTES = 32
+KEY_SEED_BYTES = 32
 CONTROL_SOCKET = "control.sock"
 SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
 """The control socket of the system-wide node, which serves all users of this machine."""
@@ -60,7 +60,7 @@ COMMAND_LOCK_TIMEOUT_S = 60.0
 
 NOBODY_UID = 65534
 """The apparent owner of files whose real owner is not mapped into this container."""
-EMPTY_VOLUME_ENTRIES = frozenset(
+IGNORED_VOLUME_ENTRIES = frozenset(
     ("lost+found", ".snapshot", ".snapshots", ".Trash-0", ".Trash-1000")
 )
 """Entries that file systems and file servers create in otherwise empty volumes."""
@@ -98,7 +98,7 @@ class Home:
         """Whether this is the default home, which may fall back to the system-wide node."""
         self.config_path = self.path / "config.toml"
         self.key_path = self.path / "node.key"
-        self.cluster_path = self.path / CREDENTIALS_FILE_NAME
+        self.credentials_path = self.path / CREDENTIALS_FILE_NAME
         self.log_path = self.path / "node.log"
         self.token_path = self.path / "http.token"
         self.checkouts_path = self.path / "files"
@@ -172,14 +172,14 @@ class Home:
             raise NotPermitted(
                 f"cannot create the home directory {self.path}: {error.strerror}", _OTHER_HOME_HINT
             ) from error
-        self._check_owner()
+        self._enforce_owner_and_mode()
         self.check_version()
         if not self._version_path.exists():
             self._write_version()
 
     def _write_version(self) -> None:
         try:
-            write_private(self._version_path, f"{HOME_VERSION}\n".encode())
+            write_private_file(self._version_path, f"{HOME_VERSION}\n".encode())
         except OSError as error:
             if error.errno != errno.EROFS:
                 raise
@@ -200,12 +200,12 @@ class Home:
                 f" but this release supports up to {HOME_VERSION}"
             )
 
-    def _check_owner(self) -> None:
+    def _enforce_owner_and_mode(self) -> None:
         """Verify the owner, and remove other users' access to the directory if possible."""
         status = self.path.stat()
         if not stat.S_ISDIR(status.st_mode):
             raise UsageError(f"{self.path} is not a directory", _OTHER_HOME_HINT)
-        if not self._is_usable(status):
+        if not self._is_usable_by_current_user(status):
             raise NotPermitted(
                 f"the home directory {self.path} belongs to another user", _OWN_HOME_HINT
             )
@@ -217,7 +217,7 @@ class Home:
         if self.path.stat().st_mode & 0o077:
             warn_once(f"{self.path} is accessible to other users, and its mode cannot be changed")
 
-    def _is_usable(self, directory: os.stat_result) -> bool:
+    def _is_usable_by_current_user(self, directory: os.stat_result) -> bool:
         """Return whether this user may run a node in the directory, given its stat result.
 
         A container's volume often belongs to root or to the user of an earlier container, and
@@ -245,7 +245,7 @@ class Home:
 
         This keeps us from changing the mode of an unrelated, shared directory.
         """
-        names = set(os.listdir(self.path)) - EMPTY_VOLUME_ENTRIES
+        names = set(os.listdir(self.path)) - IGNORED_VOLUME_ENTRIES
         files = [path for path in vars(self).values() if isinstance(path, Path)]
         expected = {path.name for path in files if path != self.path}
         if names and not names & {"store", *expected}:
@@ -255,7 +255,7 @@ class Home:
                 "use --home to choose a new or empty directory",
             )
 
-    def ensure_node_seed(self) -> bytes:
+    def ensure_node_key_seed(self) -> bytes:
         """Return the 32-byte seed of the node's private key, generating it on first use.
 
         Raises:
@@ -263,24 +263,26 @@ class Home:
             IntegrityError: If the key file is corrupt.
         """
         if not self.key_path.exists():
-            write_private(self.key_path, os.urandom(SEED_BYTES).hex().encode() + b"\n")
-        return read_seed(
+            write_private_file(self.key_path, os.urandom(KEY_SEED_BYTES).hex().encode() + b"\n")
+        return read_key_seed(
             self.key_path, "restore it from a backup, or remove it to get a new node identity"
         )
 
     def read_credentials(self) -> Credentials | None:
         """Return the node's cluster credentials, or None if it has not joined a cluster."""
-        if not self.cluster_path.exists():
+        if not self.credentials_path.exists():
             return None
-        return decode_credentials(read_secret_file(self.cluster_path), str(self.cluster_path))
+        return decode_credentials(
+            read_secret_file(self.credentials_path), str(self.credentials_path)
+        )
 
     def write_credentials(self, credentials: Credentials) -> None:
         """Save `credentials` for the next start.
 
         When the node first joins a cluster, this also forgets any previously known loopback nodes.
         """
-        is_new = not self.cluster_path.exists()
-        write_private(self.cluster_path, encode_credentials(credentials))
+        is_new = not self.credentials_path.exists()
+        write_private_file(self.credentials_path, encode_credentials(credentials))
         if is_new:
             self.forget_members()
 
@@ -292,7 +294,7 @@ class Home:
     def ensure_http_token(self) -> str:
         """Return the bearer token for the control API over TCP, generating it on first use."""
         if not self.token_path.exists():
-            write_private(self.token_path, os.urandom(32).hex().encode())
+            write_private_file(self.token_path, os.urandom(32).hex().encode())
         return read_secret_file(self.token_path).decode().strip()
 
     def read_port(self) -> int:
@@ -303,17 +305,17 @@ class Home:
     def write_port(self, port: int) -> None:
         """Save the OS-assigned port for reuse, because other members remember it."""
         if port != self.read_port():
-            write_private(self._port_path, json.dumps({"port": port}).encode())
+            write_private_file(self._port_path, json.dumps({"port": port}).encode())
 
-    def read_seeds(self) -> list[str]:
+    def read_seed_addresses(self) -> list[str]:
         """Return the seeds saved at enrollment, unless the node has since contacted members."""
         return (
             [] if self.has_saved_members() else _read_json_object(self._seeds_path).get("seeds", [])
         )
 
-    def write_seeds(self, seeds: list[str]) -> None:
+    def write_seed_addresses(self, seeds: list[str]) -> None:
         """Save the member addresses received during enrollment."""
-        write_private(self._seeds_path, json.dumps({"seeds": seeds}).encode())
+        write_private_file(self._seeds_path, json.dumps({"seeds": seeds}).encode())
 
     def has_saved_members(self) -> bool:
         """Return whether the previous run saved any member addresses to reconnect to."""
@@ -324,24 +326,26 @@ class Home:
         """Lock the home for the lifetime of a node, or raise `HomeInUse`."""
         with FileLock(self._lock_path) as lock:
             if not lock.acquire(NODE_LOCK_TIMEOUT_S):
-                self.check_host()
+                self.check_not_used_by_other_host()
                 running = self.read_running_node()
                 holder = f"process {running.pid}" if running else "another process"
                 raise HomeInUse(f"{holder} is already running a node in {self.path}")
             # A killed node leaves this file behind, and its pid may have been reused.
-            self._remove_running_file()
+            self._remove_running_node_file()
             with suppress(OSError):  # The node must start even on a full or read-only disk.
                 self._record_lock_holder({})
                 if not self.has_run_on_this_host():
                     hosts = (*self._read_hosts(), get_host_name())
-                    write_private(self._hosts_path, "".join(f"{host}\n" for host in hosts).encode())
+                    write_private_file(
+                        self._hosts_path, "".join(f"{host}\n" for host in hosts).encode()
+                    )
             try:
                 yield
             finally:
                 if lock.is_open:  # A forked child that leaves this block never held the lock.
-                    self._remove_running_file()
+                    self._remove_running_node_file()
 
-    def _remove_running_file(self) -> None:
+    def _remove_running_node_file(self) -> None:
         with suppress(OSError):  # The disk may be read-only.
             self._running_path.unlink(missing_ok=True)
 
@@ -408,7 +412,7 @@ class Home:
 
     def _record_lock_holder(self, details: dict[str, Any]) -> None:
         record = identify_process(os.getpid())._asdict() | details
-        write_private(self._running_path, json.dumps(record).encode())
+        write_private_file(self._running_path, json.dumps(record).encode())
 
     def find_lock_holder(self) -> ProcessIdentity | None:
         """Return the process that holds the node lock, even if its node is still starting."""
@@ -417,7 +421,7 @@ class Home:
             return None
         return ProcessIdentity(*(record[name] for name in ProcessIdentity._fields))
 
-    def find_other_host(self) -> str | None:
+    def find_host_holding_lock(self) -> str | None:
         """Return the name of another host whose node is using this directory, if there is one."""
         holder = self.find_lock_holder()
         if holder is None or holder.is_on_this_host():
@@ -426,9 +430,9 @@ class Home:
             return None  # The record predates a reboot, and the read-only disk kept it in place.
         return holder.host
 
-    def check_host(self) -> None:
+    def check_not_used_by_other_host(self) -> None:
         """Raise `HomeInUse` if a node on another host is using this directory."""
-        if (host := self.find_other_host()) is not None:
+        if (host := self.find_host_holding_lock()) is not None:
             raise HomeInUse(
                 f"the home directory {self.path} is in use by a node on host {host}",
                 f"run the command on {host}, or use --home to choose a different directory",
@@ -462,7 +466,7 @@ class Home:
 
     def check_node_can_be_stopped(self) -> None:
         """Raise `HomeInUse` if the node runs on another host, or inside a program."""
-        self.check_host()
+        self.check_not_used_by_other_host()
         running = self.read_running_node()
         if running is not None and running.mode == "embedded" and self.is_locked():
             raise HomeInUse(
@@ -470,7 +474,7 @@ class Home:
                 "stop that program, or pass a different --home",
             )
 
-    def has_lower_process_limits(self) -> bool:
+    def node_has_lower_rlimits(self) -> bool:
         """Return whether an auto-started node has lower resource limits than this process.
 
         A node inherits hard limits from the program that started it and cannot raise them.
@@ -482,7 +486,7 @@ class Home:
 
         own = find_low_hard_limits()
         is_lower = any(own.get(name, math.inf) > limit for name, limit in running.limits.items())
-        return is_lower and self.is_locked() and self.find_other_host() is None
+        return is_lower and self.is_locked() and self.find_host_holding_lock() is None
 
 
 def _read_json_object(path: Path) -> dict[str, Any]:
@@ -519,7 +523,7 @@ def _choose_default_home() -> Home:
         return default
     is_shared = (
         is_on_network_file_system(default.path)
-        or default.find_other_host() is not None
+        or default.find_host_holding_lock() is not None
         or any(default.path.glob(f"{_PER_HOST_PREFIX}*"))
     )
     return per_host if is_shared else default
@@ -599,7 +603,7 @@ def make_private_directories(path: Path) -> None:
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
 
 
-def open_private(path: Path, flags: int) -> int:
+def open_private_file(path: Path, flags: int) -> int:
     """Open a file without following symlinks, creating it with mode 0600 if it is missing."""
     descriptor = os.open(path, flags | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     if os.fstat(descriptor).st_mode & 0o600 != 0o600:
@@ -632,7 +636,7 @@ def short_socket_path(path: Path) -> Iterator[str]:
         yield f"{short}/h/{path.name}"
 
 
-def write_private(path: Path, data: bytes) -> None:
+def write_private_file(path: Path, data: bytes) -> None:
     """Write a file atomically and durably, with mode 0600."""
     # The name is random because thread ids repeat across the hosts that share a directory.
     staged = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
@@ -712,13 +716,13 @@ def warn_once(warning: str) -> None:
     logging.getLogger("gossipcache.home").warning(warning)
 
 
-def read_seed(path: Path, hint: str) -> bytes:
+def read_key_seed(path: Path, hint: str) -> bytes:
     """Read the 32-byte seed of a private key.
 
     Raises `IntegrityError` with `hint` if it is corrupt.
     """
     seed = _try_decode_hex(read_secret_file(path).decode("ascii", "replace").strip())
-    if seed is None or len(seed) != SEED_BYTES:
+    if seed is None or len(seed) != KEY_SEED_BYTES:
         raise IntegrityError(f"invalid key file: {path}", hint)
     return seed
 
@@ -742,7 +746,7 @@ class FileLock:
         make_private_directories(path.parent)
         with fork_lock:
             try:
-                self._descriptor = open_private(path, os.O_RDWR)
+                self._descriptor = open_private_file(path, os.O_RDWR)
             except OSError as error:
                 if error.errno == errno.EACCES:
                     raise NotPermitted(
@@ -773,7 +777,7 @@ class FileLock:
                     return False
                 time.sleep(0.02)
 
-    def is_at(self, path: Path) -> bool:
+    def refers_to(self, path: Path) -> bool:
         """Return whether `path` still refers to the file that this lock has open."""
         try:
             return os.path.samestat(os.fstat(self._descriptor), path.stat())

@@ -36,7 +36,7 @@ class ProcessIdentity(NamedTuple):
         is_renamed = bool(own.uts_namespace) and self.uts_namespace == own.uts_namespace
         return self.boot_id == own.boot_id and (self.host == own.host or is_renamed)
 
-    def is_alive_here(self) -> bool:
+    def is_running_locally(self) -> bool:
         """Return whether this process is known to be running in the caller's PID namespace."""
         found = identify_process(self.pid)
         return (

@@ -133,7 +133,7 @@ class Settings:
         """A warning about unknown environment variables, or the empty string."""
         if not self.ignored:
             return ""
-        suggestions = {variable: _suggest_variable(variable) for variable in self.ignored}
+        suggestions = {variable: _suggest_env_var(variable) for variable in self.ignored}
         shown = sorted(self.ignored, key=lambda variable: not suggestions[variable])[:3]
         more = f" and {len(self.ignored) - 3} more" if len(self.ignored) > 3 else ""
         warning = f"ignoring unknown environment variables: {', '.join(shown)}{more}"
@@ -175,7 +175,7 @@ class Settings:
         return section(**{field.name: self[f"{name}.{field.name}"] for field in fields(section)})
 
 
-def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
+def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
     """Reject network settings that are insecure or cannot work.
 
     Raises:
@@ -244,7 +244,7 @@ def load_settings(
         _find_spec(key, config_name)
     variables, ignored = _read_environment(environ)
     resolved = {
-        key: _resolve(spec, flags, variables, file_values, config_name)
+        key: _resolve_setting(spec, flags, variables, file_values, config_name)
         for key, spec in _SPECS.items()
     }
     return Settings(resolved, ignored)
@@ -289,7 +289,7 @@ def parse_config(text: str, name: str) -> dict[str, object]:
     return values
 
 
-def _resolve(
+def _resolve_setting(
     spec: _SettingSpec,
     flags: Mapping[str, object],
     variables: Mapping[str, str],
@@ -326,14 +326,14 @@ def _read_environment(environ: Mapping[str, str]) -> tuple[dict[str, str], tuple
     for variable, value in environ.items():
         if not variable.startswith(ENV_PREFIX) or not value:
             continue
-        if variable in known and not _is_service_link(variable, value):
+        if variable in known and not _is_container_link_variable(variable, value):
             values[variable] = value
         elif variable.removeprefix(ENV_PREFIX) not in _CLI_VARIABLES:
             ignored.append(variable)
     return values, tuple(sorted(ignored))
 
 
-def _is_service_link(variable: str, value: str) -> bool:
+def _is_container_link_variable(variable: str, value: str) -> bool:
     """Return whether the container engine, rather than the user, set `variable`."""
     # Docker's legacy links set `GOSSIPCACHE_NAME=/web/gossipcache`.
     is_link_name = variable == f"{ENV_PREFIX}NAME" and value.startswith("/")
@@ -354,7 +354,7 @@ def _find_spec(key: str, file_name: str = "") -> _SettingSpec:
     raise UsageError(f"unknown setting: {key}", suggestion or "run 'gossipcache config show'")
 
 
-def _suggest_variable(variable: str) -> str:
+def _suggest_env_var(variable: str) -> str:
     """Return the known variable name closest to `variable`, or an empty string if none is close."""
     import difflib
 

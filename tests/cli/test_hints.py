@@ -12,7 +12,7 @@ import pytest
 
 import gossipcache
 from gossipcache.cli.app import COMMANDS, cli
-from gossipcache.cli.output import add_home_option
+from gossipcache.cli.output import insert_home_flag
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
 from tests.fakes.served import FakeDaemon
@@ -119,7 +119,7 @@ def test_warning_hint_repeats_home_option(run: RunCli, home: Home, daemon: FakeD
 
 
 def test_home_option_is_quoted_for_shell() -> None:
-    assert add_home_option("run 'gossipcache gc'", "a b") == "run 'gossipcache --home 'a b' gc'"
+    assert insert_home_flag("run 'gossipcache gc'", "a b") == "run 'gossipcache --home 'a b' gc'"
 
 
 @pytest.mark.parametrize(
@@ -132,4 +132,4 @@ def test_home_option_is_quoted_for_shell() -> None:
     ],
 )
 def test_home_option_is_not_added_to_remote_command_or_prose(hint: str) -> None:
-    assert add_home_option(hint, "/data") == hint
+    assert insert_home_flag(hint, "/data") == hint

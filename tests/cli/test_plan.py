@@ -59,7 +59,7 @@ def test_forecast_has_no_cross_zone_traffic_when_single_zone() -> None:
 
 def test_bound_counts_rounds_when_file_is_one_piece() -> None:
     """A single piece cannot be pipelined, so 1,024 nodes take ten rounds."""
-    assert Broadcast(1024, 4 * 2**20, 4 * 2**20, zones=1).bound_s == 10
+    assert Broadcast(1024, 4 * 2**20, 4 * 2**20, zones=1).min_duration_s == 10
 
 
 @pytest.mark.parametrize(

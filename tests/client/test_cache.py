@@ -549,7 +549,7 @@ def test_list_all_names_schedulers_when_silent_for_one_page_only(
 ) -> None:
     silent = [{"node": name, "name": name} for name in "cd"]
     pages = [{"tasks": [], "silent": nodes} for nodes in ([], silent, [])]
-    monkeypatch.setattr(ControlClient, "iter_cluster_pages", lambda *_: iter(pages))
+    monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: iter(pages))
     assert [node.name for node in cache.list_all().silent] == ["c", "d"]
 
 

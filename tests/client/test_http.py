@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.api import ControlClient, task_path
+from gossipcache.client.api import ControlClient, task_url_path
 from gossipcache.client.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.home.directory import Home
@@ -70,7 +70,7 @@ def test_connection_is_not_reused_after_server_closes_it(tmp_path: Path) -> None
     with scripted_server(home, (JSON_RESPONSE,), (JSON_RESPONSE,)) as request_counts:
         client = ControlClient(home)
         client.call("GET", "/health")
-        while client.is_connected():
+        while client.has_idle_connection():
             pass
         client.call("GET", "/health")
         assert request_counts == [1, 1]
@@ -82,7 +82,7 @@ def test_connection_close_header_is_honored(tmp_path: Path) -> None:
     with scripted_server(home, (closing,)):
         client = ControlClient(home)
         client.call("GET", "/health")
-        assert not client.is_connected()
+        assert not client.has_idle_connection()
 
 
 REQUEST_TIMEOUT_RESPONSE = b"HTTP/1.1 408 \r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
@@ -126,7 +126,7 @@ def test_idle_connections_are_evicted_at_limit(
         for _ in range(3):
             for client in clients:
                 client.call("GET", "/health")
-        assert clients[-1].is_connected()
+        assert clients[-1].has_idle_connection()
         for client in clients:
             client.close()
 
@@ -182,7 +182,7 @@ def test_malformed_response_raises_node_unreachable(tmp_path: Path, response: by
         client = ControlClient(home)
         with pytest.raises(NodeUnreachable):
             client.call("GET", "/health")
-        assert not client.is_connected()
+        assert not client.has_idle_connection()
 
 
 def test_read_line_spans_chunk_boundaries(tmp_path: Path) -> None:
@@ -211,7 +211,7 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
         client = ControlClient(home)
         with pytest.raises(ValueError, match="no more"):
             client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
-        assert not client.is_connected()
+        assert not client.has_idle_connection()
 
 
 def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path) -> None:
@@ -219,13 +219,13 @@ def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path)
         fake.node.tasks["x", ""] = bytes(3_000_000)
         client = ControlClient(fake.home)
         with pytest.raises(TaskNotFound):
-            client.call("GET", task_path("y"))
-        assert client.is_connected()
-        content = b"".join(client.stream_content(task_path("x", "content"), query={}))
+            client.call("GET", task_url_path("y"))
+        assert client.has_idle_connection()
+        content = b"".join(client.stream_content(task_url_path("x", "content"), query={}))
         assert content == bytes(3_000_000)
-        assert client.is_connected()
+        assert client.has_idle_connection()
         assert client.import_path(ImportRequest(Path(__file__)))["size"]
-        assert client.is_connected()
+        assert client.has_idle_connection()
         client.close()
 
 
@@ -246,7 +246,7 @@ def test_client_is_thread_safe(tmp_path: Path) -> None:
             fake.node.tasks[cid, ""] = b"data"
         client = ControlClient(fake.home)
         with ThreadPoolExecutor(8) as pool:
-            found = pool.map(lambda cid: client.call("GET", task_path(cid))["cid"], cids)
+            found = pool.map(lambda cid: client.call("GET", task_url_path(cid))["cid"], cids)
             assert list(found) == cids
 
 
@@ -290,12 +290,12 @@ def test_forked_child_opens_own_connections(tmp_path: Path) -> None:
         client.call("GET", "/health")
         pid = os.fork()
         if not pid:
-            connected = client.is_connected()
+            connected = client.has_idle_connection()
             client.close()
             done = client.call("GET", "/health", timeout_s=10) == {"status": "ok"}
             os._exit(0 if done and not connected else 1)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-        assert client.is_connected()
+        assert client.has_idle_connection()
         assert client.call("GET", "/health") == {"status": "ok"}
 
 

@@ -168,7 +168,7 @@ def test_transfers_and_changes_include_other_nodes(page: Page, nodes: dict[str, 
     for name in holders:
         nodes[name].limit(task_upload_rate="2MiB/s")
     wanted = {"to": [fetching], "no_wait": True}
-    nodes["gpu-03"].client.run("/v1/tasks/checkpoints%2Frun-42%2Flast/push", body=wanted)
+    nodes["gpu-03"].client.run_operation("/v1/tasks/checkpoints%2Frun-42%2Flast/push", body=wanted)
     page.click("Transfers")
     page.wait_for_text("% of 30.0 MiB")
     page.click("Changes")

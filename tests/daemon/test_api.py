@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from gossipcache.client.api import ControlClient, request_fields, task_path
+from gossipcache.client.api import ControlClient, request_fields, task_url_path
 from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer, TcpRequestGuard
 from gossipcache.daemon.params import MAX_TIMEOUT_S
 from gossipcache.errors import (
@@ -96,12 +96,12 @@ def test_cid_with_special_characters_round_trips(
     fake: FakeDaemon, client: ControlClient, cid: str
 ) -> None:
     add_task(fake, b"data", cid, "t/1")
-    assert client.call("GET", task_path(cid), query={"tag": "t/1"})["cid"] == cid
+    assert client.call("GET", task_url_path(cid), query={"tag": "t/1"})["cid"] == cid
 
 
 def test_client_raises_original_error_class(client: ControlClient) -> None:
     with pytest.raises(TaskNotFound, match="no task missing") as caught:
-        client.call("GET", task_path("missing"))
+        client.call("GET", task_url_path("missing"))
     assert caught.value.hint
     with pytest.raises(TimedOut):
         client.call("GET", "/v1/members", query={"expect": 3, "timeout_s": 1})
@@ -163,7 +163,7 @@ def test_interrupted_upload_cancels_import(fake: FakeDaemon, client: ControlClie
 def test_stream_content_returns_all_bytes(fake: FakeDaemon, client: ControlClient) -> None:
     add_task(fake, bytes(range(256)) * 20)
     assert (
-        b"".join(client.stream_content(task_path("x", "content"), query={}))
+        b"".join(client.stream_content(task_url_path("x", "content"), query={}))
         == bytes(range(256)) * 20
     )
 
@@ -173,7 +173,7 @@ def test_stream_content_raises_integrity_error_midway(
 ) -> None:
     add_task(fake, bytes(5000))
     fake.node.fail_after = 2000
-    parts = iter(client.stream_content(task_path("x", "content"), query={}))
+    parts = iter(client.stream_content(task_url_path("x", "content"), query={}))
     assert [next(parts), next(parts)] == [bytes(1000), bytes(1000)]
     with pytest.raises(IntegrityError, match="piece"):
         next(parts)
@@ -185,7 +185,7 @@ def test_slow_reader_gets_intact_data_then_timeout(
     data = bytes(range(256)) * 2**15
     monkeypatch.setattr("tests.fakes.node.CHUNK_BYTES", len(data))
     add_task(fake, data)
-    content = client.stream_content(task_path("x", "content"), query={"timeout_s": 0.05})
+    content = client.stream_content(task_url_path("x", "content"), query={"timeout_s": 0.05})
     fake.wait_for(fake.node.read_ended)
     received = io.BytesIO()
     with pytest.raises(TimedOut):
@@ -201,7 +201,7 @@ def test_range_request_matches_slice(
 ) -> None:
     data = bytes(n % 251 for n in range(5000))
     add_task(fake, data)
-    content = client.stream_content(task_path("x", "content"), query={}, start=start, stop=stop)
+    content = client.stream_content(task_url_path("x", "content"), query={}, start=start, stop=stop)
     assert b"".join(content) == data[start:stop]
     status, body = get_content(fake, {"Range": f"bytes={start}-{stop - 1}"})
     assert (status, body) == ((206, data[start:stop]) if start < 5000 else (416, b""))
@@ -280,9 +280,9 @@ def test_server_survives_malformed_requests(fake: FakeDaemon, client: ControlCli
 
 def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
     with pytest.raises(UsageError, match="'overwrit'"):
-        client.run(task_path("x", "fetch"), body={"overwrit": True})
+        client.run_operation(task_url_path("x", "fetch"), body={"overwrit": True})
     with pytest.raises(UsageError, match="no content"):
-        client.run("/v1/tasks", body={"cid": "x"})
+        client.run_operation("/v1/tasks", body={"cid": "x"})
 
 
 def test_request_fields_round_trip(fake: FakeDaemon, client: ControlClient) -> None:
@@ -291,7 +291,7 @@ def test_request_fields_round_trip(fake: FakeDaemon, client: ControlClient) -> N
     client.fetch(fetched._replace(timeout_s=0.0))
     imported = ImportRequest(None, "y", copies=2, times=b"ab")
     client.upload("/v1/tasks", query=request_fields(imported), parts=[b"data"])
-    client.call("DELETE", task_path("y"), query={"local": True, "timeout_s": 0})
+    client.call("DELETE", task_url_path("y"), query={"local": True, "timeout_s": 0})
     assert fake.node.requests == [
         fetched,
         imported,
@@ -312,7 +312,7 @@ def test_invalid_field_values_are_rejected(
     client: ControlClient, fields: dict[str, object]
 ) -> None:
     with pytest.raises(UsageError, match=next(iter(fields))):
-        client.run("/v1/tasks", body=fields)
+        client.run_operation("/v1/tasks", body=fields)
 
 
 def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
@@ -353,7 +353,7 @@ def test_limits_can_be_read_changed_and_reset(fake: FakeDaemon, client: ControlC
     assert client.call("GET", "/v1/limits")["upload_rate"] == 10 * 2**20
     body = {"upload_rate": "100MiB/s", "download_rate": "none", "max_uploads": 8}
     client.call("PUT", "/v1/limits", body=body)
-    of_task = task_path("big", "limits")
+    of_task = task_url_path("big", "limits")
     client.call("PUT", of_task, query={"tag": "t"}, body={"download_rate": 65536})
     client.call("DELETE", of_task)
     assert fake.node.requests == [
@@ -438,10 +438,10 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
         assert os.pread(file, 10, 0) == b"data"
         os.close(file)
         with (tmp_path / "f").open("rb") as unwanted, pytest.raises(TaskNotFound):
-            client.run(task_path("y", "fetch"), body={}, file=unwanted.fileno())
+            client.run_operation(task_url_path("y", "fetch"), body={}, file=unwanted.fileno())
         folder = os.open(tmp_path, os.O_RDONLY)
         with pytest.raises(UsageError, match="regular file"):
-            client.run("/v1/tasks", body={}, file=folder)
+            client.run_operation("/v1/tasks", body={}, file=folder)
         os.close(folder)
     assert len(os.listdir("/proc/self/fd")) <= before + 3, "a connection stays open"
 
@@ -532,13 +532,13 @@ async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) ->
     server, client = ControlServer(home, FakeNode(), lambda: None), ControlClient(home)
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve, None)
-        assert client.is_listening()
+        assert client.is_node_listening()
         call = partial(client.call, "GET", "/health")
         nursery.start_soon(partial(trio.to_thread.run_sync, call))
         assert not await server.remove_socket_if_idle()
-        assert ControlClient(home).is_listening()
+        assert ControlClient(home).is_node_listening()
         assert await server.remove_socket_if_idle()
-        assert not ControlClient(home).is_listening()
+        assert not ControlClient(home).is_node_listening()
         nursery.cancel_scope.cancel()
 
 

@@ -170,7 +170,7 @@ async def test_public_listen_address_requires_credentials(tmp_path: Path) -> Non
 async def test_start_fails_when_no_configured_role_is_granted(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
-    credentials = FakeCluster().credentials(Identity(home.ensure_node_seed()))
+    credentials = FakeCluster().credentials(Identity(home.ensure_node_key_seed()))
     home.write_credentials(credentials._replace(roles=("peer",)))
     with pytest.raises(NotPermitted, match=r"as scheduler.*as peer"):
         async with open_node(home.path, settings={"roles": ["scheduler"]}):

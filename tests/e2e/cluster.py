@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from gossipcache.client.api import ControlClient, task_path
+from gossipcache.client.api import ControlClient, task_url_path
 from gossipcache.client.autostart import wait_until_listening
 from gossipcache.client.exports import export
 from gossipcache.errors import NodeUnreachable
@@ -116,7 +116,7 @@ class Node:
 
     def stat(self, cid: str, **more: object) -> dict[str, Any]:
         query = {"timeout_s": LIMIT_S, **more}
-        return self.client.call("GET", task_path(cid), query=query, timeout_s=LIMIT_S)
+        return self.client.call("GET", task_url_path(cid), query=query, timeout_s=LIMIT_S)
 
     def export(
         self, cid: str, path: Path, tag: str = "", digest: str | None = None, **more: Any
@@ -124,7 +124,7 @@ class Node:
         return export(self.client, ExportRequest(TaskQuery(cid, tag, digest), path, **more))
 
     def delete(self, cid: str, **more: object) -> dict[str, Any]:
-        return self.client.call("DELETE", task_path(cid), query=more, timeout_s=LIMIT_S)
+        return self.client.call("DELETE", task_url_path(cid), query=more, timeout_s=LIMIT_S)
 
     def verify(self) -> dict[str, Any]:
         return self.client.call("POST", "/v1/verify", body={}, timeout_s=LIMIT_S)

@@ -45,7 +45,7 @@ def iter_secrets(home: Home) -> Iterator[bytes]:
     assert credentials is not None
     assert credentials.signing_seed is not None
     recovery = (home.path / "recovery.key").read_text().split()
-    for seed in (home.ensure_node_seed(), credentials.signing_seed):
+    for seed in (home.ensure_node_key_seed(), credentials.signing_seed):
         yield from (seed, seed.hex().encode(), b64encode(seed)[:-1])
     yield from (word.encode() for word in recovery if len(word) > 30)
     yield from (home.ensure_http_token().encode(), TOKEN.encode(), CONTENT)

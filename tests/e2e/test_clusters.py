@@ -18,7 +18,7 @@ from bench.netns import GOSSIPCACHE_COMMAND, Machine, create_network
 from gossipcache.cli.app import main
 from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import TimedOut
-from gossipcache.home.directory import read_seed
+from gossipcache.home.directory import read_key_seed
 from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 
@@ -235,7 +235,7 @@ def test_only_one_of_two_concurrent_inits_succeeds(tmp_path: Path) -> None:
         assert sorted(each.wait(60) for each in both) == [0, 8]
         credentials = node.home.read_credentials()
         assert credentials is not None
-        root = Identity(read_seed(node.home.path / "recovery.key", ""))
+        root = Identity(read_key_seed(node.home.path / "recovery.key", ""))
         assert root.public_key == credentials.root_key
         run_on_loopback(node, "node", "stop")
 

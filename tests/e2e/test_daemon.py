@@ -142,7 +142,7 @@ def test_start_status_stop(run: Run, home: Home) -> None:
     assert run("node", "status").returncode == 4
     events = [json.loads(line) for line in home.log_path.read_text().splitlines()]
     assert {"ready", "stopping"} <= {event["event"] for event in events}
-    seed = home.ensure_node_seed().hex()
+    seed = home.ensure_node_key_seed().hex()
     assert seed not in home.log_path.read_text()
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.api import task_path
+from gossipcache.client.api import task_url_path
 from gossipcache.client.exports import export
 from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
 from gossipcache.requests import ExportRequest, TaskQuery
@@ -159,7 +159,7 @@ def test_import_skips_fifo_and_rejects_escaping_symlink(a: Node, tmp_path: Path)
 
 
 def read_content(node: Node, cid: str) -> bytes:
-    return b"".join(node.client.stream_content(task_path(cid, "content"), query={}))
+    return b"".join(node.client.stream_content(task_url_path(cid, "content"), query={}))
 
 
 def test_stream_round_trip(a: Node, b: Node, cid: str) -> None:

@@ -22,7 +22,7 @@ from gossipcache.errors import (
     UnsupportedVersion,
     UsageError,
 )
-from gossipcache.home.directory import Home, RunningNode, resolve_home, write_private
+from gossipcache.home.directory import Home, RunningNode, resolve_home, write_private_file
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.policy import MAX_REVOCATIONS, SigningKeys
 from gossipcache.protocol.signing import Identity, Signed
@@ -46,13 +46,13 @@ def mode(path: Path) -> int:
 def test_created_files_are_private(home: Home) -> None:
     previous = os.umask(0)
     try:
-        home.ensure_node_seed()
+        home.ensure_node_key_seed()
         home.write_credentials(CREDENTIALS)
         home.ensure_http_token()
     finally:
         os.umask(previous)
     assert mode(home.path) == 0o700
-    assert [mode(path) for path in (home.key_path, home.cluster_path, home.token_path)] == [
+    assert [mode(path) for path in (home.key_path, home.credentials_path, home.token_path)] == [
         0o600
     ] * 3
 
@@ -77,25 +77,25 @@ def test_prepare_rejects_directory_with_unrelated_files(tmp_path: Path) -> None:
 
 
 def test_node_seed_is_created_once(home: Home) -> None:
-    seed = home.ensure_node_seed()
+    seed = home.ensure_node_key_seed()
     assert len(seed) == 32
-    assert home.ensure_node_seed() == seed
+    assert home.ensure_node_key_seed() == seed
 
 
 def test_group_readable_key_is_made_private(home: Home, caplog: pytest.LogCaptureFixture) -> None:
     """Kubernetes grants a group access to every file in a volume each time it mounts it."""
-    seed = home.ensure_node_seed()
+    seed = home.ensure_node_key_seed()
     home.key_path.chmod(0o660)
-    assert home.ensure_node_seed() == seed
+    assert home.ensure_node_key_seed() == seed
     assert mode(home.key_path) == 0o600
     assert str(home.key_path) in caplog.text
-    home.ensure_node_seed()
+    home.ensure_node_key_seed()
     assert len(caplog.records) == 1
 
 
 def make_world_readable(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the home and its key world-readable, and turn chmod into a no-op."""
-    home.ensure_node_seed()
+    home.ensure_node_key_seed()
     home.path.chmod(0o755)
     home.key_path.chmod(0o644)
     monkeypatch.setattr(os, "fchmod", lambda *_: None)
@@ -108,7 +108,7 @@ def test_volume_without_file_modes_is_accepted_with_warning(
     make_world_readable(home, monkeypatch)
     monkeypatch.setattr("gossipcache.home.directory._supports_file_modes", lambda _directory: False)
     home.prepare()
-    assert len(home.ensure_node_seed()) == 32
+    assert len(home.ensure_node_key_seed()) == 32
     assert len(caplog.records) == 2
 
 
@@ -117,7 +117,7 @@ def test_world_readable_key_is_rejected_when_chmod_has_no_effect(
 ) -> None:
     make_world_readable(home, monkeypatch)
     with pytest.raises(NotPermitted, match="readable by other users") as caught:
-        home.ensure_node_seed()
+        home.ensure_node_key_seed()
     assert "chmod 600" in caught.value.hint
 
 
@@ -206,7 +206,7 @@ def test_error_names_home_owned_by_another_user(
 
     with home.lock_node():
         pass
-    monkeypatch.setattr("gossipcache.home.directory.open_private", refuse)
+    monkeypatch.setattr("gossipcache.home.directory.open_private_file", refuse)
     with pytest.raises(NotPermitted, match=f"{home.path} belongs to another user"):
         home.is_locked()
 
@@ -219,7 +219,7 @@ def test_home_can_be_locked_on_read_only_file_system(
 
     with home.lock_node():  # Like `node run`, which creates only this lock file.
         pass
-    monkeypatch.setattr("gossipcache.home.directory.open_private", refuse)
+    monkeypatch.setattr("gossipcache.home.directory.open_private_file", refuse)
     with home.lock_startup(), home.lock_node():
         assert home.is_locked()
 
@@ -230,7 +230,7 @@ def test_new_key_is_synced_to_disk(home: Home, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(
         os, "fsync", lambda descriptor: synced.append(stat.S_IFMT(os.fstat(descriptor).st_mode))
     )
-    home.ensure_node_seed()
+    home.ensure_node_key_seed()
     assert synced == [stat.S_IFREG, stat.S_IFDIR]
 
 
@@ -245,14 +245,14 @@ def test_write_private_works_in_unreadable_directory(
         return opened(path, flags, mode)
 
     monkeypatch.setattr(os, "open", refuse)
-    write_private(home.path / "recovery.key", b"key")
+    write_private_file(home.path / "recovery.key", b"key")
     assert (home.path / "recovery.key").read_bytes() == b"key"
 
 
 def test_corrupt_key_is_not_regenerated(home: Home) -> None:
-    write_private(home.key_path, b"half a k")
+    write_private_file(home.key_path, b"half a k")
     with pytest.raises(IntegrityError):
-        home.ensure_node_seed()
+        home.ensure_node_key_seed()
 
 
 def test_prepare_is_safe_when_called_concurrently(tmp_path: Path) -> None:
@@ -268,7 +268,7 @@ def test_prepare_is_safe_when_called_concurrently(tmp_path: Path) -> None:
 
 
 def test_prepare_rejects_newer_format(home: Home) -> None:
-    write_private(home.path / "version", b"2\n")
+    write_private_file(home.path / "version", b"2\n")
     with pytest.raises(UnsupportedVersion, match="format version '2'"):
         home.prepare()
 

@@ -119,7 +119,7 @@ def test_running_node_is_local_when_host_is_renamed(default_home: Path) -> None:
     home = Home(default_home)
     with home.lock_node():
         forge_holder(home, host="old")
-        home.check_host()
+        home.check_not_used_by_other_host()
 
 
 def test_member_is_refused_when_other_host_took_its_home(switch_host: SwitchHost) -> None:

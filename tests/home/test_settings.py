@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.home import settings as settings_module
-from gossipcache.home.settings import Settings, check_exposure, load_settings, to_toml_value
+from gossipcache.home.settings import Settings, check_network_settings, load_settings, to_toml_value
 from gossipcache.model.ids import Address
 from gossipcache.model.setting_types import Duration, PositiveCount, Size, get_parser
 from gossipcache.model.units import format_size, parse_duration, parse_size
@@ -207,9 +207,9 @@ def test_newer_config_version_is_rejected() -> None:
 )
 def test_non_loopback_address_requires_cluster(text: str) -> None:
     with pytest.raises(NotPermitted) as caught:
-        check_exposure(load(text), in_cluster=False)
+        check_network_settings(load(text), in_cluster=False)
     assert "cluster init" in caught.value.hint
-    check_exposure(load(text, advertise="10.0.0.1:7101"), in_cluster=True)
+    check_network_settings(load(text, advertise="10.0.0.1:7101"), in_cluster=True)
 
 
 @pytest.mark.parametrize("host", ["node.example.com", "0.0.0.0", "224.0.0.1"])
@@ -221,33 +221,35 @@ def test_advertise_requires_unicast_ip_address(host: str) -> None:
 
 def test_host_name_starting_with_127_is_not_loopback() -> None:
     with pytest.raises(NotPermitted):
-        check_exposure(load('listen = "127.example.com:7101"'), in_cluster=False)
+        check_network_settings(load('listen = "127.example.com:7101"'), in_cluster=False)
 
 
 @pytest.mark.parametrize("seed", ["10.0.0.1:7101", "dns:gossipcache:7101"])
 def test_remote_seed_is_rejected_when_listening_on_loopback(seed: str) -> None:
     with pytest.raises(UsageError, match=r"127\.0\.0\.1.*loopback") as caught:
-        check_exposure(load(join=[seed]), in_cluster=True)
+        check_network_settings(load(join=[seed]), in_cluster=True)
     assert "--listen 0.0.0.0:7101" in caught.value.hint
     tunnel = load(join=["10.0.0.1:7101"], advertise="10.0.0.2:7101")
-    check_exposure(tunnel, in_cluster=True)
-    check_exposure(load(join=["127.0.0.1:7101"]), in_cluster=True)
+    check_network_settings(tunnel, in_cluster=True)
+    check_network_settings(load(join=["127.0.0.1:7101"]), in_cluster=True)
 
 
 def test_http_is_rejected_on_non_loopback_address() -> None:
     with pytest.raises(NotPermitted, match="token"):
-        check_exposure(load('http = "10.0.0.1:80"'), in_cluster=True)
-    check_exposure(load('http = "127.0.0.1:80"'), in_cluster=True)
+        check_network_settings(load('http = "10.0.0.1:80"'), in_cluster=True)
+    check_network_settings(load('http = "127.0.0.1:80"'), in_cluster=True)
 
 
 def test_public_gateway_requires_tokens_and_tls() -> None:
     outside = '[gateway]\nlisten = "0.0.0.0:7811"\n'
     with pytest.raises(NotPermitted, match="without tokens"):
-        check_exposure(load(outside, insecure_plaintext=True), in_cluster=True)
+        check_network_settings(load(outside, insecure_plaintext=True), in_cluster=True)
     with pytest.raises(NotPermitted, match="unencrypted"):
-        check_exposure(load(outside + 'tokens = "/tokens"'), in_cluster=True)
-    check_exposure(load(outside + 'tokens = "/tokens"\ncert = "/cert.pem"'), in_cluster=True)
-    check_exposure(load('[gateway]\nlisten = "[::1]:7811"'), in_cluster=True)
+        check_network_settings(load(outside + 'tokens = "/tokens"'), in_cluster=True)
+    check_network_settings(
+        load(outside + 'tokens = "/tokens"\ncert = "/cert.pem"'), in_cluster=True
+    )
+    check_network_settings(load('[gateway]\nlisten = "[::1]:7811"'), in_cluster=True)
 
 
 @pytest.mark.parametrize(

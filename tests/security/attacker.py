@@ -115,7 +115,7 @@ def make_cipher(identity: Identity) -> DatagramCipher:
 
 
 def key_of(node: Node) -> PublicKey:
-    return Identity(node.home.ensure_node_seed()).public_key
+    return Identity(node.home.ensure_node_key_seed()).public_key
 
 
 def encode_gossip(

@@ -100,7 +100,7 @@ def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
 
 
 def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
-    holder = Identity(target.friend.home.ensure_node_seed())
+    holder = Identity(target.friend.home.ensure_node_key_seed())
     before = target.victim.metric("announcement_invalid_signatures")
 
     async def relay() -> None:

@@ -112,6 +112,6 @@ def test_client_drops_connection_when_effective_uid_changes(
 ) -> None:
     client = ControlClient(fake.home)
     client.call("GET", "/health")
-    assert client.is_connected()
+    assert client.has_idle_connection()
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    assert not client.is_connected()
+    assert not client.has_idle_connection()

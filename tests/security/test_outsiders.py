@@ -84,7 +84,7 @@ def create_admitted_node(cluster: Nodes, name: str, members: FakeCluster) -> Nod
     node = Node(cluster.directory, name, {})
     cluster.nodes.append(node)
     node.home.prepare()
-    node.home.write_credentials(members.credentials(Identity(node.home.ensure_node_seed())))
+    node.home.write_credentials(members.credentials(Identity(node.home.ensure_node_key_seed())))
     return node
 
 
@@ -224,7 +224,7 @@ def test_standalone_node_refuses_non_loopback_address(tmp_path: Path, address: s
 def test_logs_and_command_output_contain_no_keys(recorded: RecordedCluster) -> None:
     hidden = [
         recorded.cluster.authority.signing_key.seed.hex(),
-        recorded.one.home.ensure_node_seed().hex(),
+        recorded.one.home.ensure_node_key_seed().hex(),
     ]
     shown = [
         recorded.one.home.log_path.read_text(),
