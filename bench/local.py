@@ -57,12 +57,24 @@ def measure_local_import_export(job: BenchmarkParams) -> Report:
         }
         samples = run_interleaved(contenders, job.runs, job.log)
     figures = [
-        Figure("CPU of import: pipe vs file", _compute_cpu_ratio(samples, PIPED_IMPORT_LABEL, IMPORT_LABEL),
-               "times", at_most=1.5),
-        Figure("import vs cp and sync", compute_speedup(samples, IMPORT_LABEL, SYNCED_COPY_LABEL), "times"),
+        Figure(
+            "CPU of import: pipe vs file",
+            _compute_cpu_ratio(samples, PIPED_IMPORT_LABEL, IMPORT_LABEL),
+            "times",
+            at_most=1.5,
+        ),
+        Figure(
+            "import vs cp and sync",
+            compute_speedup(samples, IMPORT_LABEL, SYNCED_COPY_LABEL),
+            "times",
+        ),
         Figure("local export vs cp", compute_speedup(samples, EXPORT_LABEL, COPY_LABEL), "times"),
-        Figure("synced export vs cp", compute_speedup(samples, SYNCED_EXPORT_LABEL, SYNCED_COPY_LABEL), "times"),
-    ]  # fmt: skip
+        Figure(
+            "synced export vs cp",
+            compute_speedup(samples, SYNCED_EXPORT_LABEL, SYNCED_COPY_LABEL),
+            "times",
+        ),
+    ]
     return Report(figures, summarize_samples(samples, job.size_bytes))
 
 

@@ -7,7 +7,7 @@ namespaces, so several networks can exist in parallel.
     with create_network(tmp_path, 2) as network:
         first, second = network.machines
         first.gossipcache("node", "start", "--listen", f"{first.address}:7101")
-        network.drop(first, second)
+        network.partition(first, second)
 """
 
 from __future__ import annotations

@@ -68,7 +68,8 @@ class Report:
             lines += ["| | MiB/s (min to max) | CPU s | peak MiB, sender / receiver |"]
             lines += ["|---|---|---|---|"]
         for summary in self.contenders:
-            rates = f"{summary.mib_per_s:.0f} ({summary.min_mib_per_s:.0f} to {summary.max_mib_per_s:.0f})"
+            low, high = summary.min_mib_per_s, summary.max_mib_per_s
+            rates = f"{summary.mib_per_s:.0f} ({low:.0f} to {high:.0f})"
             peaks = " / ".join(
                 f"{mib:.0f}" if mib else ""
                 for mib in (summary.sender_peak_mib, summary.receiver_peak_mib)

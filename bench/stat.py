@@ -43,17 +43,23 @@ def measure_latency(job: BenchmarkParams) -> Report:
             "GET /health": (FAST_CALLS_PER_RUN, lambda: _request_health_endpoint(other.home)),
             "stat, library": (FAST_CALLS_PER_RUN, lambda: receiver.stat("small")),
             "stat, command": (SLOW_CALLS_PER_RUN, lambda: other.run_command("stat", "-i", "small")),
-            "import, library": (SLOW_CALLS_PER_RUN, lambda: sender.import_file(file, new_content())),
+            "import, library": (
+                SLOW_CALLS_PER_RUN,
+                lambda: sender.import_file(file, new_content()),
+            ),
             "import, command": (
-                SLOW_CALLS_PER_RUN, lambda: one.run_command("import", "-i", new_content(), str(file)),
+                SLOW_CALLS_PER_RUN,
+                lambda: one.run_command("import", "-i", new_content(), str(file)),
             ),
             "export and delete, library": (
-                SLOW_CALLS_PER_RUN, lambda: export(lambda: receiver.export("small", output)),
+                SLOW_CALLS_PER_RUN,
+                lambda: export(lambda: receiver.export("small", output)),
             ),
             "export and delete, command": (
-                SLOW_CALLS_PER_RUN, lambda: export(lambda: other.run_command(*export_command)),
+                SLOW_CALLS_PER_RUN,
+                lambda: export(lambda: other.run_command(*export_command)),
             ),
-        }  # fmt: skip
+        }
         figures, medians_ms = [], {}
         for name, (times, operation) in calls.items():
             operation()

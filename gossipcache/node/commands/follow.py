@@ -92,7 +92,8 @@ class SubscriptionManager:
     async def subscribe(self, task: TaskQuery) -> FollowedTask:
         """Start following a task, which need not exist yet.
 
-        Raises `NotPermitted` if `MAX_FOLLOWED_TASKS` tasks are already being followed, and `NoSpace` if the list cannot be saved.
+        Raises `NotPermitted` if `MAX_FOLLOWED_TASKS` tasks are already being followed, and
+        `NoSpace` if the list cannot be saved.
         """
         entry = _Subscription(task.cid, task.tag)
         async with self._lock:

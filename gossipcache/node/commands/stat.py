@@ -185,7 +185,7 @@ async def _probe_holders(
 
     A holder may be behind a firewall, or may have died without the cluster noticing yet. Holders
     that responded recently are skipped. After the first response, the others get only
-    `STRAGGLER_WAIT_S` more.
+    `SLOW_PROBE_GRACE_PERIOD_S` more.
     """
     candidates = [info.node_id for info in holders if info.node_id != services.node_id][
         :MAX_PROBED_HOLDERS

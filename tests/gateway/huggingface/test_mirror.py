@@ -83,7 +83,7 @@ class FakeOrigin:
         files = {path: describe(path) for path in FILES}
         return Commit(files, id=self.head if revision == "main" else COMMIT)
 
-    async def iter_file(
+    async def stream_file(
         self, _repository: Repository, path: str, _file: RepoFile
     ) -> AsyncGenerator[bytes]:
         self._count(path)
