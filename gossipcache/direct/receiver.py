@@ -59,7 +59,8 @@ _LISTING_FILE = "staged-listing"
 class PartialDownload:
     """The data received so far, stored in a staging directory next to the output.
 
-    The directory outlives `close`. After a day, an export to the same location removes it.
+    `close` leaves the directory in place. If it goes unused for a day, the next export to the same
+    location removes it.
     """
 
     def __init__(self, target: PurePath, offer: TransferOffer) -> None:
@@ -86,12 +87,13 @@ class PartialDownload:
                 _LISTING_FILE,
             }:
                 raise Conflict(
-                    f"cannot use {directory / self._name}: it is not your partial download",
+                    f"{directory / self._name} already exists and is not one of your downloads",
                     "move it elsewhere, or choose another output path",
                 ) from None
         self.file = self._lock_content(target)
         if self.file.stat().links > 1:
-            # An interrupted `get` has linked it to its output, which we must not overwrite.
+            # An interrupted `get` already hard-linked this file to its output, so writing to it
+            # would modify that output.
             with closing(self.file):
                 self._staging_dir.remove(_CONTENT_FILE)
             self.file = self._lock_content(target)
@@ -124,8 +126,8 @@ class PartialDownload:
     def adopt_layout(self, listing: bytes, size: int) -> None:
         """Rearrange the partial download to match a new `listing` and content `size`.
 
-        A file that grew, shrank, appeared or vanished shifts all later files. An interruption
-        is harmless, because every part is compared with the sender's afterwards.
+        When a file is added, removed or resized, the offsets of all later files change. It is safe
+        to interrupt this, because every part is compared with the sender's afterwards.
         """
         with closing(self._open(_LISTING_FILE)) as saved:
             old_listing = saved.read_at(0, saved.size())
@@ -140,7 +142,7 @@ class PartialDownload:
         self.file.truncate(min(self.file.size(), size))
 
     def write(self, offset: int, data: memoryview) -> None:
-        """Write `data` over any data from an earlier attempt, leaving holes for runs of zeros."""
+        """Write `data` at `offset`, replacing old data and leaving holes for runs of zeros."""
         if offset + len(data) > (size := self.file.size()):
             self.file.truncate(offset + len(data))
         write_sparse(
@@ -196,7 +198,8 @@ def _plan_moves(
             (old.start + position, new.start + position, min(PART_BYTES, size - position))
             for position in range(0, size, PART_BYTES)
         ]
-    # Both listings are sorted by path, so as in memmove(3) this order overwrites no source.
+        # As in memmove(3), order the moves so that no data is overwritten before it is copied. This
+        # works because both listings are sorted by path.
     yield from (move for move in moves if move[1] < move[0])
     yield from (move for move in reversed(moves) if move[1] > move[0])
 
@@ -222,7 +225,7 @@ async def run_receiver(
         raise ProtocolError("directory listing is too long")
     target = PurePath(_resolve_output_path(offer, output, overwrite=options.overwrite, merge=merge))
     listing = await peer.receive_bytes(offer.listing_size)
-    # Run anything proportional to the content size in a thread, so that heartbeats continue.
+    # Work that scales with the content size runs in a thread, so that heartbeats continue.
     if listing:
         await run_in_thread(lambda: _check_tree_conflicts(decode_listing(listing), target, options))
     with closing(PartialDownload(target, offer)) as download:
@@ -384,7 +387,7 @@ async def _receive_parts(
     with closing(ThreadSerialWorker()) as write_worker:
         while isinstance(message := await peer.receive(part_or_end), PartHeader):
             end = message.offset + message.size
-            # The sender may skip only what we hold.
+            # The sender may skip only the parts that we already have.
             if not position <= message.offset <= max(position, held_bytes) or end > offer.size:
                 raise ProtocolError("part is out of order or out of range")
             if not message.is_hole:
@@ -430,9 +433,9 @@ def _resolve_output_path(
         directory = output or ""
         path = absolute_path(os.path.join(directory, name))
         if name.startswith((".", "-")):  # The user may not expect to receive, say, a .bashrc.
-            reason = "is a hidden file" if name.startswith(".") else "looks like an option"
+            reason = "would be a hidden file" if name.startswith(".") else "looks like an option"
             raise UsageError(
-                f"cannot use the sender's file name: {name} {reason}",
+                f"refusing to use the sender's file name: {name} {reason}",
                 f"to accept it, add -O {shlex.quote(os.path.join(directory or '.', name))}",
             )
         if offer.listing_size:

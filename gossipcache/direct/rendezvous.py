@@ -51,16 +51,16 @@ from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TcpStream, advertised_address, iter_interface_addresses
 
 DEFAULT_PORT = 7111
-"""If this port is in use, an ephemeral one is chosen."""
+"""The default listening port. If it is in use, an ephemeral port is chosen."""
 MAX_CODE_ADDRESSES = 6
-"""Each address makes the transfer code longer."""
+"""Limits the length of a transfer code, which grows with each address."""
 CONNECT_TIMEOUT_S = 10.0
-"""Applies separately to the TCP connection and to the handshake."""
+"""The timeout for the TCP connection, and separately for the handshake."""
 IDLE_TIMEOUT_S = 30.0
 """How long to wait for a peer that sends neither data nor heartbeats."""
 HEARTBEAT_INTERVAL_S = 5.0
 CONFIRM_TIMEOUT_S = 10.0
-"""After a refusal, how long the code stays valid for a receiver that was sent everything."""
+"""How long a receiver that has all the data may take to confirm after a second client appears."""
 _UNUSABLE_IPV6_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
 """IPv6 address flags from if_addr.h: temporary, DAD failed, deprecated and tentative."""
 
@@ -70,7 +70,7 @@ _RESUME_HINT = (
     "if the command on the other machine is still running, run this one again to resume;"
     " otherwise restart it there and use the new transfer code"
 )
-"""Covers both cases, because we cannot tell whether the code outlived the connection."""
+"""The hint for a lost connection, after which we cannot tell whether the code is still valid."""
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R")
@@ -99,9 +99,9 @@ class PeerConnection:
         self.transferred_bytes = 0
         """Content bytes sent or received on this connection."""
         self.was_sent_all = False
-        """Whether all content went to this peer, so that only its confirmation is missing."""
+        """Whether all content has been sent to this peer, leaving only its confirmation."""
         self.is_stalled: Callable[[], bool] = lambda: False
-        """While this is true we send no heartbeats, so that the peer times out."""
+        """While this returns true, heartbeats are suppressed so that the peer times out."""
         self._send_lock = trio.Lock()
         self._header = b""
         """The bytes received so far of the next length prefix."""
@@ -147,14 +147,15 @@ class PeerConnection:
                 with self._translate_errors():
                     await self.stream.send_file(BytesFile(data), 0, len(data), head)
 
-        # A slow peer blocks the write just as a frozen one does; only its heartbeats differ.
+        # A slow peer and a frozen peer both block the write, so we use heartbeats to tell them
+        # apart.
         failure: ConnectionLost = self._make_timeout_error()
 
         async def watch_heartbeats() -> None:
             nonlocal failure
             try:
                 await self._receive_next_header()
-                await trio.sleep(IDLE_TIMEOUT_S)  # A response can overtake the end of the write.
+                await trio.sleep(IDLE_TIMEOUT_S)  # A response may arrive before the write returns.
             except ConnectionLost as error:
                 failure = error
             scope.cancel()
@@ -231,8 +232,8 @@ def connect_and_run(
 ) -> R:
     """Connect to the listener for `code`, run `session`, and return its result.
 
-    If the connection is lost, reconnect for as long as each attempt transfers some data. The code
-    is bound to the first client that uses it, identified by machine, user and `home`.
+    If the connection is lost, we reconnect as long as each attempt transfers some data. The code is
+    bound to the first client that uses it. Clients are identified by machine, user and `home`.
 
     Raises:
         NotFound: If nothing is listening any more.
@@ -307,8 +308,8 @@ def listen_and_run(
         notify: Receives warnings and status messages.
         show_code: Called with the code once we are listening.
         ttl_s: How long to accept connections. A running session may finish after that.
-        max_sessions: Limits concurrent sessions. They can overlap, because a session may be slow to
-            notice that its connection was lost.
+        max_sessions: The maximum number of concurrent sessions. Sessions can overlap, because one
+            may be slow to notice that its connection was lost.
 
     Raises:
         TimedOut: If the code expires before a session succeeds.
@@ -337,7 +338,8 @@ def listen_and_run(
                 refused_hosts.add(peer.name)
                 notify(f"warning: refused {peer.name}: {first.name} used the code first")
             if first.was_sent_all:
-                # An attacker would never confirm, and nobody else can use the code now.
+                # The first client may be an attacker who will never confirm. Nobody else can use
+                # the code, so expire it early.
                 notify(
                     f"warning: all data was sent to {first.name}, which has not confirmed receipt"
                 )
@@ -433,7 +435,7 @@ async def _handshake(
                 is_accepted = await peer.receive_bytes(len(ACCEPTED)) == ACCEPTED
             if not is_accepted:
                 raise _CodeInUse(
-                    "cannot use the transfer code: another user or machine used it first",
+                    "the transfer code was already used by another user or machine",
                     "restart the command on the other machine to get a new transfer code",
                 )
             return peer

@@ -132,7 +132,7 @@ class SendSource:
 
 
 class SourceReader:
-    """Reads a `SendSource` in parts for one session."""
+    """A reader that splits a `SendSource` into parts for one session."""
 
     def __init__(self, source: SendSource) -> None:
         self._source = source
@@ -151,7 +151,7 @@ class SourceReader:
             self._opened = None
 
     def part_matches(self, offset: int, digest: bytes) -> bool:
-        """Return whether the part at `offset` has this digest."""
+        """Return whether the part at `offset` hashes to `digest`."""
         buffer = memoryview(bytearray(min(PART_BYTES, self._source.size - offset)))
         try:
             self._read(offset, buffer)
@@ -170,9 +170,8 @@ class SourceReader:
         with closing(ThreadSerialWorker()) as read_worker:
             for offset in offsets:
                 part = next(buffers)[: self._source.size - offset]
-                read_worker.submit(
-                    partial(self._read, offset, part)
-                )  # Waits until `previous` is read.
+                # `submit` blocks until the read of `previous` has finished.
+                read_worker.submit(partial(self._read, offset, part))
                 if previous is not None:
                     yield previous
                 previous = offset, part

@@ -171,7 +171,7 @@ class FetchResult(Struct, frozen=True):
     """The length of the directory listing that precedes the content; 0 for a regular file."""
     executable: bool = False
     times: bytes = b""
-    """File modification times, as packed by `transfer.files.times`."""
+    """File modification times, as packed by `transfer.files.mtimes`."""
     may_link: bool = False
     """Whether the caller may hard-link the file.
 

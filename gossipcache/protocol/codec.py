@@ -70,7 +70,7 @@ def encode_plain(value: object) -> bytes:
 
 
 def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
-    """Return as many rows from the start as fit in one response, but at least one.
+    """Return the leading rows that fit in one response, always including the first.
 
     `size_of` returns an upper bound on the encoded size of a row.
     """

@@ -2,8 +2,8 @@
 
 The publisher signs the manifest, a later importer signs a renewal, and the deleting node signs the
 tombstone. Each is stored and sent as `Signed`, and its signature is verified before it is decoded.
-A manifest is at most 4 KiB, because it holds only the root of the tree of piece digests
-(`transfer.digest_tree`). Holders serve that tree in pages.
+A manifest is at most 4 KiB, because it contains only the root of the Merkle tree of piece digests
+(`transfer.merkle`). Holders serve that tree in pages.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ MAX_REFERRERS = 32
 MAX_PIECES = 2**22
 """Bounds the size of a task's bitmap. Allows 16 TiB in 4 MiB pieces or 64 TiB in 16 MiB pieces."""
 MAX_SMALL_PIECES, SMALL_PIECE_BYTES = 4096, 64 * 1024
-"""Every piece has a fixed overhead, so tasks with pieces below this size are limited in count."""
+"""Every piece has a fixed overhead, so a task with small pieces may have only a few thousand."""
 MAX_LISTING_BYTES = 64 * 2**20
-"""Enough for about 700,000 files."""
+"""The size limit of a directory listing, which allows about 700,000 files."""
 
 TaskIdBytes = Annotated[bytes, Meta(min_length=TASK_ID_BYTES, max_length=TASK_ID_BYTES)]
 NodeIdBytes = Annotated[bytes, Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
@@ -73,7 +73,8 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
     root: Digest
     """The root of the Merkle tree of piece digests."""
     digest: Annotated[str, Meta(pattern="^(sha256|blake3|tree):[0-9a-f]{64}$")]
-    """The content digest: `tree:` for a tree, `sha256:` if the cid is one, otherwise `blake3:`."""
+    """The content digest. Its scheme is `tree:` for a directory, `sha256:` if the cid is a SHA-256
+    digest, and `blake3:` otherwise."""
     created_at: Count
     expires_at: Count | None = None
     copies: Copies = 1
@@ -81,10 +82,10 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
     executable: bool = False
     """Whether the file is executable. A tree records this per file in its listing."""
     times: bytes = b""
-    """Packed file modification times (`transfer.files.times`), or empty if unknown."""
+    """Packed file modification times (`transfer.files.mtimes`), or empty if unknown."""
     needed_by: ReferrerIds | None = None
-    """The tasks that refer to this one, such as image tags. It may be garbage-collected once none
-    of them still does. None means that it is never collected as unreferenced."""
+    """The tasks that refer to this one, such as image tags. The task may be garbage-collected once
+    all of these references are gone. None exempts it from such collection."""
 
     @property
     def piece_count(self) -> int:
@@ -156,7 +157,7 @@ class Tombstone(MapRecord, frozen=True, kw_only=True):
     """The deleted generation. All earlier ones are deleted too."""
     manifest_name: Digest
     policy_number: Count
-    """The number of the latest policy known to the signer, or 0 if it knew none."""
+    """The number of the latest policy known to the signer, or 0 if there was none."""
     deleted_at: Count
 
 

@@ -26,7 +26,7 @@ POLICY_DOMAIN = b"gossipcache/policy/1"
 SIGNING_KEYS_DOMAIN = b"gossipcache/signing-keys/1"
 INVITE_ID_BYTES = 5
 MAX_ADMISSION_BYTES = 176
-"""Small enough for two member records, with their signed admissions, to fit in a datagram."""
+"""The size limit of an admission, chosen so that two member records fit in a datagram."""
 MAX_POLICY_BYTES = 48 * 1024
 MAX_REVOCATIONS = 1024
 MAX_POLICY_NUMBER = 2**32 - 1
@@ -79,9 +79,9 @@ class Policy(MapRecord, frozen=True, kw_only=True):
     """With "closed", no new node can join, even with a valid invite."""
     revoked_nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     closed_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
-    """Invites that can no longer be used to join."""
+    """Invite tokens that can no longer be used to join."""
     revoked_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
-    """Invites whose nodes are revoked as well."""
+    """Revoked invite tokens. Every node that joined with one is revoked too."""
 
 
 def initial_policy(cluster_id: bytes, write: WritePolicy = "publisher") -> Policy:
@@ -121,9 +121,9 @@ def amend_policy(
 
 
 def cap_policy_number(policy: Policy) -> Policy:
-    """Lower the policy number, if necessary, before a new signing key first signs the policy.
+    """Cap the policy number, so that it can still be incremented after a key rotation.
 
-    Whoever stole the old key may have signed the maximum number to block all further updates.
+    An attacker who stole the old key may have signed the maximum number to block all updates.
     """
     return replace(policy, number=min(policy.number, MAX_POLICY_NUMBER // 2))
 

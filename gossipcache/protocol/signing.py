@@ -29,10 +29,10 @@ SIGNATURE_BYTES = 64
 BATCH_DOMAIN = b"gossipcache/batch/1"
 MAX_BATCH_DEPTH = 4
 MAX_SIGNATURE_BATCH = 2**MAX_BATCH_DEPTH
-"""Larger batches would save little time and make every proof longer."""
+"""How many payloads share a signature. More would save little time and lengthen every proof."""
 _HASH_BYTES = 32
 _EMPTY_LEAF = bytes(_HASH_BYTES)
-"""Pads a tree to a power of two."""
+"""The leaf used to pad a Merkle tree to a power of two."""
 _LEAF_PERSONALIZATION = b"gossipcache/leaf"
 _NODE_PERSONALIZATION = b"gossipcache/node"
 _MAX_SIGNATURE_BYTES = SIGNATURE_BYTES + 1 + MAX_BATCH_DEPTH * _HASH_BYTES

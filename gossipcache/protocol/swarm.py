@@ -42,7 +42,7 @@ NO_CROSS_ZONE_PLAN = CrossZonePlan()
 
 
 class ParentSource(Protocol):
-    """A download's scheduling session. It fails over to the next replica automatically."""
+    """A download's source of parents: a scheduler session that fails over between replicas."""
 
     async def next_parents(self) -> tuple[NodeId, ...]:
         """Wait for the next assignment of parents and return it, best parent first.

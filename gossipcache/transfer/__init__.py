@@ -1,4 +1,4 @@
-"""The data plane: store content, split it into pieces, and exchange them with other nodes.
+"""The data plane: store content, split it into pieces, and exchange the pieces with other nodes.
 
 The design follows BitTorrent. Each piece is verified against a Merkle tree (`merkle`) whose root is
 in the signed manifest, so a node can download from untrusted peers.

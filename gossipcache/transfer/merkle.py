@@ -116,7 +116,7 @@ class DigestTree:
 
 
 class DigestTreeBuilder:
-    """Rebuilds a `DigestTree` top-down from untrusted pages, verifying each one.
+    """A builder that assembles a `DigestTree` top-down from untrusted pages, verifying each one.
 
     Fetch `missing_pages()` and pass each page to `add_page()`. Repeat until `tree` is set.
     """

@@ -100,7 +100,7 @@ class OfflineCopy(CompactRecord, frozen=True):
 
 
 class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"):
-    """The replica's information about why a task may be unavailable."""
+    """A replica's information about why a task may be unavailable."""
 
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_LISTED_TAGS)] = ()
     """The tags of live tasks with the same cid. An empty string represents the untagged task."""

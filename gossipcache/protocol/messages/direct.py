@@ -46,7 +46,7 @@ class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
     """The length of the directory listing, or 0 for a file."""
     executable: bool
     times: Annotated[bytes, Meta(max_length=2048)]
-    """Packed file modification times (`transfer.files.times`), or empty if unknown."""
+    """Packed file modification times (`transfer.files.mtimes`), or empty if unknown."""
 
 
 class ResumeOffset(Message, frozen=True, kw_only=True, tag="held"):
@@ -65,7 +65,7 @@ class PartDigest(Message, frozen=True, kw_only=True, tag="part-digest"):
 
 
 class PartHeader(Message, frozen=True, kw_only=True, tag="part"):
-    """The header that the sender puts before `size` bytes of content starting at `offset`."""
+    """The header that precedes each part: `size` bytes of content, starting at `offset`."""
 
     offset: ByteCount
     size: Annotated[int, Meta(ge=1, le=PART_BYTES)]

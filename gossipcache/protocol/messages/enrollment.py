@@ -95,7 +95,7 @@ class PolicyResponse(Message, frozen=True, kw_only=True, tag="decisions-held"):
 class PolicyUpdate(Message, frozen=True, kw_only=True, tag="decision-news"):
     """A notification of a new policy or list of signing keys.
 
-    It is sent to a few random members, and to any node that a push/pull shows to be out of date.
+    It is sent to a few random members, and to any node found to be out of date during a push/pull.
     """
 
     signing_keys: Signed

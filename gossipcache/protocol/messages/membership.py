@@ -27,7 +27,7 @@ Verdict = Literal["suspect", "dead"]
 MemberState = Literal["alive", "suspect", "dead", "left"]
 SequenceNumber = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 NodeIdCursor = Annotated[bytes, Meta(max_length=16)]
-"""A bound of a range of node IDs. An empty value leaves that side of the range open."""
+"""One end of a range of node IDs. An empty value means that the range is unbounded on that side."""
 
 
 class MemberRecord(CompactRecord, frozen=True):
@@ -70,7 +70,7 @@ Accusations = Annotated[tuple[Accusation, ...], Meta(max_length=MAX_PAGE_ENTRIES
 
 
 class Gossip(Message, frozen=True, kw_only=True, tag="g"):
-    """Membership updates, sent to a few random members per gossip interval while any are pending.
+    """A batch of membership updates, sent to a few random members in each gossip interval.
 
     All other SWIM datagrams piggyback the same fields.
     """
@@ -198,10 +198,10 @@ class SyncRangeRequest(Message, frozen=True, kw_only=True, tag="sync-range"):
 
 
 class SyncRangeResponse(Message, frozen=True, kw_only=True, tag="sync-diff"):
-    """The records that the requester lacks (at most 48 KiB), and the IDs that the responder wants.
+    """The records that the requester lacks (up to 48 KiB), and the IDs that the responder needs.
 
-    It covers the IDs below `until`, from which the requester continues. `until` is empty on the
-    last page.
+    The response covers the IDs below `until`, where the next request starts. `until` is empty on
+    the last page.
     """
 
     until: NodeIdCursor

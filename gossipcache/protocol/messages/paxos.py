@@ -127,8 +127,8 @@ class PaxosAcceptRequest(Message, frozen=True, kw_only=True, tag="accept_registe
 class RegisterResult(CompactRecord, frozen=True):
     """An acceptor's result for one register.
 
-    `is_ok` is false if the acceptor has not finished transferring the record, or has promised the
-    competing ballot in `register`.
+    `is_ok` is false if the acceptor is still waiting for state transfer of the record, or has
+    promised a competing ballot, which is returned in `register`.
     """
 
     is_ok: bool

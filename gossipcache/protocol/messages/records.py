@@ -30,7 +30,7 @@ from gossipcache.protocol.signing import Signed
 
 MAX_TASKS_PER_MESSAGE = 128
 MAX_RECORD_BYTES = 48 * 1024
-"""A typical record is about 700 bytes."""
+"""The size limit of an encoded record. A typical one is about 700 bytes."""
 MAX_HISTORY_ENTRIES = 8
 WRITE_ID_BYTES = 8
 
@@ -149,7 +149,7 @@ class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_writ
 
 MAX_TASKS_PER_PAGE = 1000
 MAX_LISTED_HOLDERS = 8
-"""Further holders are counted but not listed."""
+"""How many holders a listing names per task. Any others are only counted."""
 
 Cid = Annotated[str, Meta(max_length=MAX_CID_BYTES)]
 Tag = Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
@@ -170,7 +170,7 @@ class ListTasksRequest(Message, frozen=True, kw_only=True, tag="list_tasks"):
 
 
 class ListedTask(CompactRecord, frozen=True):
-    """A task that has neither been deleted nor expired."""
+    """One entry in a task listing. Deleted and expired tasks are not listed."""
 
     name: TaskName
     version: Count
@@ -182,7 +182,7 @@ class ListedTask(CompactRecord, frozen=True):
     copies: Count
     """The number of live nodes with a complete copy."""
     holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_LISTED_HOLDERS)]
-    """A subset of those nodes."""
+    """The IDs of up to eight of the nodes with a complete copy."""
 
 
 class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):

@@ -39,7 +39,7 @@ class ReplicateRequest(Message, frozen=True, kw_only=True, tag="keep_copy"):
     manifest: Signed
     wait: bool
     is_wanted: bool = True
-    """False for a push, which only warms the cache and so never evicts a last copy."""
+    """False for a push, which only warms the cache and must not evict the last copy of a task."""
 
 
 class ReplicateResponse(Message, frozen=True, kw_only=True, tag="copy_state"):
@@ -66,7 +66,7 @@ class StorageProofResponse(Message, frozen=True, kw_only=True, tag="copy_shown")
 
 
 class SuccessorRequest(Message, frozen=True, kw_only=True, tag="successor_request"):
-    """A draining scheduler's request to find another scheduler that will remain in the cluster."""
+    """A draining scheduler's request to check whether the receiver will remain in the cluster."""
 
 
 class SuccessorResponse(Message, frozen=True, kw_only=True, tag="successor_response"):

@@ -24,8 +24,8 @@ REFUSAL_PREFIX = "the node refused: "
 MAX_CALL_ID = 2**63 - 1
 
 ConnectionPurpose = Literal["control", "pieces", "upload", "join"]
-"""With `pieces`, the client downloads. With `upload`, it serves pieces because its firewall blocks
-inbound connections."""
+"""What a connection is used for. With `pieces`, the client downloads. With `upload`, the client
+serves pieces, because its firewall blocks inbound connections."""
 RefusalCode = Literal["version", "not_permitted", "protocol", "busy"]
 CallId = Annotated[int, Meta(ge=1, le=MAX_CALL_ID)]
 RpcBody = dict[str, Any]
@@ -34,8 +34,8 @@ RpcBody = dict[str, Any]
 class Hello(Message, frozen=True, kw_only=True, tag="hello"):
     """The server's acceptance of a connection.
 
-    `run` is a random ID chosen at startup. It lets a node that sees its own key tell a connection
-    to itself from a connection to a clone.
+    `run` is a random ID chosen at startup. If a node sees its own key, `run` shows whether it has
+    connected to itself or to a clone.
     """
 
     run: Annotated[bytes, Meta(min_length=RUN_ID_BYTES, max_length=RUN_ID_BYTES)]
@@ -89,7 +89,7 @@ RpcEnvelope = RpcRequest | RpcResponse | RpcFailure | RpcNotification | RpcCance
 
 
 class ReverseDialRequest(Message, frozen=True, kw_only=True, tag="ask_dial"):
-    """A request that a scheduler tell the unreachable node `node` to connect to the sender.
+    """A request to a scheduler to have the unreachable node `node` connect back to the sender.
 
     It fails if `node` is not connected to that scheduler.
     """

@@ -54,7 +54,7 @@ ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
 MAX_BATCH_ENTRIES = 800
 """Keeps a batch within the size limit of a control message."""
 MAX_TOMBSTONES_PER_MESSAGE = 32
-"""The limit per response. Any others are sent with the next response."""
+"""The maximum number of tombstones per response. The rest follow in the next one."""
 MAX_HOLDERS_PER_MESSAGE = 1000
 MAX_REPLICAS = 16
 SET_DIGEST_BYTES = 16
@@ -120,11 +120,12 @@ class AnnounceResponse(Message, frozen=True, kw_only=True, tag="announce_reply")
     """The result of an announcement. Tasks that appear in none of the lists were accepted."""
 
     refused: TaskIds = ()
-    """Rejected because this node is not their replica or is full. Retry later or elsewhere."""
+    """Tasks rejected because the responder is full or is not their replica. The holder should retry
+    later or elsewhere."""
     unknown: TaskIds = ()
-    """Accepted, but the replica has no record of them. The holder should restore the records."""
+    """Accepted tasks for which the replica has no record. The holder should restore the records."""
     mismatched: TaskIds = ()
-    """Rejected because the record has a different manifest or piece count."""
+    """Tasks rejected because their record has a different manifest or piece count."""
     deleted: DeletionProofs = ()
 
 
@@ -164,7 +165,8 @@ class HoldersResponse(Message, frozen=True, kw_only=True, tag="holders_reply"):
     covered: bool = False
     """Whether every piece is available from at least one live holder."""
     replicas: ReplicaIds = ()
-    """The task's replicas according to the responder's ring, if it is not one of them."""
+    """The task's replicas according to the responder's ring. Set only if the responder is not a
+    replica itself."""
 
 
 class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
@@ -180,16 +182,16 @@ class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
 class EvictResponse(Message, frozen=True, kw_only=True, tag="release_reply"):
     """A replica's vote on an eviction.
 
-    It is granted if every node in `others` is a live, complete holder with no grant of its own. A
-    grant lasts 30 s. The holder needs grants from a majority of the task's replicas, so that two
-    holders cannot concurrently evict the last copies.
+    The vote is granted if every node in `others` is alive, has a complete copy and does not hold a
+    grant itself. A grant lasts 30 s. The holder needs grants from a majority of the task's
+    replicas, so that two holders cannot concurrently evict the last copies.
     """
 
     granted: bool
 
 
 MAX_PIECE_RUNS = 4096
-"""The limit per message. A child sends any others in its next report."""
+"""The maximum number of piece runs per message. A child sends the rest in its next report."""
 MAX_PARENTS_PER_MESSAGE = 32
 MAX_PARENT_REPORTS = 64
 
@@ -231,7 +233,7 @@ class RegisterPeerRequest(Message, frozen=True, kw_only=True, tag="register_peer
     task_id: TaskIdBytes
     manifest_name: Digest
     session: SessionNumber
-    """Chosen by the child. A new number replaces the child's previous session for the task."""
+    """A number chosen by the child. A new one replaces its previous session for the task."""
     piece_count: PieceCount
     have: PieceRuns
     parents: ParentIds
@@ -257,7 +259,7 @@ class SessionResponse(Message, frozen=True, kw_only=True, tag="session_reply"):
 
     status: SessionStatus
     version: Count = 0
-    """Increases with each assignment in the session, so that stale ones can be ignored."""
+    """A counter that increases with each assignment, so that stale ones can be ignored."""
     parents: ParentIds = ()
     far: ParentIds = ()
     """The parents in other zones. The child fetches the stripes in `shares` from them, and any

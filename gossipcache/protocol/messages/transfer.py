@@ -39,13 +39,13 @@ MAX_PAGE_BYTES = 32 * 1024
 MAX_HAVE_BYTES = 32 * 1024
 MAX_PAGES_PER_REQUEST = 16
 MAX_OUTSTANDING_REQUESTS = 64
-"""The limit per channel. Cancelled requests do not count."""
+"""The maximum number of pending requests per channel, not counting cancelled ones."""
 
 RequestId = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 PieceIndex = Annotated[int, Meta(ge=0, le=MAX_PIECES - 1)]
 TaskRefusalCode = Literal["not_found", "damaged", "unreadable", "busy"]
-"""The task or piece is missing, the copy is corrupt, the disk failed, or the parent is at
-capacity."""
+"""Why a parent refused a task: the task or piece is missing, the copy is corrupt, the disk failed,
+or the parent is at capacity."""
 
 
 class OpenTaskRequest(Message, frozen=True, kw_only=True, tag="open_task"):

@@ -261,7 +261,7 @@ class ParentConnection:
             case TaskRefused() as refusal:
                 raise _TaskRefusedError(refusal)
             case other:
-                raise ProtocolError(f"unexpected response to OpenTask: {type(other).__name__}")
+                raise ProtocolError(f"expected OpenTaskResponse, got {type(other).__name__}")
         while request is not None:
             for index in range(request.first, request.first + request.count):
                 page = await self._receive_page(channel)

@@ -76,13 +76,13 @@ OFFER_TIMEOUT_S = 0.5
 This must be several times the interval at which partial parents batch their `Have` messages.
 """
 _LATE_REQUEST_FACTOR = 4.0
-"""A request is late once it has taken this multiple of the slowest parent's expected time."""
+"""A request is late once it has taken this many times longer than the slowest parent should."""
 _ENDGAME_MIN_SPEEDUP = 3.0
 """In the endgame, duplicate a request if that would deliver the piece this many times sooner."""
 _ENDGAME_MIN_AGE_S = 1.0
-"""Younger requests are duplicated only if their parent is known to be slower."""
+"""In the endgame, younger requests are duplicated only if their parent is clearly slower."""
 _OPEN_GRACE_S = 1.0
-"""After this long without opening the task, a parent is reported as silent."""
+"""A parent that has not opened the task within this time is reported as unresponsive."""
 _MAX_PRIORITY_DELAY_S = 0.02
 """The longest that other requests may delay a priority piece before we cancel them."""
 _MAX_VERIFY_BACKLOG = 4
@@ -90,7 +90,7 @@ _MAX_VERIFY_BACKLOG = 4
 _INITIAL_PARTIAL_WINDOW = 2
 """The request window of a partial parent that has not delivered a piece yet.
 
-A small window gets each of its children a first piece to share sooner.
+Keeping it small lets each of the parent's children receive its first piece sooner.
 """
 _BACKOFF_RANGE_S = (1.0, 30.0)
 """The minimum and maximum of the exponential backoff before reconnecting to a parent."""
@@ -330,7 +330,7 @@ class DownloadCore:
         return self._stall_detector.since
 
     def collect_faults(self, now: float) -> tuple[ParentFault, ...]:
-        """Return the latest fault of each parent, unless it has since delivered a piece."""
+        """Return the latest fault of each parent that has not delivered a piece since."""
         silent = {
             parent.node: ParentFault(parent.node, "silent", parent.last_progress_at)
             for parent in self._parents.values()
@@ -635,7 +635,7 @@ class DownloadCore:
         self, request: InFlightRequest, is_dequeued: bool, now: float
     ) -> list[Effect]:
         if request.is_dequeued:
-            return []  # A malicious parent could requeue it to lock out other parents for an hour.
+            return []  # Otherwise a malicious parent could stall us for an hour by requeueing it.
         parent = request.parent
         parent.last_progress_at = parent.last_queued_at = now
         self._stall_detector.record_queued(now)
@@ -793,10 +793,10 @@ class DownloadCore:
 
     @property
     def _offer_timeout_s(self) -> float:
-        """How long to wait for offers.
+        """How long to wait for a seed's offers before requesting unoffered pieces.
 
-        This is zero for the last few pieces, because by then all parents may be seeds that offer
-        them slowly.
+        We do not wait for the last few pieces, because by then every parent may be a seed that
+        offers them slowly.
         """
         return OFFER_TIMEOUT_S if self.missing_count > OFFER_BATCH_PIECES else 0.0
 
@@ -829,7 +829,7 @@ class DownloadCore:
             self._may_request_unoffered = True
 
     def _send_have(self) -> Iterator[SendHave]:
-        """Report the pieces obtained elsewhere to seeds, so that they offer different ones.
+        """Tell seeds which pieces we obtained elsewhere, so that they offer different ones.
 
         This is necessary only when every parent is super-seeding.
         """
@@ -931,7 +931,7 @@ class StallDetector:
     MAX_QUEUED_S = 3600.0
     """The longest that a download may wait for upload slots without receiving a piece."""
     MIN_PROGRESS_BYTES = 64 * 1024
-    """Smaller amounts of data might consist of control messages alone."""
+    """How much data counts as progress. Less than this might be only control messages."""
 
     def __init__(self, timeout_s: float, now: float) -> None:
         self._timeout_s = timeout_s
@@ -939,7 +939,7 @@ class StallDetector:
         self.record_progress(now)
 
     def record_progress(self, now: float) -> None:
-        """Reset the timer, because a piece arrived or this node itself is the bottleneck."""
+        """Reset the timer, either because a piece arrived or because we are the bottleneck."""
         self._last_progress_at = now
         self._restart(now)
 

@@ -1,4 +1,4 @@
-"""Find content of a download that is already stored in other tasks, so that it can be copied.
+"""Deduplicate downloads by copying content that other local tasks already contain.
 
 Versions of a directory usually share most of their files, which we match by the digests in their
 listings. The listings are read when a download starts, so there is no index to maintain.
@@ -43,7 +43,7 @@ class _Extent:
 
 
 class LocalDedup:
-    """Locates and reads local duplicates of a download's content.
+    """A finder and reader for the parts of a download that are already stored locally.
 
     All methods block, so call them from a worker thread.
     """
@@ -73,14 +73,14 @@ class LocalDedup:
 
     @property
     def may_share_files(self) -> bool:
-        """Whether the download may share files with other tasks, which `find_files` can find."""
+        """Whether the download is a directory whose files might exist in other local tasks."""
         is_tree = self._signed.manifest.kind == "tree"
         return is_tree and not self._extents and bool(self._other_tasks)
 
     def find_pieces(self, tree: DigestTree) -> None:
         """Match the piece digests in `tree` against other versions of the task.
 
-        Other versions are its superseded content, and tasks with the same cid but another tag.
+        These are the task's superseded content, and tasks with the same cid but a different tag.
         """
         manifest, task_id = self._signed.manifest, self._signed.task_id
         cid = manifest.cid.encode()

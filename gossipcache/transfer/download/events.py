@@ -47,13 +47,13 @@ class ParentHasPieces(Struct, frozen=True):
 
 
 class SuperSeedingAnnounced(Struct, frozen=True):
-    """A parent is a seed, and will offer its pieces gradually through `ParentHasPieces`."""
+    """A parent is super-seeding, and will offer its pieces gradually through `ParentHasPieces`."""
 
     parent: NodeId
 
 
 class ParentProgressed(Struct, frozen=True):
-    """Bytes arrived from a parent, so the parent has not stalled."""
+    """Data arrived from a parent, which shows that it has not stalled."""
 
     parent: NodeId
     size_bytes: int = 0
@@ -118,9 +118,9 @@ class BufferBudgetChanged(Struct, frozen=True):
 
 
 class DemandChanged(Struct, frozen=True):
-    """The set of pieces that readers are waiting for changed to `pieces`.
+    """Readers are now waiting for a different set of pieces.
 
-    These pieces take priority over all others.
+    `pieces` takes priority over all other pieces.
     """
 
     pieces: int

@@ -140,7 +140,7 @@ class _SharedDownload:
         self.is_in_store = False
         """Whether the task was added to the store. It may have been deleted since."""
         self.handles: tuple[DownloadHandle, ...] = ()
-        """A tuple, because worker threads read it without a lock."""
+        """The attached handles. This is a tuple because worker threads read it without a lock."""
         self.present = 0
         self.demand = PieceDemand(self.on_progress, self.on_written, check_digest=check_digest)
         self.scope = trio.CancelScope()
@@ -188,7 +188,7 @@ class _SharedDownload:
 
 
 class DownloadManager:
-    """Starts, shares and cancels the downloads of a node.
+    """The registry of a node's downloads, which starts, shares and cancels them.
 
     A download runs for as long as it has callers. Once all pieces are written, the download
     continues until the data is durable.
@@ -214,7 +214,7 @@ class DownloadManager:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Provide the nursery for downloads until cancelled."""
+        """Run downloads in the background until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()

@@ -24,12 +24,12 @@ SCARCE_PIECES_PER_PARENT = 3
 
 
 class PiecePicker:
-    """Tracks which pieces we need and which each parent has, and picks the next to request.
+    """A rarest-first piece picker that tracks what we need and what each parent has.
 
-    Only partial parents count towards rarity, since a seed adds one to every piece. We see just a
-    few parents, so a piece that is rare among them may be common in the swarm; that is least likely
-    for the newest piece, so it goes first. Within one batch the choice is random, which gives the
-    children of a parent different pieces to trade.
+    Only partial parents count towards rarity, since a seed has every piece. We see just a few
+    parents, so a piece that is rare among them may be common in the swarm. The newest piece is the
+    least likely to be common, so it wins ties. Within one batch the choice is random, which gives
+    the children of a parent different pieces to trade.
 
     If all parents are seeds, pieces are picked sequentially, which helps disk read-ahead and
     hashing of the whole content.
@@ -48,14 +48,14 @@ class PiecePicker:
         """Pieces in `unrequested` that still have a slow request in flight."""
         self._parent_pieces: dict[NodeId, int] = {}
         self._super_seeds: dict[NodeId, int] = {}
-        """For each super-seeding parent, the pieces that it knows we have or have requested."""
+        """Maps each super-seeding parent to the pieces that it knows we do not need."""
         self._rarity: list[int] | None = None
         self._seen = 0
         """Every piece that any parent has advertised."""
         self._recent_batches: deque[int] = deque(maxlen=MAX_RECENT_BATCHES)
         """Pieces grouped by the message that first advertised them, newest first."""
         self._cross_zone_parents: set[NodeId] = set()
-        """Includes previously assigned parents, because they may still be connected."""
+        """Parents in other zones, including former ones, which may still be connected."""
         self._stripe_pieces = 0
 
     def set_cross_zone_plan(self, plan: CrossZonePlan) -> None:
@@ -106,10 +106,10 @@ class PiecePicker:
         return self._parent_pieces.get(parent, 0) != self.all_pieces
 
     def is_scarce(self, parent: NodeId) -> bool:
-        """Return whether `parent` is a partial parent and such parents have few useful pieces.
+        """Return whether `parent` is a partial parent and useful pieces are in short supply.
 
-        In that case we do not pipeline, because a piece queued at one parent might have come
-        immediately from an idle one.
+        If so, we do not pipeline requests, because an idle parent might deliver a queued piece
+        sooner.
         """
         if parent in self._super_seeds or not self.is_partial_parent(parent):
             return False
@@ -178,7 +178,7 @@ class PiecePicker:
         return new_pieces
 
     def reclaim(self, index: int) -> bool:
-        """Mark piece `index` as requested again, and return whether its state changed."""
+        """Undo `release` for piece `index`, and return whether it was still unrequested."""
         was_unrequested = bool(self.unrequested >> index & 1)
         self.unrequested &= ~(1 << index)
         return was_unrequested

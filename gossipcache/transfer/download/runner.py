@@ -261,7 +261,7 @@ class DownloadStats:
 
 
 class Downloader:
-    """Performs downloads. Use it through `DownloadManager`, which ensures one per task."""
+    """The downloader of a node. Use it through `DownloadManager`, which allows one run per task."""
 
     def __init__(
         self,
@@ -281,7 +281,7 @@ class Downloader:
         self.limits = limits
         self.diagnose_stall = diagnose_stall
         self.live_pieces = LivePieces()
-        """Shared with `PieceServer`, so that pieces can be served as soon as they arrive."""
+        """The pieces written so far, shared with `PieceServer` so that it can serve them early."""
         self.buffers = PieceBufferPool()
 
     async def download(
@@ -353,7 +353,7 @@ class _DownloadRunner:
         self._is_copying = False
         """Whether pieces are still being copied from other local tasks."""
         self._timer_scope = trio.CancelScope()
-        """Its deadline tracks the core's next timeout."""
+        """A cancel scope whose deadline tracks the core's next timeout."""
         self._nursery: trio.Nursery | None = None
         self._error: BaseException | None = None
 

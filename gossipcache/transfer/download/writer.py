@@ -25,11 +25,11 @@ from gossipcache.transfer.store.store import Store
 WRITER_THREADS = 2
 """One thread can hash while the other writes. More threads would only contend for the file."""
 _MAX_CATCH_UP_PIECES = 4
-"""How many deferred pieces one arrival may hash: enough to keep up, without delaying it much."""
+"""The maximum number of deferred pieces to hash whenever a new piece arrives."""
 _REORDER_BUFFER_BYTES = 8 * 2**20
 """Memory for out-of-order pieces. With two connections, most are only one position early."""
 _REORDER_WINDOW_PIECES = 16
-"""How far ahead of the hash position a piece may be and still be buffered or waited for."""
+"""Pieces further ahead of the hash position than this are read back from the file later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class PieceCheckResult:
 
 
 class PieceWriter:
-    """Verifies pieces and writes them to the store, or to a file supplied by the caller.
+    """A writer that verifies pieces and saves them to the store or to a caller's file.
 
     A download into a caller's file cannot be resumed, because the store does not track it.
     """
@@ -251,7 +251,7 @@ class PieceWriter:
 
 
 class OutOfOrderHasher:
-    """Computes the SHA-256 or BLAKE3 of content whose pieces arrive in any order. Thread-safe.
+    """A thread-safe SHA-256 or BLAKE3 hasher for content whose pieces arrive in any order.
 
     A piece that arrives in sequence is hashed from memory. A few early pieces are buffered, and the
     rest are read back from the file later.
@@ -361,6 +361,6 @@ class OutOfOrderHasher:
         while offset < end:
             part = memoryview(self._scratch)[: end - offset]
             if self._file.read_into(offset, part) != len(part):
-                raise IntegrityError("cannot read the file: it was truncated")
+                raise IntegrityError("unexpected end of file: the file was truncated")
             self._state.update(part)
             offset += len(part)

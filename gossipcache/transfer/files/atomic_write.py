@@ -87,8 +87,8 @@ def is_staging_dir_name(name: str) -> bool:
 def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) -> None:
     """Remove staging directories that killed processes left behind at least a day ago.
 
-    Listing a large directory is slow, so only a sample of exports do it, chosen by their random
-    `token`.
+    Listing a large directory is slow, so only a random sample of exports, selected by `token`, do
+    so.
 
     Another user could create an entry with a matching name. We therefore skip directories with a
     different owner or unexpected contents, and ignore anything that cannot be opened or removed.
@@ -270,9 +270,8 @@ class StagedOutput:
         directory, name = self._prepare_parent(parts)
         try:
             directory.symlink(target, name)
-        except (
-            PermissionError
-        ) as error:  # We own the staging directory, so access is not the cause.
+        except PermissionError as error:
+            # We own the staging directory, so this cannot be an access problem.
             raise NotPermitted(
                 f"cannot create symlink {self._path.joinpath(*parts)}: the file system does not"
                 " support symlinks",
@@ -523,9 +522,9 @@ class _DirHandleCache:
         self._root = root
         self._path = path
         self._open: dict[PathParts, DirHandle] = {}
-        """Least recently used first."""
+        """The open handles, least recently used first."""
         self._seen: dict[PathParts, tuple[FileId, int]] = {}
-        """Includes the owner, because a new directory can reuse a deleted one's inode number."""
+        """The ID and owner of each directory. Inode numbers alone could be reused."""
 
     def open(self, parts: PathParts) -> DirHandle:
         """Open a directory and return its handle.

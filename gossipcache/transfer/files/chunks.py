@@ -10,13 +10,12 @@ from gossipcache.errors import IntegrityError
 from gossipcache.system.filesystem import DiskFile
 
 if TYPE_CHECKING:
-    from gossipcache.system.env import (
-        SerialWorker,  # loads trio, which `gossipcache export` does not need
-    )
+    # This module imports Trio, which `gossipcache export` does not need.
+    from gossipcache.system.env import SerialWorker
 
 CHUNK_BYTES = 2**20
 LARGE_CHUNK_BYTES = 4 * 2**20
-"""Used for multithreaded work on large files, to reduce context switches."""
+"""The chunk size for multithreaded work on large files, which reduces context switches."""
 MIN_THREADED_BYTES = 16 * 2**20
 """Content smaller than this is processed in a single thread."""
 _HOLE_BYTES = 2**20
@@ -40,7 +39,7 @@ def read_chunks(
     while count:
         view = buffer[: min(count, len(buffer))]
         if file.read_into(offset, view) != len(view):
-            raise IntegrityError("cannot read the file: it was truncated")
+            raise IntegrityError("unexpected end of file: the file was truncated")
         yield view
         offset += len(view)
         count -= len(view)

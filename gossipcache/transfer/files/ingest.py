@@ -62,7 +62,7 @@ class IngestResult:
 
 
 class PieceHasher:
-    """Splits a byte stream into pieces and hashes each one."""
+    """An incremental hasher that splits a byte stream into pieces and hashes each one."""
 
     def __init__(self, piece_size: int) -> None:
         self._piece_size = piece_size
@@ -91,7 +91,7 @@ class PieceHasher:
 
 
 class StreamIngester:
-    """Writes a stream of unknown length to a staging area.
+    """A writer that stages and hashes a stream of unknown length.
 
     `feed` and `finish` block and must not run concurrently. Always call `close`.
     """
@@ -166,7 +166,7 @@ def ingest_file(
     new_worker: SerialWorkerFactory = inline_worker,
     progress: OnBytesDone = ignore_progress,
 ) -> IngestResult:
-    """Place an open file in `staging` and hash it.
+    """Copy or link an open file into `staging`, and hash it.
 
     Tries a hard link (only if `link` is set), then a reflink, then a copy. `path` is used only in
     error messages.

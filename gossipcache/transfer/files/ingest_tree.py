@@ -53,14 +53,14 @@ _LENGTH_PREFIX_BYTES = 8
 _HOME_MARKER_FILES = frozenset(("node.key", "node.lock"))
 """Files that identify a node's home directory.
 
-We never read a home, because its keys are secret and its files change during an import.
+We skip such directories, because they hold secret keys and change during an import.
 """
 _FOLLOW_LINKS_HINT = "add --follow-links to include the targets of symlinks instead"
 
 
 @dataclass(frozen=True)
 class ScannedEntry:
-    """A listing entry that has no digest yet, with its source path and stat."""
+    """A listing entry that has no digest yet, along with its source path and stat result."""
 
     entry: TreeEntry
     path: PurePath
@@ -111,7 +111,7 @@ def serialize_tree(
 
 
 class TreeIngester:
-    """Writes a directory's files to a staging area, then the listing with their digests."""
+    """A writer that stages a directory's files, and then the listing with their digests."""
 
     def __init__(
         self,
@@ -158,7 +158,7 @@ class TreeIngester:
                 self._advance_to_next_file()
 
     def _advance_to_next_file(self) -> None:
-        """Advance to the next non-empty file."""
+        """Move on to the next non-empty file, recording the digests of any empty ones."""
         for entry in self._remaining_files:
             self._has_file, self._remaining_bytes, self._file_hasher = True, entry.size, blake3()
             if entry.size:
@@ -318,7 +318,7 @@ def _build_entry(disk: Disk, path: PurePath, relative: bytes, file_stat: FileSta
         validate_symlink(link)
     except ProtocolError as error:
         cause = "it points outside the directory"
-        if link.target.startswith(b"/"):  # Even one into the tree is valid only on this machine.
+        if link.target.startswith(b"/"):  # Absolute targets are not portable, even within the tree.
             cause = "its target is an absolute path"
         raise UsageError(f"cannot include symlink {path}: {cause}", _FOLLOW_LINKS_HINT) from error
     return link

@@ -3,7 +3,7 @@
 The content of a directory is its listing (canonical CBOR) followed by the bytes of its files in
 listing order. Paths are relative, raw file system bytes, separated by `/`. Entries are sorted by
 path component, so each directory has exactly one listing. The listing contains the digest of every
-file, and its own digest identifies the tree. Only empty directories have entries.
+file, and its own digest identifies the tree. Directories are listed only if they are empty.
 
 Listings are untrusted input. Both encoding and decoding reject any listing that could write outside
 the destination, or in which two entries collide.

@@ -71,7 +71,7 @@ def check_unmodified(file: DiskFile, verified_mtime_ns: int | None) -> None:
     """Raise `IntegrityError` if `file` was written to since the node verified it."""
     if verified_mtime_ns is not None and file.stat().mtime_ns != verified_mtime_ns:
         raise IntegrityError(
-            "cannot export: the cached file was modified during the export",
+            "the cached file was modified during the export",
             "do not write to files that were imported or exported with --link, and try again",
         )
 
@@ -178,7 +178,7 @@ def _materialize_tree(
     token: str,
     progress: OnBytesDone,
 ) -> None:
-    """Unpack a directory into `target`, which is created unless it resolves to a directory.
+    """Unpack a directory into `target`, creating it if necessary.
 
     Conflicts are detected before anything is written.
     """
@@ -254,9 +254,9 @@ def reserve_output_paths(
 
 
 def open_scratch_output(disk: Disk, target: PurePath, token: str) -> StagedOutput:
-    """Open an empty output on the file system of `target`.
+    """Create an empty `StagedOutput` on the same file system as `target`.
 
-    Its `create_scratch_file` provides space for a download that is too large for the store.
+    Call its `create_scratch_file` to get space for a download that is too large for the store.
     """
     directory = target if is_directory(disk, target) else target.parent
     return StagedOutput(disk, directory, OutputOptions(), token=token)

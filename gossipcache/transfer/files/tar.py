@@ -21,7 +21,7 @@ from gossipcache.transfer.files.listing import (
 MAX_USTAR_SIZE_BYTES = 8**11
 """Files of this size or more need a pax extended header."""
 MAX_SYMLINK_HOPS = 40
-"""The same limit as in Linux."""
+"""The maximum length of a symlink chain, matching the limit in Linux."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,7 +114,7 @@ class ServedTask:
 
 
 class UploadSession:
-    """Handles the requests on one piece channel, with separate tasks to receive and to send.
+    """The server side of one piece channel, with separate Trio tasks for receiving and sending.
 
     The request queue is bounded: a child that exceeds the protocol's limits is disconnected.
     """
@@ -206,7 +206,7 @@ class UploadSession:
     def _finish_request(self, lost: int | None = None) -> None:
         """Update the super-seeding state after a request has ended.
 
-        `lost` is the index of the piece if the channel failed to deliver it.
+        If the piece could not be delivered, `lost` is its index.
         """
         if self._offers is not None:
             self._offers.core.finish_request(self._child, lost)
@@ -270,7 +270,10 @@ class UploadSession:
             raise NodeUnreachable("timed out sending a message to a child")
 
     async def _is_unmodified(self, stored: StoredTask) -> bool:
-        """Return False if the task is linked to a user's file that changed after verification."""
+        """Return whether the content is unchanged since it was verified.
+
+        Only a task that is hard-linked to a user's file can change.
+        """
         if stored.linked is None:
             return True
         try:
@@ -318,7 +321,7 @@ class UploadSession:
                     await self._idle.wait()
 
     async def _offer_pieces(self) -> None:
-        """Advertise pieces a few at a time, as the super-seeder directs."""
+        """Advertise a few pieces at a time, as chosen by the `SuperSeeder`."""
         offers, total = self._offers, self._task.manifest.piece_count
         assert offers is not None
         while (

@@ -20,17 +20,17 @@ from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.channel import OfferCoordinator, ServedTask, UploadSession
 
 OPEN_TASK_TIMEOUT_S = 10.0
-"""How long a new channel has to send `OpenTask`."""
+"""How long a new channel has to send `OpenTaskRequest`."""
 MAX_CHANNELS = 1024
 """Bounds the memory used by pending requests. Further channels are refused as `busy`."""
 GUARANTEED_CHANNELS_PER_CHILD = 2
-"""A child's channels are never evicted below this number."""
+"""Eviction never leaves a child with fewer channels than this."""
 DISK_ERROR_COOLDOWN_S = 10.0
 """How long a task is refused after a read error, so that reconnecting children learn why."""
 
 
 class PieceServer:
-    """Accepts piece channels and serves stored tasks, sharing upload slots fairly among children.
+    """A server that uploads stored tasks over piece channels, sharing upload slots fairly.
 
     Pieces are streamed from the file to the connection rather than loaded into memory.
     """
@@ -92,7 +92,7 @@ class PieceServer:
                 self._remove_channel(child, scope)
 
     def _evict_channel_for(self, child: NodeId) -> bool:
-        """Try to make room for a new channel from `child`, and return whether one was closed.
+        """Try to close a channel in favor of a new one from `child`, and return whether we did.
 
         We close the oldest channel of the child that has the most. Otherwise, a few nodes could
         lock out all others by holding idle channels.
@@ -176,9 +176,9 @@ class PieceServer:
                 self._offers.pop(name, None)
 
     def _find_task(self, request: OpenTaskRequest) -> StoredTask | None:
-        """Look up the requested manifest, or return None if it has expired.
+        """Return the task with the requested manifest, or None if it is missing or expired.
 
-        Superseded manifests are found too.
+        This also finds superseded manifests.
         """
         stored = self._store.named(TaskId(request.task_id), request.manifest_name)
         return None if stored is None or stored.is_expired(self._scheduler_time()) else stored
@@ -224,6 +224,6 @@ async def _receive_open_task(channel: PieceChannel) -> OpenTaskRequest:
     with trio.move_on_after(OPEN_TASK_TIMEOUT_S):
         message = await channel.receive()
         if not isinstance(message, OpenTaskRequest):
-            raise ProtocolError("the first message on a piece channel must be OpenTask")
+            raise ProtocolError(f"expected OpenTaskRequest, got {type(message).__name__}")
         return message
     raise trio.EndOfChannel

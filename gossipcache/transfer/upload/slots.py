@@ -2,9 +2,9 @@
 
 This module does no I/O. Times are in seconds on the monotonic clock.
 
-- Only a few uploads share the link at once, whatever the configured limit, so that each finishes
+- Regardless of the configured limit, only a few uploads are active at once, so that each finishes
   quickly and its child can pass the piece on. An upload that takes several times the average is
-  limited by its child or path, and no longer counts as active.
+  assumed to be limited by the child or the network path, and no longer counts as active.
 - The child with the fewest running uploads goes next, with ties broken round-robin. Opening more
   channels therefore gains a child nothing.
 - For a child with no running upload, we count active children rather than active uploads, so that a
@@ -28,7 +28,7 @@ MAX_UPLOADS_PER_CHILD = 8
 """Keeps the uploads to a slow child from piling up and occupying every slot."""
 SLOW_UPLOAD_FACTOR = 3.0
 INITIAL_SLOW_THRESHOLD_S = 1.0
-"""Applies until the first upload has been timed."""
+"""The duration after which an upload counts as slow, until an average has been measured."""
 DURATION_EWMA_WEIGHT = 0.2
 """The weight of the newest sample in the moving average of upload durations."""
 
@@ -38,7 +38,7 @@ class UploadSlots(Generic[T]):
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        """May be changed at any time. Lowering it does not interrupt running uploads."""
+        """The number of slots. It may be lowered at any time without interrupting uploads."""
         self.waiting = 0
         """The number of uploads waiting for a slot."""
         self._waiting: dict[NodeId, deque[T]] = {}
@@ -83,7 +83,7 @@ class UploadSlots(Generic[T]):
         return granted
 
     def _list_active_children(self, now: float) -> list[NodeId]:
-        """Return the children of the running uploads that are not slow, once per upload."""
+        """Return the child of each running upload that is not slow. Children may repeat."""
         threshold_s = self._slow_threshold_s
         running = self._running.items()
         return [child for (child, _), since in running if now < since + threshold_s]

@@ -18,14 +18,14 @@ from dataclasses import dataclass, field
 from gossipcache.model.ids import NodeId
 
 OFFER_BATCH_PIECES = 4
-"""The size of an offer. The next follows when the child has requested all but one piece."""
+"""Pieces per offer. The next offer is sent when the child has requested all but one of them."""
 SOLE_CHILD_BATCH_PIECES = 16
-"""The size of later offers to a sole child, which must fill a high-latency link."""
+"""Pieces per offer when there is only one child, enough to fill a high-latency link."""
 
 RECENT_REQUESTS_TRACKED = 8
-"""How many of a child's last pieces are offered again when it leaves."""
+"""How many of a child's most recent pieces are offered again when it disconnects."""
 SLOW_CHILD_ROUNDS = 12
-"""A request is slow once this many others per child have finished since it was made.
+"""A request counts as slow once this many later requests per child have finished.
 
 This is three times the number of requests that a child keeps pending.
 """
@@ -48,7 +48,7 @@ class _ChildOffers:
     recent_requests: deque[tuple[int, int]] = field(
         default_factory=lambda: deque(maxlen=RECENT_REQUESTS_TRACKED)
     )
-    """Pairs of piece index and the count of finished requests at the time it was requested."""
+    """Pairs of (piece index, number of finished requests when the piece was requested)."""
     channels: int = 1
     """The number of subscribed channels. An old one can linger after the child reconnects."""
     idle_polls: int = 0
@@ -64,7 +64,7 @@ class _ChildOffers:
 
 
 class SuperSeeder:
-    """Distributes the pieces of one complete task among the children of a seed."""
+    """The offer policy that distributes the pieces of a complete task among a seed's children."""
 
     def __init__(self, piece_count: int, start: int) -> None:
         """Start offering pieces at index `start`. Each seed should use a different index."""
@@ -214,7 +214,7 @@ class SuperSeeder:
         return self._unoffered & ~state.known_pieces
 
     def _reclaim_delayed_pieces(self) -> int:
-        """Return the pieces in transit to slow children, which cannot pass them on soon.
+        """Return the pieces in transit to slow children, so that they can be offered again.
 
         Each piece is returned at most once.
         """
