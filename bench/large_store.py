@@ -18,7 +18,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import Manifest, sign_manifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import OsDisk
-from gossipcache.transfer.merkle import DigestTree, piece_digest
+from gossipcache.transfer.merkle import DigestTree, hash_piece
 from gossipcache.transfer.store.recovery import open_store
 from gossipcache.transfer.store.store import Store
 
@@ -72,7 +72,7 @@ def _fill_store(root: Path, count: int) -> None:
         packing = store.pack()
         for number in range(at, min(count, at + BATCH_SIZE)):
             content, cid = os.urandom(64), f"task {number}"
-            tree = DigestTree(piece_digest(content))
+            tree = DigestTree(hash_piece(content))
             manifest = Manifest(
                 cluster_id=LOOPBACK_CLUSTER.cluster_id,
                 task_id=derive_task_id(cid, ""),

@@ -32,7 +32,7 @@ from gossipcache.protocol.policy import (
     Admission,
     Policy,
     SigningKeys,
-    initial_policy,
+    create_initial_policy,
     sign_admission,
     sign_policy,
     sign_signing_keys,
@@ -321,7 +321,7 @@ def create_cluster(
         ),
         founder,
         signing_keys=sign_signing_keys(keys, root),
-        policy=sign_policy(initial_policy(cluster.cluster_id, write), signing_key),
+        policy=sign_policy(create_initial_policy(cluster.cluster_id, write), signing_key),
         signing_seed=signing_seed,
     )
 

@@ -23,13 +23,13 @@ import trio
 
 from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.exports import MISSING_MTIMES_WARNING, check_destination
-from gossipcache.direct.rendezvous import PeerConnection, progress_event
+from gossipcache.direct.rendezvous import PeerConnection, make_progress_event
 from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.units import format_size
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES
 from gossipcache.protocol.messages.direct import (
-    PART_BYTES,
+    PART_SIZE_BYTES,
     EndOfTransfer,
     PartDigest,
     PartHeader,
@@ -49,10 +49,10 @@ from gossipcache.transfer.files.materialize import (
     materialize_content,
     reserve_output_paths,
 )
-from gossipcache.transfer.merkle import piece_digest
+from gossipcache.transfer.merkle import hash_piece
 
-_CONTENT_FILE = "staged-content"
-_LISTING_FILE = "staged-listing"
+_CONTENT_FILE_NAME = "staged-content"
+_LISTING_FILE_NAME = "staged-listing"
 """The listing that describes the layout of `_CONTENT_FILE`. Empty for a single file."""
 
 
@@ -83,20 +83,20 @@ class PartialDownload:
             # Another user could have given this name to an unrelated directory, whose contents
             # `remove` would then delete.
             if not self._staging_dir.is_owned_by_user() or {*self._staging_dir.list_names()} - {
-                _CONTENT_FILE,
-                _LISTING_FILE,
+                _CONTENT_FILE_NAME,
+                _LISTING_FILE_NAME,
             }:
                 raise Conflict(
                     f"{directory / self._name} already exists and is not one of your downloads",
                     "move it elsewhere, or choose another output path",
                 ) from None
-        self.file = self._lock_content(target)
+        self.file = self._open_and_lock_content(target)
         if self.file.stat().links > 1:
             # An interrupted `get` already hard-linked this file to its output, so writing to it
             # would modify that output.
             with closing(self.file):
-                self._staging_dir.remove(_CONTENT_FILE)
-            self.file = self._lock_content(target)
+                self._staging_dir.remove(_CONTENT_FILE_NAME)
+            self.file = self._open_and_lock_content(target)
         missing = min(offer.size, offer.disk_bytes) - self.file.size()
         if missing > (free := self._disk.free_bytes(directory)):
             if not self.file.size():
@@ -107,8 +107,8 @@ class PartialDownload:
                 "free up space, or choose an output path on another disk",
             )
 
-    def _lock_content(self, target: PurePath) -> OsFile:
-        file = self._open(_CONTENT_FILE)
+    def _open_and_lock_content(self, target: PurePath) -> OsFile:
+        file = self._open_or_create(_CONTENT_FILE_NAME)
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -120,19 +120,19 @@ class PartialDownload:
                 ) from error
         return file
 
-    def _open(self, name: str) -> OsFile:
+    def _open_or_create(self, name: str) -> OsFile:
         return self._staging_dir.open(name, "write" if self._staging_dir.stat(name) else "create")
 
-    def adopt_layout(self, listing: bytes, size: int) -> None:
+    def rearrange_for_listing(self, listing: bytes, size: int) -> None:
         """Rearrange the partial download to match a new `listing` and content `size`.
 
         When a file is added, removed or resized, the offsets of all later files change. It is safe
         to interrupt this, because every part is compared with the sender's afterwards.
         """
-        with closing(self._open(_LISTING_FILE)) as saved:
+        with closing(self._open_or_create(_LISTING_FILE_NAME)) as saved:
             old_listing = saved.read_at(0, saved.size())
             if old_listing != listing:
-                moves = _plan_moves(old_listing, listing, self.file.size())
+                moves = _plan_extent_moves(old_listing, listing, self.file.size())
                 for source, destination, count in moves:
                     trio.from_thread.check_cancelled()
                     self.write(destination, memoryview(self.file.read_at(source, count)))
@@ -154,7 +154,7 @@ class PartialDownload:
 
     def hash_part(self, offset: int) -> bytes:
         """Return the digest of the part at `offset`."""
-        return piece_digest(self.file.read_at(offset, PART_BYTES))
+        return hash_piece(self.file.read_at(offset, PART_SIZE_BYTES))
 
     def remove(self) -> None:
         """Delete the staging directory and its contents."""
@@ -168,7 +168,7 @@ class PartialDownload:
             opened.close()
 
 
-def _locate_files(listing: bytes) -> dict[bytes, range]:
+def _map_file_extents(listing: bytes) -> dict[bytes, range]:
     """Map each file's path to its byte range in the content.
 
     The result is empty if there is no valid listing.
@@ -181,22 +181,22 @@ def _locate_files(listing: bytes) -> dict[bytes, range]:
     return extents
 
 
-def _plan_moves(
-    old_listing: bytes, new_listing: bytes, held_bytes: int
+def _plan_extent_moves(
+    old_listing: bytes, new_listing: bytes, existing_bytes: int
 ) -> Iterator[tuple[int, int, int]]:
     """Yield the copy operations that convert the old file layout to the new one.
 
     Each operation is a tuple of source offset, destination offset and byte count.
     """
-    old_extents = _locate_files(old_listing)
-    new_extents = _locate_files(new_listing) if old_extents else {}
+    old_extents = _map_file_extents(old_listing)
+    new_extents = _map_file_extents(new_listing) if old_extents else {}
     moves = []
     for path, new in new_extents.items():
         old = old_extents.get(path, range(0))
-        size = min(len(old), len(new), held_bytes - old.start)
+        size = min(len(old), len(new), existing_bytes - old.start)
         moves += [
-            (old.start + position, new.start + position, min(PART_BYTES, size - position))
-            for position in range(0, size, PART_BYTES)
+            (old.start + position, new.start + position, min(PART_SIZE_BYTES, size - position))
+            for position in range(0, size, PART_SIZE_BYTES)
         ]
         # As in memmove(3), order the moves so that no data is overwritten before it is copied. This
         # works because both listings are sorted by path.
@@ -230,7 +230,7 @@ async def run_receiver(
         await run_in_thread(lambda: _check_tree_conflicts(decode_listing(listing), target, options))
     with closing(PartialDownload(target, offer)) as download:
         try:
-            await trio.to_thread.run_sync(download.adopt_layout, listing, offer.size)
+            await trio.to_thread.run_sync(download.rearrange_for_listing, listing, offer.size)
             resumed_bytes = await _receive_parts(peer, offer, download, progress)
             if not merge:
                 _check_not_directory(str(target))  # One may have appeared during the transfer.
@@ -286,7 +286,7 @@ class StreamOutput:
 
     def write(self, part: memoryview) -> None:
         """Append the next part."""
-        self.digests.append(piece_digest(part))
+        self.digests.append(hash_piece(part))
         unwritten = part
         while unwritten:
             count = os.write(self._descriptor, unwritten)
@@ -315,7 +315,7 @@ async def run_stream_receiver(
     await peer.send(ResumeOffset(parts=len(output.digests)))
     for digest in output.digests:
         await peer.send(PartDigest(digest=digest))
-    buffer = memoryview(bytearray(PART_BYTES))
+    buffer = memoryview(bytearray(PART_SIZE_BYTES))
     position = output.size
     part_or_end: Any = PartHeader | EndOfTransfer
     while isinstance(message := await peer.receive(part_or_end), PartHeader):
@@ -333,8 +333,8 @@ async def run_stream_receiver(
         await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
         position += message.size
         peer.transferred_bytes += message.size
-        progress(progress_event("get", position, offer.size))
-    _check_complete(message, position, offer)
+        progress(make_progress_event("get", position, offer.size))
+    _check_transfer_complete(message, position, offer)
     await peer.send_final_message(TransferAck())
     return {
         "path": output.name,
@@ -346,7 +346,7 @@ async def run_stream_receiver(
     }
 
 
-def _check_complete(message: EndOfTransfer, position: int, offer: TransferOffer) -> None:
+def _check_transfer_complete(message: EndOfTransfer, position: int, offer: TransferOffer) -> None:
     """Raise `SourceChanged` if the sender aborted, or `ProtocolError` if data is missing."""
     if message.problem:
         raise SourceChanged(
@@ -375,35 +375,39 @@ async def _receive_parts(
 
     Returns the number of bytes that did not need to be sent again.
     """
-    held_bytes = download.file.size()
-    held = range(offer.listing_size, held_bytes, PART_BYTES)
-    await peer.send(ResumeOffset(parts=len(held)))
-    for index, offset in enumerate(held):
+    existing_bytes = download.file.size()
+    existing_offsets = range(offer.listing_size, existing_bytes, PART_SIZE_BYTES)
+    await peer.send(ResumeOffset(parts=len(existing_offsets)))
+    for index, offset in enumerate(existing_offsets):
         await peer.send(PartDigest(digest=download.hash_part(offset)))
-        progress(progress_event("compare", (index + 1) * PART_BYTES, len(held) * PART_BYTES))
+        progress(
+            make_progress_event(
+                "compare", (index + 1) * PART_SIZE_BYTES, len(existing_offsets) * PART_SIZE_BYTES
+            )
+        )
     position, received_bytes = offer.listing_size, 0
-    buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
+    buffers = cycle([memoryview(bytearray(PART_SIZE_BYTES)) for _ in range(2)])
     part_or_end: Any = PartHeader | EndOfTransfer
     with closing(ThreadSerialWorker()) as write_worker:
         while isinstance(message := await peer.receive(part_or_end), PartHeader):
             end = message.offset + message.size
             # The sender may skip only the parts that we already have.
-            if not position <= message.offset <= max(position, held_bytes) or end > offer.size:
+            if not position <= message.offset <= max(position, existing_bytes) or end > offer.size:
                 raise ProtocolError("part is out of order or out of range")
             if not message.is_hole:
                 buffer = next(buffers)[: message.size]
                 await peer.receive_into(buffer)
                 write_worker.submit(partial(download.write, message.offset, buffer))
-            elif message.offset < held_bytes:
+            elif message.offset < existing_bytes:
                 write_worker.submit(
                     partial(download.write, message.offset, memoryview(bytes(message.size)))
                 )
             position = end
             received_bytes += message.size
             peer.transferred_bytes += message.size
-            progress(progress_event("get", position, offer.size))
+            progress(make_progress_event("get", position, offer.size))
         write_worker.wait()
-    _check_complete(message, max(position, held_bytes), offer)
+    _check_transfer_complete(message, max(position, existing_bytes), offer)
     download.file.truncate(offer.size)  # Trailing zeros were skipped.
     return offer.size - offer.listing_size - received_bytes
 

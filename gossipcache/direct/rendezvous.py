@@ -59,7 +59,7 @@ CONNECT_TIMEOUT_S = 10.0
 IDLE_TIMEOUT_S = 30.0
 """How long to wait for a peer that sends neither data nor heartbeats."""
 HEARTBEAT_INTERVAL_S = 5.0
-CONFIRM_TIMEOUT_S = 10.0
+RECEIPT_CONFIRMATION_TIMEOUT_S = 10.0
 """How long a receiver that has all the data may take to confirm after a second client appears."""
 _UNUSABLE_IPV6_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
 """IPv6 address flags from if_addr.h: temporary, DAD failed, deprecated and tentative."""
@@ -74,7 +74,7 @@ _RESUME_HINT = (
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R")
-Notify = Callable[[str], None]
+StatusCallback = Callable[[str], None]
 
 
 class ConnectionLost(NodeUnreachable):
@@ -98,7 +98,7 @@ class PeerConnection:
         self.name = stream.remote.host.removeprefix("::ffff:")
         self.transferred_bytes = 0
         """Content bytes sent or received on this connection."""
-        self.was_sent_all = False
+        self.is_content_sent = False
         """Whether all content has been sent to this peer, leaving only its confirmation."""
         self.is_stalled: Callable[[], bool] = lambda: False
         """While this returns true, heartbeats are suppressed so that the peer times out."""
@@ -205,20 +205,22 @@ class PeerConnection:
         idle_s = 0.0
         with self._translate_errors():
             while buffer:
-                unopened_bytes = self.stream.undecrypted_bytes
+                undecrypted_bytes = self.stream.undecrypted_bytes
                 with trio.move_on_after(HEARTBEAT_INTERVAL_S) as poll:
                     count = await self.stream.receive_into(buffer)
                     if not count:
                         raise self._make_connection_lost_error()
                     buffer = buffer[count:]
                 # On a slow link, one encrypted record can take longer than the timeout.
-                is_idle = poll.cancelled_caught and self.stream.undecrypted_bytes == unopened_bytes
+                is_idle = (
+                    poll.cancelled_caught and self.stream.undecrypted_bytes == undecrypted_bytes
+                )
                 idle_s = idle_s + HEARTBEAT_INTERVAL_S if is_idle else 0.0
                 if idle_s >= IDLE_TIMEOUT_S:
                     raise self._make_timeout_error()
 
 
-def progress_event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
+def make_progress_event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
     """Build a progress event in the format of the control API."""
     return {"phase": phase, "done_bytes": done_bytes, "total_bytes": total_bytes}
 
@@ -228,7 +230,12 @@ SessionFunc = Callable[[PeerConnection], Awaitable[R]]
 
 
 def connect_and_run(
-    code: TransferCode, session: SessionFunc[R], notify: Notify, hint: str, *, home: str = ""
+    code: TransferCode,
+    session: SessionFunc[R],
+    notify: StatusCallback,
+    hint: str,
+    *,
+    home: str = "",
 ) -> R:
     """Connect to the listener for `code`, run `session`, and return its result.
 
@@ -257,7 +264,9 @@ def connect_and_run(
                     raise error from None  # A hint about firewalls would be misleading here.
 
     key_path = _get_client_key_path(code, home)
-    result = _run_trio(partial(run, _create_tls(code.secret, _load_or_create_client_key(key_path))))
+    result = _run_trio(
+        partial(run, _create_tls_from_secret(code.secret, _load_or_create_client_key(key_path)))
+    )
     with suppress(OSError):
         os.unlink(key_path)
     return result
@@ -291,7 +300,7 @@ def _load_or_create_client_key(path: str) -> bytes:
 def listen_and_run(
     listen: str | None,
     session: SessionFunc[R],
-    notify: Notify,
+    notify: StatusCallback,
     show_code: Callable[[TransferCode], None],
     ttl_s: float,
     *,
@@ -322,7 +331,7 @@ def listen_and_run(
     async def run() -> R:
         listener, addresses = _open_listener(listen)
         code = TransferCode(os.urandom(TRANSFER_SECRET_BYTES), addresses)
-        tls = _create_tls(code.secret, os.urandom(SEED_BYTES))
+        tls = _create_tls_from_secret(code.secret, os.urandom(SEED_BYTES))
         handshakes, sessions = HandshakeLimiter(), trio.CapacityLimiter(max_sessions)
         results: list[R] = []
         first: PeerConnection | None = None
@@ -337,13 +346,15 @@ def listen_and_run(
             if peer.name not in refused_hosts:
                 refused_hosts.add(peer.name)
                 notify(f"warning: refused {peer.name}: {first.name} used the code first")
-            if first.was_sent_all:
+            if first.is_content_sent:
                 # The first client may be an attacker who will never confirm. Nobody else can use
                 # the code, so expire it early.
                 notify(
                     f"warning: all data was sent to {first.name}, which has not confirmed receipt"
                 )
-                expiry.relative_deadline = min(expiry.relative_deadline, CONFIRM_TIMEOUT_S)
+                expiry.relative_deadline = min(
+                    expiry.relative_deadline, RECEIPT_CONFIRMATION_TIMEOUT_S
+                )
             return False
 
         async def run_limited(peer: PeerConnection) -> R:
@@ -366,7 +377,7 @@ def listen_and_run(
                 results.append(await peer.run_session(run_limited))
             except ConnectionLost as error:
                 assert first is not None
-                first.was_sent_all |= peer.was_sent_all
+                first.is_content_sent |= peer.is_content_sent
                 resume = "" if expiry.cancel_called else "; it can resume with the same code"
                 if isinstance(error, PeerUnresponsive):
                     notify(f"{error.message}{resume}")
@@ -396,7 +407,7 @@ def _run_trio(work: Callable[[], Awaitable[R]]) -> R:
         raise unwrap_single_error(group) from None
 
 
-def _create_tls(secret: bytes, seed: bytes) -> TlsSecurity:
+def _create_tls_from_secret(secret: bytes, seed: bytes) -> TlsSecurity:
     """Set up TLS with a CA derived from `secret`, and our own key derived from `seed`."""
     root_seed, signing_seed = (
         hashlib.blake2b(secret, person=name, digest_size=SEED_BYTES).digest()
@@ -538,7 +549,7 @@ def _open_listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Addre
             "pass --listen with an address of this machine and a free port",
         ) from error
     port = bound.getsockname()[1]
-    hosts = list_local_hosts() if is_wildcard else [address.host]
+    hosts = list_advertised_hosts() if is_wildcard else [address.host]
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(bound))
     return listener, tuple(Address(host, port) for host in hosts)
 
@@ -546,13 +557,13 @@ def _open_listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Addre
 def _bind_socket(address: Address, *, is_wildcard: bool) -> socket.socket:
     if is_wildcard and socket.has_dualstack_ipv6():
         return socket.create_server(("", address.port), family=socket.AF_INET6, dualstack_ipv6=True)
-    family, _, _, _, where = socket.getaddrinfo(
+    family, _, _, _, sockaddr = socket.getaddrinfo(
         address.host, address.port, type=socket.SOCK_STREAM
     )[0]
-    return socket.create_server(where[:2], family=family)
+    return socket.create_server(sockaddr[:2], family=family)
 
 
-def list_local_hosts() -> list[str]:
+def list_advertised_hosts() -> list[str]:
     """Return the addresses at which other machines may reach this one, most likely first."""
     found = [
         advertised_address(Address(host, 0), family).host
@@ -566,8 +577,8 @@ def list_local_hosts() -> list[str]:
             digits, _, _, _, flags, _ = line.split()
             if not int(flags, 16) & _UNUSABLE_IPV6_FLAGS:
                 found.append(str(ipaddress.IPv6Address(bytes.fromhex(digits))))
-    others = [host for host in dict.fromkeys(found) if _is_routable(host)]
-    return others[:MAX_CODE_ADDRESSES] or ["127.0.0.1"]
+    routable = [host for host in dict.fromkeys(found) if _is_routable(host)]
+    return routable[:MAX_CODE_ADDRESSES] or ["127.0.0.1"]
 
 
 def _is_routable(host: str) -> bool:

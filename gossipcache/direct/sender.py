@@ -18,12 +18,12 @@ import trio
 from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.exports import open_scratch_file
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
-from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection, progress_event
+from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection, make_progress_event
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.units import format_size
 from gossipcache.protocol.messages.direct import (
-    PART_BYTES,
+    PART_SIZE_BYTES,
     EndOfTransfer,
     PartDigest,
     PartHeader,
@@ -35,13 +35,13 @@ from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import DiskFile, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
-from gossipcache.transfer.files.ingest import open_source, source_changed_error
+from gossipcache.transfer.files.ingest import make_source_changed_error, open_source_file
 from gossipcache.transfer.files.ingest_tree import scan_tree
 from gossipcache.transfer.files.listing import encode_listing
 from gossipcache.transfer.files.mtimes import pack_mtimes
-from gossipcache.transfer.merkle import piece_digest
+from gossipcache.transfer.merkle import hash_piece
 
-_ZEROS = bytes(PART_BYTES)
+_ZEROS = bytes(PART_SIZE_BYTES)
 
 
 def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
@@ -52,7 +52,7 @@ def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
     check_stdin_not_at_eof()
     file, size = open_scratch_file(), 0
     try:
-        while part := os.read(0, PART_BYTES):
+        while part := os.read(0, PART_SIZE_BYTES):
             size += len(part)
             while part:
                 part = part[file.write(part) :]
@@ -85,32 +85,34 @@ class SendSource:
         if self._stdin is not None:
             path, files = "stdin", [(PurePath("stdin"), self._stdin.stat())]
         elif (source := ImportSource.from_path(path)).is_directory:
-            found = scan_tree(disk, PurePath(path), follow_links=follow_links)
-            self.listing, self.skipped = encode_listing(found.draft_listing), found.skipped
-            times = found.packed_mtimes
-            entries = [found.entries[entry.path] for entry in found.draft_listing.files()]
+            tree = scan_tree(disk, PurePath(path), follow_links=follow_links)
+            self.listing, self.skipped = encode_listing(tree.draft_listing), tree.skipped
+            times = tree.packed_mtimes
+            entries = [tree.entries[entry.path] for entry in tree.draft_listing.files()]
             files = [(entry.path, entry.file_stat) for entry in entries]
         else:
             real_path = PurePath(os.path.realpath(path))
-            stamp = disk.stat(real_path)
-            if stamp is None or not source.is_regular_file:
+            file_stat = disk.stat(real_path)
+            if file_stat is None or not source.is_regular_file:
                 raise UsageError(
                     f"cannot send {path}: not a regular file", "specify a file or directory"
                 )
-            files, times = [(real_path, stamp)], pack_mtimes([stamp.mtime_ns])
+            files, times = [(real_path, file_stat)], pack_mtimes([file_stat.mtime_ns])
         for file, _ in files:
             if self._stdin is None and not os.access(file, os.R_OK):
                 raise NotPermitted(
                     f"cannot read {file}: permission denied", "check its owner and permissions"
                 )
-        self.files = [(file, stamp) for file, stamp in files if stamp.size]
-        sizes = (stamp.size for _, stamp in self.files)
-        *self.starts, self.size = accumulate(sizes, initial=len(self.listing))
+        self.files = [(file, file_stat) for file, file_stat in files if file_stat.size]
+        sizes = (file_stat.size for _, file_stat in self.files)
+        *self.file_offsets, self.size = accumulate(sizes, initial=len(self.listing))
         """The offset of each file in the content, and the total size."""
         self.offer = TransferOffer(
             name=encode_path(os.path.basename(absolute_path(path)) or "root"),
             size=self.size,
-            disk_bytes=sum(min(stamp.size, stamp.allocated_bytes) for _, stamp in self.files),
+            disk_bytes=sum(
+                min(file_stat.size, file_stat.allocated_bytes) for _, file_stat in self.files
+            ),
             listing_size=len(self.listing),
             executable=not self.listing and bool(files[0][1].mode & 0o100),
             times=times,
@@ -118,17 +120,17 @@ class SendSource:
         self.completion_lock = trio.Semaphore(1)
         """Serializes the final exchange, so that only one of several sessions can succeed."""
 
-    def open(self, index: int) -> DiskFile:
+    def open_file(self, index: int) -> DiskFile:
         """Open `files[index]` for reading. Raises `SourceChanged` or `NotPermitted`."""
         if self._stdin is not None:
             return OsFile(os.dup(self._stdin.fileno()), PurePath("stdin"))
-        return open_source(self._disk, *self.files[index])
+        return open_source_file(self._disk, *self.files[index])
 
     def check_unchanged(self) -> None:
         """Raise `SourceChanged` if any file has changed since it was scanned."""
-        for path, stamp in self.files:
-            if self._stdin is None and self._disk.stat(path) != stamp:
-                raise source_changed_error(path)
+        for path, file_stat in self.files:
+            if self._stdin is None and self._disk.stat(path) != file_stat:
+                raise make_source_changed_error(path)
 
 
 class SourceReader:
@@ -150,14 +152,14 @@ class SourceReader:
             self._opened[1].close()
             self._opened = None
 
-    def part_matches(self, offset: int, digest: bytes) -> bool:
+    def part_matches_digest(self, offset: int, digest: bytes) -> bool:
         """Return whether the part at `offset` hashes to `digest`."""
-        buffer = memoryview(bytearray(min(PART_BYTES, self._source.size - offset)))
+        buffer = memoryview(bytearray(min(PART_SIZE_BYTES, self._source.size - offset)))
         try:
-            self._read(offset, buffer)
+            self._read_into(offset, buffer)
         except GossipcacheError:  # `iter_parts` will hit the same error and report it.
             return False
-        return piece_digest(buffer) == digest
+        return hash_piece(buffer) == digest
 
     def iter_parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
         """Yield the offset and data of each requested part, reading ahead in a worker thread.
@@ -165,13 +167,13 @@ class SourceReader:
         Raises `SourceChanged` if a file is modified. The files are checked again after the last
         part.
         """
-        buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
+        buffers = cycle([memoryview(bytearray(PART_SIZE_BYTES)) for _ in range(2)])
         previous: tuple[int, memoryview] | None = None
         with closing(ThreadSerialWorker()) as read_worker:
             for offset in offsets:
                 part = next(buffers)[: self._source.size - offset]
                 # `submit` blocks until the read of `previous` has finished.
-                read_worker.submit(partial(self._read, offset, part))
+                read_worker.submit(partial(self._read_into, offset, part))
                 if previous is not None:
                     yield previous
                 previous = offset, part
@@ -180,26 +182,26 @@ class SourceReader:
             yield previous
         self._source.check_unchanged()
 
-    def _read(self, offset: int, buffer: memoryview) -> None:
-        starts = self._source.starts
+    def _read_into(self, offset: int, buffer: memoryview) -> None:
+        starts = self._source.file_offsets
         while buffer:
             index = bisect_right(starts, offset) - 1
-            path, stamp = self._source.files[index]
+            path, file_stat = self._source.files[index]
             start = offset - starts[index]
-            count = min(len(buffer), stamp.size - start)
+            count = min(len(buffer), file_stat.size - start)
             self._read_started_s = time.monotonic()
             try:
-                if self._get_file(index).read_into(start, buffer[:count]) != count:
-                    raise source_changed_error(path)
+                if self._get_or_open_file(index).read_into(start, buffer[:count]) != count:
+                    raise make_source_changed_error(path)
             finally:
                 self._read_started_s = None
             offset += count
             buffer = buffer[count:]
 
-    def _get_file(self, index: int) -> DiskFile:
+    def _get_or_open_file(self, index: int) -> DiskFile:
         if self._opened is None or self._opened[0] != index:
             self.close()
-            self._opened = index, self._source.open(index)
+            self._opened = index, self._source.open_file(index)
         return self._opened[1]
 
 
@@ -211,21 +213,25 @@ async def run_sender(
     Raises `SourceChanged`, `NotPermitted` or `ConnectionLost`.
     """
     await peer.send(source.offer, source.listing)
-    held = (await peer.receive(ResumeOffset)).parts
-    offsets = range(len(source.listing), source.size, PART_BYTES)
+    resumed_parts = (await peer.receive(ResumeOffset)).parts
+    offsets = range(len(source.listing), source.size, PART_SIZE_BYTES)
     missing = []
     # Read in a thread, because a part can span many files and heartbeats must continue.
     with closing(SourceReader(source)) as reader:
         peer.is_stalled = reader.is_stalled
-        for index in range(held):
+        for index in range(resumed_parts):
             digest = (await peer.receive(PartDigest)).digest
-            offset = offsets.start + index * PART_BYTES
+            offset = offsets.start + index * PART_SIZE_BYTES
             if offset in offsets and not await run_in_thread(
-                partial(reader.part_matches, offset, digest)
+                partial(reader.part_matches_digest, offset, digest)
             ):
                 missing.append(offset)
-            progress(progress_event("compare", (index + 1) * PART_BYTES, held * PART_BYTES))
-        parts = reader.iter_parts(chain(missing, offsets[held:]))
+            progress(
+                make_progress_event(
+                    "compare", (index + 1) * PART_SIZE_BYTES, resumed_parts * PART_SIZE_BYTES
+                )
+            )
+        parts = reader.iter_parts(chain(missing, offsets[resumed_parts:]))
         try:
             while item := await run_in_thread(lambda: next(parts, None)):
                 offset, part = item
@@ -234,7 +240,7 @@ async def run_sender(
                 message = PartHeader(offset=offset, size=len(part), is_hole=is_hole)
                 await peer.send(message, b"" if is_hole else part)
                 peer.transferred_bytes += len(part)
-                progress(progress_event("send", offset + len(part), source.size))
+                progress(make_progress_event("send", offset + len(part), source.size))
         except (SourceChanged, NotPermitted) as error:
             # The message may contain a file name that is not valid Unicode.
             problem = error.message.encode(errors="replace").decode()
@@ -242,7 +248,7 @@ async def run_sender(
             raise
         finally:
             parts.close()
-    peer.was_sent_all = True
+    peer.is_content_sent = True
     await source.completion_lock.acquire()
     try:
         await peer.send(EndOfTransfer(problem=""))

@@ -42,8 +42,8 @@ from gossipcache.protocol.codec import (
     encode_unchecked,
 )
 from gossipcache.protocol.messages.rpc import (
-    MAX_GREETING_BYTES,
-    REFUSAL_PREFIX,
+    MAX_HELLO_BYTES,
+    REFUSAL_MESSAGE_PREFIX,
     ConnectionPurpose,
     HandshakeRefusal,
     Hello,
@@ -441,11 +441,13 @@ class _Handshake:
         greeting = await _receive_greeting(secured.stream)
         if isinstance(greeting, HandshakeRefusal):
             hint = REJOIN_HINT if greeting.code == NotPermitted.code else None
-            raise from_code(greeting.code, REFUSAL_PREFIX + greeting.message, hint)
+            raise from_code(greeting.code, REFUSAL_MESSAGE_PREFIX + greeting.message, hint)
         if secured.public_key == self._params.own_key:
             if greeting.run == self._params.run_id:
                 raise SelfConnection("address belongs to this node")
-            raise DuplicateNodeKey(REFUSAL_PREFIX + "another node is running with the same key")
+            raise DuplicateNodeKey(
+                REFUSAL_MESSAGE_PREFIX + "another node is running with the same key"
+            )
         if self._expected_node not in (None, secured.admitted.node_id):
             raise NodeUnreachable("a different node is listening at this address")
         return self._params.trust.authorize(secured.admitted)
@@ -458,7 +460,7 @@ async def _send_greeting(stream: ByteStream, greeting: Hello | HandshakeRefusal)
 
 async def _receive_greeting(stream: ByteStream) -> Hello | HandshakeRefusal:
     size = int.from_bytes(await _receive_exactly(stream, _GREETING_LENGTH_PREFIX_BYTES))
-    if size > MAX_GREETING_BYTES:
+    if size > MAX_HELLO_BYTES:
         raise ProtocolError(f"greeting too long: {size} bytes")
     greeting: Hello | HandshakeRefusal = decode(
         await _receive_exactly(stream, size), _GREETING_TYPES

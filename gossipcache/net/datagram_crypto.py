@@ -38,7 +38,7 @@ class DatagramCipher:
         self._run_id = entropy(_RUN_ID_BYTES)
         self._sequence_number = 0
         self._get_box: Callable[[PublicKey], nacl.public.Box] = lru_cache(_BOX_CACHE_SIZE)(
-            identity.make_box
+            identity.make_nacl_box
         )
         self._replay_windows: OrderedDict[tuple[PublicKey, bytes], tuple[int, int]] = OrderedDict()
         """Maps (sender, run ID) to the highest sequence number and a bitmap of recent ones."""

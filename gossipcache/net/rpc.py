@@ -29,9 +29,9 @@ from gossipcache.protocol.codec import (
     MAX_MESSAGE_BYTES,
     Message,
     convert,
-    decode_unsigned,
+    decode_noncanonical,
     encode_unsorted,
-    to_checked_builtins,
+    to_validated_builtins,
 )
 from gossipcache.protocol.messages.rpc import (
     RpcBody,
@@ -156,14 +156,14 @@ class RpcProtocol:
         if len(self._outbound_calls) >= MAX_OUTBOUND_CALLS:
             raise Busy("too many outstanding requests to one node")
         call_id = self._last_id + 1
-        data = _encode_envelope(RpcRequest(id=call_id, body=to_checked_builtins(message)))
+        data = _encode_envelope(RpcRequest(id=call_id, body=to_validated_builtins(message)))
         self._last_id = call_id
         self._outbound_calls[call_id] = response_type
         return call_id, data
 
     def encode_notification(self, message: Message) -> bytes:
         """Encode a notification, raising `ProtocolError` if it is invalid or too large."""
-        return _encode_envelope(RpcNotification(body=to_checked_builtins(message)))
+        return _encode_envelope(RpcNotification(body=to_validated_builtins(message)))
 
     def cancel_request(self, call_id: int) -> list[RpcEvent]:
         """Cancel an outbound request, unless it has already completed."""
@@ -178,7 +178,7 @@ class RpcProtocol:
                 call_id, GossipcacheError("request handler returned no response")
             )
         try:
-            data = _encode_envelope(RpcResponse(id=call_id, body=to_checked_builtins(message)))
+            data = _encode_envelope(RpcResponse(id=call_id, body=to_validated_builtins(message)))
         except ProtocolError as error:
             return self.send_error(call_id, error)
         return self._send_unless_cancelled(call_id, data)
@@ -197,7 +197,7 @@ class RpcProtocol:
 
     def receive(self, data: bytes) -> list[RpcEvent]:
         """Process an incoming message. After a `ProtocolError`, the connection must be closed."""
-        envelope: RpcEnvelope = decode_unsigned(data, _ENVELOPE_TYPES)
+        envelope: RpcEnvelope = decode_noncanonical(data, _ENVELOPE_TYPES)
         match envelope:
             case RpcRequest():
                 return self._on_request(envelope)

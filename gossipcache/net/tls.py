@@ -124,7 +124,7 @@ class TlsSecurity(DatagramCipher):
 
     def _create_ssl_contexts(self) -> _SslContexts:
         credentials = self._credentials or loopback_credentials(self._identity)
-        pem = credentials.chain + self._identity.private_pem()
+        pem = credentials.chain + self._identity.export_private_key_pem()
         server = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, credentials.root)
         client, pieces, upload = (
             _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, credentials.root) for _ in range(3)

@@ -405,7 +405,7 @@ class Node:
             task_download_rate=limits.download.task_rate,
             max_uploads=limits.slots.capacity,
             uploads_running=limits.slots.running_count,
-            uploads_waiting=limits.slots.waiting,
+            uploads_waiting=limits.slots.waiting_count,
             tasks=tuple(self._get_task_limits(task_id) for task_id in task_ids),
         )
 
@@ -426,7 +426,7 @@ class Node:
 
     def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
         """Change the bandwidth limits of a task, even if it is not stored on this node yet."""
-        self.services.limits.update_task(derive_task_id(task.cid, task.tag), wanted)
+        self.services.limits.update_task_limits(derive_task_id(task.cid, task.tag), wanted)
         return self.limits()
 
     # Cluster policy
@@ -578,9 +578,9 @@ class Node:
         for state in get_args(MemberState):
             metrics.set("members", members[state], state=state)
         metrics.set("records", services.records.record_count)
-        metrics.set("downloads", services.downloads.count)
+        metrics.set("downloads", services.downloads.running_count)
         metrics.set("uploads", services.limits.slots.running_count)
-        metrics.set("uploads_waiting", services.limits.slots.waiting)
+        metrics.set("uploads_waiting", services.limits.slots.waiting_count)
         try:
             disk, home = services.env.disk, config.home
             free_bytes: float = await services.env.workers.run(lambda: disk.free_bytes(home))

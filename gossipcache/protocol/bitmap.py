@@ -59,7 +59,7 @@ class PieceSet(Collection[int]):
         """Return a copy with `pieces` added."""
         return PieceSet(self.bits | indexes_to_bitmap(pieces, self.total), self.total)
 
-    def without(self, pieces: Collection[int]) -> PieceSet:
+    def without_pieces(self, pieces: Collection[int]) -> PieceSet:
         """Return a copy with `pieces` removed."""
         return PieceSet(self.bits & ~indexes_to_bitmap(pieces, self.total), self.total)
 
@@ -142,7 +142,7 @@ def bitmap_to_runs(bits: int) -> list[PieceRun]:
     ]
 
 
-def split_runs(runs: list[PieceRun]) -> tuple[tuple[PieceRun, ...], list[PieceRun]]:
+def split_runs_for_message(runs: list[PieceRun]) -> tuple[tuple[PieceRun, ...], list[PieceRun]]:
     """Return the runs that fit in one message, and the remainder."""
     return tuple(runs[:MAX_PIECE_RUNS]), runs[MAX_PIECE_RUNS:]
 

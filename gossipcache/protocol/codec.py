@@ -2,7 +2,7 @@
 
 Input must use definite lengths, shortest forms and sorted, unique map keys. Tags, trailing bytes
 and nesting deeper than 16 levels are rejected. `decode` enforces the canonical form by re-encoding
-the result and comparing it with the input; `decode_unsigned` skips that step.
+the result and comparing it with the input; `decode_noncanonical` skips that step.
 
 A `Message` is a map with its type under the key "t". Unknown types, missing keys and out-of-bounds
 values are errors. Unknown keys are ignored for forward compatibility.
@@ -64,12 +64,12 @@ _CBOR2_BUILTIN_TAGS = (
 _TAG_DECODERS: Any = dict.fromkeys(_CBOR2_BUILTIN_TAGS, _reject_tag)
 
 
-def encode_plain(value: object) -> bytes:
+def encode_builtins(value: object) -> bytes:
     """Encode built-in values (dict, list, str, bytes, int, bool, None) as canonical CBOR."""
     return cbor2.dumps(value, canonical=True)
 
 
-def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
+def take_response_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
     """Return the leading rows that fit in one response, always including the first.
 
     `size_of` returns an upper bound on the encoded size of a row.
@@ -89,7 +89,9 @@ def encode(message: msgspec.Struct) -> bytes:
 
     Raises `EncodeError` if a field is out of bounds, since the receiver would reject it.
     """
-    return _encode_in_key_order(to_checked_builtins(message), _list_canonical_keys(type(message)))
+    return _encode_in_key_order(
+        to_validated_builtins(message), _get_canonical_key_order(type(message))
+    )
 
 
 def encode_unchecked(message: msgspec.Struct) -> bytes:
@@ -97,7 +99,7 @@ def encode_unchecked(message: msgspec.Struct) -> bytes:
 
     Use this on hot paths and for size estimates.
     """
-    return _encode_in_key_order(_to_builtins(message), _list_canonical_keys(type(message)))
+    return _encode_in_key_order(_to_builtins(message), _get_canonical_key_order(type(message)))
 
 
 def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> T:
@@ -108,14 +110,14 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
     plain = _load_cbor(data, limit_bytes)
     message: T = convert(plain, _select_union_member(kind, plain))
     message_type: Any = type(message)
-    if (keys := _list_canonical_keys(message_type)) is not None:
+    if (keys := _get_canonical_key_order(message_type)) is not None:
         # The sender may omit fields that have a default.
         present_keys = (
             keys if len(keys) == len(plain) else tuple(key for key in keys if key in plain)
         )
         if _encode_in_key_order(_to_builtins(message), present_keys) == data:
             return message
-    _check_canonical(data, encode_plain(plain))
+    _check_canonical(data, encode_builtins(plain))
     return message
 
 
@@ -127,7 +129,7 @@ def encode_unsorted(message: msgspec.Struct) -> bytes:
     return cbor2.dumps(_to_builtins(message))
 
 
-def decode_unsigned(data: bytes, kind: type[T]) -> T:
+def decode_noncanonical(data: bytes, kind: type[T]) -> T:
     """Decode a message like `decode`, but without requiring the canonical form."""
     plain = _load_cbor(data, MAX_MESSAGE_BYTES)
     message: T = convert(plain, _select_union_member(kind, plain))
@@ -143,7 +145,7 @@ def convert(plain: object, kind: type[T]) -> T:
         raise ProtocolError(f"invalid message: {error}") from error
 
 
-def to_checked_builtins(message: msgspec.Struct) -> Any:
+def to_validated_builtins(message: msgspec.Struct) -> Any:
     """Convert `message` to built-in values, raising `EncodeError` if a field is out of bounds."""
     plain = _to_builtins(message)
     try:
@@ -159,9 +161,9 @@ def _to_builtins(message: object) -> Any:
 
 
 def _encode_in_key_order(plain: Any, keys: tuple[str, ...] | None) -> bytes:
-    """Encode like `encode_plain`, but three times as fast when the key order is precomputed."""
+    """Encode like `encode_builtins`, but three times as fast when the key order is precomputed."""
     if keys is None:
-        return encode_plain(plain)
+        return encode_builtins(plain)
     return cbor2.dumps({key: plain[key] for key in keys} if keys else plain)
 
 
@@ -191,7 +193,7 @@ def _check_canonical(data: bytes, canonical: bytes) -> None:
 
 
 @cache
-def _list_canonical_keys(kind: Any) -> tuple[str, ...] | None:
+def _get_canonical_key_order(kind: Any) -> tuple[str, ...] | None:
     """Return the keys of `kind` in canonical order, or an empty tuple if it is an array.
 
     Returns None if `kind` contains values that can only be canonicalized during encoding.
@@ -206,7 +208,7 @@ def _list_canonical_keys(kind: Any) -> tuple[str, ...] | None:
     keys = [field.encode_name for field in info.fields]
     if info.tag_field is not None:
         keys.append(info.tag_field)
-    return tuple(sorted(keys, key=encode_plain))
+    return tuple(sorted(keys, key=encode_builtins))
 
 
 def _has_unique_encoding(kind: msgspec.inspect.Type) -> bool:

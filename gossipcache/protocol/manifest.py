@@ -40,7 +40,7 @@ MAX_RENEWAL_BYTES = 2 * 1024
 MAX_REFERRERS = 32
 MAX_PIECES = 2**22
 """Bounds the size of a task's bitmap. Allows 16 TiB in 4 MiB pieces or 64 TiB in 16 MiB pieces."""
-MAX_SMALL_PIECES, SMALL_PIECE_BYTES = 4096, 64 * 1024
+MAX_SMALL_PIECE_COUNT, SMALL_PIECE_THRESHOLD_BYTES = 4096, 64 * 1024
 """Every piece has a fixed overhead, so a task with small pieces may have only a few thousand."""
 MAX_LISTING_BYTES = 64 * 2**20
 """The size limit of a directory listing, which allows about 700,000 files."""
@@ -284,7 +284,9 @@ def decode_trusted_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest
 
 def validate_manifest(manifest: Manifest) -> None:
     """Raise `ProtocolError` or `IntegrityError` if `manifest` is inconsistent or over a limit."""
-    max_pieces = MAX_SMALL_PIECES if manifest.piece_size < SMALL_PIECE_BYTES else MAX_PIECES
+    max_pieces = (
+        MAX_SMALL_PIECE_COUNT if manifest.piece_size < SMALL_PIECE_THRESHOLD_BYTES else MAX_PIECES
+    )
     if manifest.piece_count > max_pieces:
         raise ProtocolError(
             f"too many pieces: {manifest.piece_count} (limit {max_pieces} for this piece size)",

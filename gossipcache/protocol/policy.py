@@ -84,7 +84,7 @@ class Policy(MapRecord, frozen=True, kw_only=True):
     """Revoked invite tokens. Every node that joined with one is revoked too."""
 
 
-def initial_policy(cluster_id: bytes, write: WritePolicy = "publisher") -> Policy:
+def create_initial_policy(cluster_id: bytes, write: WritePolicy = "publisher") -> Policy:
     """Return the policy that a new cluster starts with."""
     return Policy(cluster_id=cluster_id, number=1, write=write)
 

@@ -27,15 +27,15 @@ from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, CompactRecord
 SEED_BYTES = 32
 SIGNATURE_BYTES = 64
 BATCH_DOMAIN = b"gossipcache/batch/1"
-MAX_BATCH_DEPTH = 4
-MAX_SIGNATURE_BATCH = 2**MAX_BATCH_DEPTH
+MAX_BATCH_TREE_DEPTH = 4
+MAX_SIGNATURE_BATCH_SIZE = 2**MAX_BATCH_TREE_DEPTH
 """How many payloads share a signature. More would save little time and lengthen every proof."""
 _HASH_BYTES = 32
 _EMPTY_LEAF = bytes(_HASH_BYTES)
 """The leaf used to pad a Merkle tree to a power of two."""
 _LEAF_PERSONALIZATION = b"gossipcache/leaf"
 _NODE_PERSONALIZATION = b"gossipcache/node"
-_MAX_SIGNATURE_BYTES = SIGNATURE_BYTES + 1 + MAX_BATCH_DEPTH * _HASH_BYTES
+_MAX_SIGNATURE_BYTES = SIGNATURE_BYTES + 1 + MAX_BATCH_TREE_DEPTH * _HASH_BYTES
 
 _PKCS8_PREFIX = bytes.fromhex("302e020100300506032b657004220420")
 _PEM_TEMPLATE = "-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n"
@@ -77,11 +77,11 @@ class Identity:
         """The private key."""
         return bytes(self._key)
 
-    def private_pem(self) -> str:
+    def export_private_key_pem(self) -> str:
         """Return the private key as PKCS #8 PEM (RFC 8410), for the `ssl` module."""
         return _PEM_TEMPLATE.format(base64.b64encode(_PKCS8_PREFIX + self.seed).decode())
 
-    def make_box(self, other: PublicKey) -> nacl.public.Box:
+    def make_nacl_box(self, other: PublicKey) -> nacl.public.Box:
         """Create a NaCl box for authenticated encryption with the holder of the key `other`."""
         public_key = nacl.signing.VerifyKey(other).to_curve25519_public_key()
         return nacl.public.Box(self._key.to_curve25519_private_key(), public_key)
@@ -94,8 +94,10 @@ class Identity:
     def sign_batch(self, domain: bytes, payloads: Sequence[bytes]) -> list[Signed]:
         """Sign payloads with one signature per batch. Verify the results with `verify_batched`."""
         signed: list[Signed] = []
-        for start in range(0, len(payloads), MAX_SIGNATURE_BATCH):
-            signed += self._sign_merkle_root(domain, payloads[start : start + MAX_SIGNATURE_BATCH])
+        for start in range(0, len(payloads), MAX_SIGNATURE_BATCH_SIZE):
+            signed += self._sign_merkle_root(
+                domain, payloads[start : start + MAX_SIGNATURE_BATCH_SIZE]
+            )
         return signed
 
     def _sign_merkle_root(self, domain: bytes, payloads: Sequence[bytes]) -> Iterator[Signed]:
@@ -148,7 +150,7 @@ def _compute_root_from_proof(leaf: bytes, proof: bytes) -> bytes:
     """
     depth, rest = divmod(len(proof) - 1, _HASH_BYTES)
     index = proof[0]
-    if rest or not 1 <= depth <= MAX_BATCH_DEPTH or index >> depth:
+    if rest or not 1 <= depth <= MAX_BATCH_TREE_DEPTH or index >> depth:
         raise IntegrityError("malformed batch signature")
     for height in range(depth):
         sibling = proof[1 + height * _HASH_BYTES : 1 + (height + 1) * _HASH_BYTES]

@@ -11,9 +11,9 @@ import hashlib
 from collections.abc import Iterator
 
 from gossipcache.model.ids import TaskId
-from gossipcache.protocol.messages.schedule import SET_DIGEST_BYTES, AnnouncedTask
+from gossipcache.protocol.messages.schedule import ANNOUNCED_SET_DIGEST_BYTES, AnnouncedTask
 
-_SET_DIGEST_MASK = (1 << 8 * SET_DIGEST_BYTES) - 1
+_SET_DIGEST_MASK = (1 << 8 * ANNOUNCED_SET_DIGEST_BYTES) - 1
 
 
 class AnnouncedSet:
@@ -54,10 +54,12 @@ class AnnouncedSet:
     @property
     def digest(self) -> bytes:
         """A 16-byte hash of the set that is independent of insertion order."""
-        return (self._hash_sum & _SET_DIGEST_MASK).to_bytes(SET_DIGEST_BYTES, "big")
+        return (self._hash_sum & _SET_DIGEST_MASK).to_bytes(ANNOUNCED_SET_DIGEST_BYTES, "big")
 
 
 def _hash_entry(entry: AnnouncedTask) -> int:
     numbers = entry.pieces.to_bytes(8, "big") + entry.piece_count.to_bytes(8, "big")
     data = entry.task_id + entry.manifest_name + numbers
-    return int.from_bytes(hashlib.blake2b(data, digest_size=SET_DIGEST_BYTES).digest(), "big")
+    return int.from_bytes(
+        hashlib.blake2b(data, digest_size=ANNOUNCED_SET_DIGEST_BYTES).digest(), "big"
+    )

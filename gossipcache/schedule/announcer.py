@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.messages.schedule import (
-    MAX_BATCH_ENTRIES,
+    MAX_ANNOUNCE_BATCH_ENTRIES,
     AnnounceBatch,
     AnnouncedTask,
     AnnounceResponse,
@@ -303,7 +303,7 @@ class Announcer:
     def _build_batch(self, queue: AnnounceQueue) -> AnnounceBatch | None:
         held: list[AnnouncedTask] = []
         withdrawn: list[TaskId] = []
-        while queue.ready and len(held) + len(withdrawn) < MAX_BATCH_ENTRIES:
+        while queue.ready and len(held) + len(withdrawn) < MAX_ANNOUNCE_BATCH_ENTRIES:
             task_id = next(iter(queue.ready))
             del queue.ready[task_id]
             announced = queue.announced.get(task_id)

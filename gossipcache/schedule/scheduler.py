@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from gossipcache.errors import Busy, ProtocolError
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import full_bitmap, runs_to_bitmap
-from gossipcache.protocol.codec import encode_unchecked, take_page
+from gossipcache.protocol.codec import encode_unchecked, take_response_page
 from gossipcache.protocol.messages.diagnostics import MAX_LISTED_TRANSFERS, RunningTransfer
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.schedule import (
@@ -149,7 +149,7 @@ class Scheduler:
 
     def list_transfers(self) -> tuple[RunningTransfer, ...]:
         """Return as many active downloads as fit in one response."""
-        return take_page(
+        return take_response_page(
             islice(self._iter_transfers(), MAX_LISTED_TRANSFERS),
             lambda transfer: len(encode_unchecked(transfer)),
         )

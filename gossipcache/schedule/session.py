@@ -19,7 +19,7 @@ from gossipcache.protocol.bitmap import (
     full_bitmap,
     indexes_to_bitmap,
     runs_to_bitmap,
-    split_runs,
+    split_runs_for_message,
 )
 from gossipcache.protocol.manifest import SignedManifest, verify_tombstone
 from gossipcache.protocol.messages.schedule import (
@@ -251,7 +251,7 @@ class SessionState:
     # Building requests and handling responses
 
     def _build_registration(self, replica: NodeId) -> SendSessionRequest:
-        have, overflow = split_runs(bitmap_to_runs(self._have))
+        have, overflow = split_runs_for_message(bitmap_to_runs(self._have))
         self._unreported_pieces = runs_to_bitmap(overflow, self._piece_count)
         self._replica, self._version, self._select_replica_at = replica, 0, None
         parents = tuple(
@@ -269,7 +269,7 @@ class SessionState:
         return SendSessionRequest(replica, message, timeout_s)
 
     def _build_report(self, replica: NodeId) -> SendSessionRequest:
-        have, _ = split_runs(bitmap_to_runs(self._unreported_pieces))
+        have, _ = split_runs_for_message(bitmap_to_runs(self._unreported_pieces))
         self._in_flight_pieces = runs_to_bitmap(have, self._piece_count)
         message = ReportPiecesRequest(
             task_id=self.task_id,

@@ -55,17 +55,17 @@ class TransferLimits:
             self.slots.capacity = change.max_uploads
         self._notify_changed()
 
-    def update_task(self, task_id: TaskId, change: TaskLimitsChange) -> None:
+    def update_task_limits(self, task_id: TaskId, change: TaskLimitsChange) -> None:
         """Override or reset the rate limits of one task."""
         now = trio.current_time()
-        for direction, rate in (
+        for limiter, rate in (
             (self.upload, change.upload_rate),
             (self.download, change.download_rate),
         ):
             if change.reset:
-                direction.clear_task_rate(task_id, now)
+                limiter.clear_task_rate(task_id, now)
             if rate is not None:
-                direction.set_task_rate(task_id, rate or None, now)
+                limiter.set_task_rate(task_id, rate or None, now)
         self._notify_changed()
 
     def _notify_changed(self) -> None:

@@ -24,30 +24,30 @@ MAX_PAGE_BYTES = FANOUT * DIGEST_BYTES
 _PAGE_HASH_DOMAIN = b"gossipcache/digest-tree/1"
 
 
-def piece_digest(data: Buffer) -> bytes:
+def hash_piece(data: Buffer) -> bytes:
     """Return the BLAKE3-256 digest of a piece."""
     return blake3(data).digest()
 
 
 @lru_cache(maxsize=4)
 def _hash_zeros(size: int) -> bytes:
-    return piece_digest(bytes(size))
+    return hash_piece(bytes(size))
 
 
-def page_digest(level: int, page: bytes) -> bytes:
+def hash_page(level: int, page: bytes) -> bytes:
     """Return the digest of a page, as it appears in the next level or as the root."""
     return blake3(_PAGE_HASH_DOMAIN + bytes([level]) + page).digest()
 
 
-def level_count(piece_count: int) -> int:
+def count_levels(piece_count: int) -> int:
     """Return the height of a tree with `piece_count` leaves, which is at least 1."""
-    levels, pages = 1, page_count(piece_count, 0)
+    levels, pages = 1, count_pages(piece_count, 0)
     while pages > 1:
         levels, pages = levels + 1, -(-pages // FANOUT)
     return levels
 
 
-def page_count(piece_count: int, level: int) -> int:
+def count_pages(piece_count: int, level: int) -> int:
     """Return the number of pages in `level`. An empty file has one empty page."""
     pages = piece_count
     for _ in range(level + 1):
@@ -55,9 +55,9 @@ def page_count(piece_count: int, level: int) -> int:
     return max(pages, 1)
 
 
-def page_size_bytes(piece_count: int, level: int, index: int) -> int:
+def compute_page_size(piece_count: int, level: int, index: int) -> int:
     """Return the expected size of page `index` of `level`."""
-    digests = piece_count if level == 0 else page_count(piece_count, level - 1)
+    digests = piece_count if level == 0 else count_pages(piece_count, level - 1)
     return min(FANOUT, digests - index * FANOUT) * DIGEST_BYTES
 
 
@@ -71,18 +71,18 @@ class DigestTree:
             level, below = len(self._levels) - 1, self._levels[-1]
             self._levels.append(
                 b"".join(
-                    page_digest(level, below[at : at + MAX_PAGE_BYTES])
+                    hash_page(level, below[at : at + MAX_PAGE_BYTES])
                     for at in range(0, len(below), MAX_PAGE_BYTES)
                 )
             )
-        self.root = page_digest(len(self._levels) - 1, self._levels[-1])
+        self.root = hash_page(len(self._levels) - 1, self._levels[-1])
 
     @property
     def piece_count(self) -> int:
         return len(self._levels[0]) // DIGEST_BYTES
 
     @property
-    def levels(self) -> int:
+    def level_count(self) -> int:
         """The height of the tree."""
         return len(self._levels)
 
@@ -91,15 +91,17 @@ class DigestTree:
         """The concatenated piece digests."""
         return self._levels[0]
 
-    def digest_at(self, index: int) -> bytes:
+    def get_piece_digest(self, index: int) -> bytes:
         """Return the digest of piece `index`, or raise `IndexError`."""
         if not 0 <= index < self.piece_count:
             raise IndexError(f"piece {index} is out of range ({self.piece_count} pieces)")
         return self._levels[0][index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
 
-    def page(self, level: int, index: int) -> bytes:
+    def get_page(self, level: int, index: int) -> bytes:
         """Return page `index` of `level` (at most 32 KiB), or raise `IndexError`."""
-        if not 0 <= level < self.levels or not 0 <= index < page_count(self.piece_count, level):
+        if not 0 <= level < self.level_count or not 0 <= index < count_pages(
+            self.piece_count, level
+        ):
             raise IndexError(f"no page {index} at level {level}")
         return self._levels[level][index * MAX_PAGE_BYTES : (index + 1) * MAX_PAGE_BYTES]
 
@@ -108,11 +110,11 @@ class DigestTree:
         zeros = _hash_zeros(piece_size)
         if zeros not in self.digests:
             return []
-        return [index for index in range(self.piece_count) if self.digest_at(index) == zeros]
+        return [index for index in range(self.piece_count) if self.get_piece_digest(index) == zeros]
 
     def verify_piece(self, index: int, data: Buffer) -> bool:
         """Return whether `data` matches the digest of piece `index`."""
-        return piece_digest(data) == self.digest_at(index)
+        return hash_piece(data) == self.get_piece_digest(index)
 
 
 class DigestTreeBuilder:
@@ -123,7 +125,7 @@ class DigestTreeBuilder:
 
     def __init__(self, root: bytes, piece_count: int) -> None:
         self._piece_count = piece_count
-        self._level = level_count(piece_count) - 1
+        self._level = count_levels(piece_count) - 1
         self._expected = [root]
         self._pages: list[bytes | None] = [None]
         self.tree: DigestTree | None = None
@@ -146,8 +148,8 @@ class DigestTreeBuilder:
         if self.tree is not None or level != self._level or not 0 <= index < len(self._pages):
             return
         if (
-            len(page) != page_size_bytes(self._piece_count, level, index)
-            or page_digest(level, page) != self._expected[index]
+            len(page) != compute_page_size(self._piece_count, level, index)
+            or hash_page(level, page) != self._expected[index]
         ):
             raise IntegrityError(f"digest mismatch for tree page {index} at level {level}")
         self._pages[index] = page

@@ -23,7 +23,7 @@ from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import Buffer, Disk, FileStat
 from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.batch import SmallFile, write_small_files
-from gossipcache.transfer.files.ingest import open_source, resolve_and_stat
+from gossipcache.transfer.files.ingest import open_source_file, resolve_and_stat
 from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 from gossipcache.transfer.files.materialize import materialize_content, open_scratch_output
 from gossipcache.transfer.files.mtimes import pack_mtimes
@@ -50,7 +50,7 @@ class SimNode(Node):
         if stat is None:
             raise UsageError(f"{path} does not exist", "check the path")
         if stat.kind != "directory":
-            file = await run(partial(open_source, disk, path))
+            file = await run(partial(open_source_file, disk, path))
             with closing(file):
                 request = _add_file_metadata(request, stat)
                 return await super().import_file(request, file, progress=progress)
@@ -188,7 +188,7 @@ def _read_small_files(
         assert request.path is not None
         path, stat = resolve_and_stat(disk, request.path)
         if stat is not None and stat.kind == "file" and stat.size <= MAX_BATCHED_FILE_BYTES:
-            with closing(open_source(disk, path)) as file:
+            with closing(open_source_file(disk, path)) as file:
                 data = file.read_at(0, stat.size)
             found[index] = _add_file_metadata(request, stat), data
     return found

@@ -28,7 +28,7 @@ from gossipcache.protocol.policy import (
     INVITE_ID_BYTES,
     Admission,
     SigningKeys,
-    initial_policy,
+    create_initial_policy,
     sign_admission,
     sign_policy,
     sign_signing_keys,
@@ -59,7 +59,7 @@ class SimAuthority:
         self._keys = sign_signing_keys(
             SigningKeys(cluster_id=cluster_id, number=1, keys=keys), self.root_key
         )
-        self._policy = sign_policy(initial_policy(cluster_id, write), self._signing_key)
+        self._policy = sign_policy(create_initial_policy(cluster_id, write), self._signing_key)
 
     def issue_credentials(
         self,

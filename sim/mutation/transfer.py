@@ -65,7 +65,7 @@ TRANSFER_MUTANTS = (
         name="export-renamed-before-sync",
         breaks="a synced export has holes after a power loss",
         module="gossipcache.transfer.files.atomic_write",
-        old="                _sync_entry(self._dirs, self._staged_parts(parts), kind)\n",
+        old="                _sync_entry(self._dirs, self._to_staged_parts(parts), kind)\n",
         new="                pass\n",
         scenarios=("child-power-loss",),
     ),

@@ -14,7 +14,7 @@ from gossipcache.protocol.policy import (
     Policy,
     SigningKeys,
     amend_policy,
-    initial_policy,
+    create_initial_policy,
     merge_revocations,
     sign_admission,
     sign_policy,
@@ -26,7 +26,7 @@ ROOT, OLD, NODE = (Identity(bytes([number]) * 32) for number in (1, 2, 3))
 NEW = bytes([4]) * 32
 CLUSTER = ClusterIdentity(b"cluster!", ROOT.public_key)
 KEYS = SigningKeys(cluster_id=CLUSTER.cluster_id, number=1, keys=(OLD.public_key,))
-INITIAL_POLICY = initial_policy(CLUSTER.cluster_id)
+INITIAL_POLICY = create_initial_policy(CLUSTER.cluster_id)
 INVITE = b"12345"
 ALL_ROLES = frozenset(("peer", "scheduler"))
 

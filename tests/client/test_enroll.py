@@ -35,7 +35,7 @@ def unrelated_server(
     """Run a TLS server that always sends the same response, sleeping `pause_s` after each byte."""
     key = Identity(b"stranger".ljust(32, b"."))
     pem = directory / "stranger.pem"
-    pem.write_text(key.private_pem() + FakeCluster("other").credentials(key).chain)
+    pem.write_text(key.export_private_key_pem() + FakeCluster("other").credentials(key).chain)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem)
     context.set_alpn_protocols([ENROLLMENT_ALPN])

@@ -49,7 +49,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.direct import (
-    PART_BYTES,
+    PART_SIZE_BYTES,
     EndOfTransfer,
     PartHeader,
     ResumeOffset,
@@ -146,7 +146,7 @@ def interrupt_after(parts: int) -> Progress:
     """Return a progress callback that simulates Ctrl-C after `parts` parts."""
 
     def progress(event: dict[str, Any]) -> None:
-        if event["phase"] != "compare" and event["done_bytes"] >= parts * PART_BYTES:
+        if event["phase"] != "compare" and event["done_bytes"] >= parts * PART_SIZE_BYTES:
             raise KeyboardInterrupt
 
     return progress
@@ -158,7 +158,7 @@ def write_random_file(path: Path, size: int) -> bytes:
     return data
 
 
-@pytest.mark.parametrize("size", [0, 1, PART_BYTES, 2 * PART_BYTES + 1])
+@pytest.mark.parametrize("size", [0, 1, PART_SIZE_BYTES, 2 * PART_SIZE_BYTES + 1])
 def test_file_is_transferred_and_code_is_single_use(tmp_path: Path, size: int) -> None:
     data = write_random_file(tmp_path / "program", size)
     (tmp_path / "program").chmod(0o755)
@@ -176,23 +176,23 @@ def test_file_is_transferred_and_code_is_single_use(tmp_path: Path, size: int) -
 def test_transfer_preserves_holes(tmp_path: Path) -> None:
     with open(tmp_path / "disk", "wb") as file:
         file.write(b"head")
-        file.seek(8 * PART_BYTES)
+        file.seek(8 * PART_SIZE_BYTES)
         file.write(b"tail")
-        file.truncate(16 * PART_BYTES + 1)
+        file.truncate(16 * PART_SIZE_BYTES + 1)
     get(send(tmp_path / "disk").code, tmp_path / "copy")
     with open(tmp_path / "copy", "rb") as copy:
         assert copy.read(5) == b"head\0"
-        assert os.pread(copy.fileno(), 5, 8 * PART_BYTES) == b"tail\0"
+        assert os.pread(copy.fileno(), 5, 8 * PART_SIZE_BYTES) == b"tail\0"
         found = os.fstat(copy.fileno())
-    assert found.st_size == 16 * PART_BYTES + 1
-    assert found.st_blocks * 512 <= 4 * PART_BYTES
+    assert found.st_size == 16 * PART_SIZE_BYTES + 1
+    assert found.st_blocks * 512 <= 4 * PART_SIZE_BYTES
 
 
 def test_directory_is_received_into_existing_output_directory(tmp_path: Path) -> None:
     photos, target = tmp_path / "photos", tmp_path / "target"
     (photos / "empty").mkdir(parents=True)
     (photos / "2024").mkdir()
-    data = write_random_file(photos / "2024" / "large", PART_BYTES + 5)
+    data = write_random_file(photos / "2024" / "large", PART_SIZE_BYTES + 5)
     (photos / "none").touch()
     (photos / "link").symlink_to("2024/large")
     target.mkdir()
@@ -214,7 +214,7 @@ def test_dotdot_in_output_is_resolved_after_symlink(tmp_path: Path) -> None:
 def test_conflicts_are_reported_before_content_is_transferred(tmp_path: Path) -> None:
     photos, target = tmp_path / "photos", tmp_path / "target"
     photos.mkdir()
-    write_random_file(photos / "a", 4 * PART_BYTES)
+    write_random_file(photos / "a", 4 * PART_SIZE_BYTES)
     (target / "photos").mkdir(parents=True)
     (target / "photos" / "a").write_text("mine")
     (target / "photos" / "b").write_text("mine")
@@ -223,8 +223,8 @@ def test_conflicts_are_reported_before_content_is_transferred(tmp_path: Path) ->
         get(sender.code, target / "photos", interrupt_after(3), merge=True)
     assert sorted(os.listdir(target / "photos")) == ["a", "b"]
     result = get(sender.code, target / "photos", overwrite=True, merge=True)
-    assert result["resumed_bytes"] < 3 * PART_BYTES
-    assert (target / "photos" / "a").stat().st_size == 4 * PART_BYTES
+    assert result["resumed_bytes"] < 3 * PART_SIZE_BYTES
+    assert (target / "photos" / "a").stat().st_size == 4 * PART_SIZE_BYTES
     assert (target / "photos" / "b").read_text() == "mine"
 
 
@@ -241,27 +241,27 @@ def test_existing_output_is_kept_and_code_stays_valid(tmp_path: Path) -> None:
 
 
 def test_interrupted_get_resumes(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 6 * PART_BYTES + 7)
+    data = write_random_file(tmp_path / "file", 6 * PART_SIZE_BYTES + 7)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
         get(sender.code, tmp_path / "copy", interrupt_after(4))
     assert not (tmp_path / "copy").exists()
     result = get(sender.code, tmp_path / "copy")
-    assert result["resumed_bytes"] >= 3 * PART_BYTES
+    assert result["resumed_bytes"] >= 3 * PART_SIZE_BYTES
     assert (tmp_path / "copy").read_bytes() == data
     assert sender.result() == "127.0.0.1"
     assert "disconnected early" in sender.messages[0]
 
 
 def test_resume_from_new_sender_refetches_changed_parts(tmp_path: Path) -> None:
-    data = bytearray(write_random_file(tmp_path / "file", 6 * PART_BYTES))
+    data = bytearray(write_random_file(tmp_path / "file", 6 * PART_SIZE_BYTES))
     first = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
         get(first.code, tmp_path / "copy", interrupt_after(5))
-    data[2 * PART_BYTES] ^= 1
+    data[2 * PART_SIZE_BYTES] ^= 1
     (tmp_path / "file").write_bytes(data)
     result = get(send(tmp_path / "file").code, tmp_path / "copy")
-    assert result["resumed_bytes"] == 4 * PART_BYTES
+    assert result["resumed_bytes"] == 4 * PART_SIZE_BYTES
     assert (tmp_path / "copy").read_bytes() == data
     with pytest.raises(SourceChanged):
         get(first.code, tmp_path / "other")
@@ -271,7 +271,7 @@ def test_resume_from_new_sender_refetches_changed_parts(tmp_path: Path) -> None:
 
 def test_source_change_is_reported_for_non_utf8_name(tmp_path: Path) -> None:
     file = tmp_path / os.fsdecode(b"caf\xe9")
-    write_random_file(file, 4 * PART_BYTES)
+    write_random_file(file, 4 * PART_SIZE_BYTES)
 
     def change(event: dict[str, Any]) -> None:
         if event["phase"] == "send":
@@ -285,33 +285,33 @@ def test_source_change_is_reported_for_non_utf8_name(tmp_path: Path) -> None:
 
 
 def test_fully_received_content_is_not_sent_again(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 2 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 2 * PART_SIZE_BYTES)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
         get(sender.code, tmp_path / "copy", interrupt_after(2))
-    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 2 * PART_BYTES
+    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 2 * PART_SIZE_BYTES
     assert (tmp_path / "copy").read_bytes() == data
 
 
 def test_receiver_reconnects_after_connection_loss(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 4 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 4 * PART_SIZE_BYTES)
     breaks = iter([True])
 
     def break_once(event: dict[str, Any]) -> None:
-        if event["done_bytes"] == 2 * PART_BYTES and next(breaks, False):
+        if event["done_bytes"] == 2 * PART_SIZE_BYTES and next(breaks, False):
             raise ConnectionLost("the cable is out")
 
     sender = send(tmp_path / "file", break_once)
-    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] >= PART_BYTES
+    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] >= PART_SIZE_BYTES
     assert (tmp_path / "copy").read_bytes() == data
 
 
 def test_full_disk_fails_get_and_leaves_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_random_file(tmp_path / "file", 3 * PART_BYTES)
+    write_random_file(tmp_path / "file", 3 * PART_SIZE_BYTES)
     sender = send(tmp_path / "file")
-    monkeypatch.setattr(OsDisk, "free_bytes", lambda *_: PART_BYTES)
+    monkeypatch.setattr(OsDisk, "free_bytes", lambda *_: PART_SIZE_BYTES)
     with pytest.raises(NoSpace, match=r"12\.0 MiB"):
         get(sender.code, tmp_path / "copy")
     assert os.listdir(tmp_path) == ["file"]
@@ -426,11 +426,11 @@ def test_sender_connects_to_listening_receiver(tmp_path: Path) -> None:
 
 
 def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 4 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 4 * PART_SIZE_BYTES)
     breaks = iter([True])
 
     def break_once(event: dict[str, Any]) -> None:
-        if event["done_bytes"] == 3 * PART_BYTES and next(breaks, False):
+        if event["done_bytes"] == 3 * PART_SIZE_BYTES and next(breaks, False):
             raise ConnectionLost("the cable is out")
 
     options = OutputOptions(umask=0o022)
@@ -442,12 +442,12 @@ def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
     connect_and_run(
         receiver.code, partial(run_sender, source=send_source, progress=break_once), ignore, ""
     )
-    assert receiver.result()["resumed_bytes"] >= PART_BYTES
+    assert receiver.result()["resumed_bytes"] >= PART_SIZE_BYTES
     assert (tmp_path / "copy").read_bytes() == data
 
 
 def test_only_one_of_concurrent_receivers_succeeds(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 4 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 4 * PART_SIZE_BYTES)
     sender = send(tmp_path / "file")
     failures: list[GossipcacheError] = []
 
@@ -532,7 +532,7 @@ def interrupt_get(source: Path, output: Path) -> None:
 def test_code_refuses_second_receiver_when_first_is_unfinished(
     tmp_path: Path, key_directory: Path
 ) -> None:
-    data = write_random_file(tmp_path / "file", 6 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 6 * PART_SIZE_BYTES)
     sender = send(tmp_path / "file")
     with pytest.raises(KeyboardInterrupt):
         get(sender.code, tmp_path / "copy", interrupt_after(2), home="first")
@@ -541,7 +541,7 @@ def test_code_refuses_second_receiver_when_first_is_unfinished(
     with pytest.raises(NotPermitted):
         get(sender.code, tmp_path / "stolen", home="second")
     assert any("refused 127.0.0.1" in line for line in sender.messages)
-    assert get(sender.code, tmp_path / "copy", home="first")["resumed_bytes"] == 2 * PART_BYTES
+    assert get(sender.code, tmp_path / "copy", home="first")["resumed_bytes"] == 2 * PART_SIZE_BYTES
     assert (tmp_path / "copy").read_bytes() == data
     assert not key.exists()
 
@@ -549,7 +549,7 @@ def test_code_refuses_second_receiver_when_first_is_unfinished(
 def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rendezvous, "CONFIRM_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(rendezvous, "RECEIPT_CONFIRMATION_TIMEOUT_S", 0.1)
     write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file", ttl_s=2 * LIMIT_S)
 
@@ -567,7 +567,7 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
 
 
 def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 3 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 3 * PART_SIZE_BYTES)
     output, options = str(tmp_path / "copy"), OutputOptions(umask=0o022)
     receiver = ListeningSide(
         partial(run_receiver, output=output, options=options, progress=ignore), at_once=1
@@ -634,7 +634,7 @@ def test_get_refuses_directory_when_it_appears_during_transfer(tmp_path: Path) -
 def test_get_times_out_when_sender_freezes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str
 ) -> None:
-    data = write_random_file(tmp_path / "file", 2 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 2 * PART_SIZE_BYTES)
     thawed = threading.Event()
     read_into = OsFile.read_into
 
@@ -659,7 +659,7 @@ def test_get_times_out_when_sender_freezes(
     assert (tmp_path / "copy").read_bytes() == data
 
 
-@pytest.mark.parametrize("size", [1, 8 * PART_BYTES], ids=["awaiting-ack", "blocked-in-write"])
+@pytest.mark.parametrize("size", [1, 8 * PART_SIZE_BYTES], ids=["awaiting-ack", "blocked-in-write"])
 @pytest.mark.usefixtures("idle_timeout_s")
 def test_send_times_out_when_receiver_freezes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
@@ -686,7 +686,7 @@ def test_send_times_out_when_receiver_freezes(
 def test_send_keeps_waiting_when_reader_of_pipe_pauses(
     tmp_path: Path, idle_timeout_s: float
 ) -> None:
-    data = write_random_file(tmp_path / "file", 6 * PART_BYTES)
+    data = write_random_file(tmp_path / "file", 6 * PART_SIZE_BYTES)
     sender = send(tmp_path / "file")
     read_end, write_end = os.pipe()
     with open(read_end, "rb") as reader, ThreadPoolExecutor() as pool:
@@ -739,8 +739,8 @@ def test_get_reuses_unchanged_files_when_one_file_changed(
     source.mkdir()
     output.parent.mkdir()
     write_random_file(source / "a.log", 1000)
-    write_random_file(source / "b.bin", 2 * PART_BYTES)
-    write_random_file(source / "d.bin", 2 * PART_BYTES - 2000)
+    write_random_file(source / "b.bin", 2 * PART_SIZE_BYTES)
+    write_random_file(source / "d.bin", 2 * PART_SIZE_BYTES - 2000)
     interrupt_get(source, output)
     if size is None:
         (source / name).unlink()
@@ -748,7 +748,7 @@ def test_get_reuses_unchanged_files_when_one_file_changed(
         write_random_file(source / name, size)
     expected = {path.name: path.read_bytes() for path in source.iterdir()}
     result = get(send(source).code, output)
-    assert sum(map(len, expected.values())) - result["resumed_bytes"] <= PART_BYTES
+    assert sum(map(len, expected.values())) - result["resumed_bytes"] <= PART_SIZE_BYTES
     assert {path.name: path.read_bytes() for path in output.iterdir()} == expected
     assert os.listdir(output.parent) == ["run"]
 
@@ -756,7 +756,7 @@ def test_get_reuses_unchanged_files_when_one_file_changed(
 @pytest.mark.parametrize("can_punch", [True, False])
 @pytest.mark.parametrize(
     "zeros",
-    [slice(0, PART_BYTES), slice(2**20, 2**21), slice(PART_BYTES, PART_BYTES + 100)],
+    [slice(0, PART_SIZE_BYTES), slice(2**20, 2**21), slice(PART_SIZE_BYTES, PART_SIZE_BYTES + 100)],
     ids=["whole-part", "inside-part", "tail"],
 )
 def test_get_erases_old_bytes_when_new_file_has_zeros(
@@ -764,7 +764,7 @@ def test_get_erases_old_bytes_when_new_file_has_zeros(
 ) -> None:
     if not can_punch:
         monkeypatch.setattr(OsFile, "punch_hole", lambda *_: False)
-    data = bytearray(write_random_file(tmp_path / "file", PART_BYTES + 100))
+    data = bytearray(write_random_file(tmp_path / "file", PART_SIZE_BYTES + 100))
     interrupt_get(tmp_path / "file", tmp_path / "copy")
     data[zeros] = bytes(len(data[zeros]))
     (tmp_path / "file").write_bytes(data)
@@ -772,13 +772,13 @@ def test_get_erases_old_bytes_when_new_file_has_zeros(
     assert (tmp_path / "copy").read_bytes() == data
 
 
-@pytest.mark.parametrize("size", [0, PART_BYTES, PART_BYTES + 200])
+@pytest.mark.parametrize("size", [0, PART_SIZE_BYTES, PART_SIZE_BYTES + 200])
 def test_get_leaves_no_partial_download_when_file_size_changed(tmp_path: Path, size: int) -> None:
-    data = write_random_file(tmp_path / "file", PART_BYTES + 100).ljust(size, b"x")[:size]
+    data = write_random_file(tmp_path / "file", PART_SIZE_BYTES + 100).ljust(size, b"x")[:size]
     interrupt_get(tmp_path / "file", tmp_path / "copy")
     (tmp_path / "file").write_bytes(data)
     result = get(send(tmp_path / "file").code, tmp_path / "copy")
-    assert result["resumed_bytes"] == min(size, PART_BYTES)
+    assert result["resumed_bytes"] == min(size, PART_SIZE_BYTES)
     assert (tmp_path / "copy").read_bytes() == data
     assert sorted(os.listdir(tmp_path)) == ["copy", "elsewhere", "file"]
 

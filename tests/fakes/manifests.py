@@ -16,7 +16,7 @@ from gossipcache.protocol.manifest import (
 )
 from gossipcache.protocol.signing import Identity
 from gossipcache.transfer.files.ingest import IngestResult
-from gossipcache.transfer.merkle import DigestTree, piece_digest
+from gossipcache.transfer.merkle import DigestTree, hash_piece
 
 PUBLISHER = Identity(b"p" * 32)
 PIECE = 1000
@@ -32,7 +32,7 @@ def random_content(size: int, seed: int = 0) -> bytes:
 def build_digest_tree(content: bytes, piece_size: int = PIECE) -> DigestTree:
     return DigestTree(
         b"".join(
-            piece_digest(content[at : at + piece_size]) for at in range(0, len(content), piece_size)
+            hash_piece(content[at : at + piece_size]) for at in range(0, len(content), piece_size)
         )
     )
 
@@ -66,7 +66,7 @@ def manifest_for(content: bytes, **options: Any) -> SignedManifest:
     actual: dict[str, Any] = {
         "size": len(content),
         "root": build_digest_tree(content).root,
-        "digest": f"blake3:{piece_digest(content).hex()}",
+        "digest": f"blake3:{hash_piece(content).hex()}",
     }
     return make_signed_manifest(**(actual | options))
 

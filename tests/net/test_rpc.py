@@ -16,7 +16,7 @@ from gossipcache.net.rpc import (
     RpcProtocol,
     SendData,
 )
-from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, decode_unsigned, encode
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, decode_noncanonical, encode
 from gossipcache.protocol.messages.rpc import (
     RpcCancel,
     RpcFailure,
@@ -41,7 +41,7 @@ def encode_cancel(call_id: int) -> bytes:
 
 def decode_sent_response(events: list[RpcEvent]) -> RpcResponse | RpcFailure:
     (send,) = (event for event in events if isinstance(event, SendData))
-    response: RpcResponse | RpcFailure = decode_unsigned(send.data, RpcResponse | RpcFailure)  # type: ignore[arg-type]
+    response: RpcResponse | RpcFailure = decode_noncanonical(send.data, RpcResponse | RpcFailure)  # type: ignore[arg-type]
     return response
 
 

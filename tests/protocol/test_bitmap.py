@@ -22,7 +22,7 @@ def test_piece_set_behaves_like_set(case: tuple[int, set[int]]) -> None:
     assert have.count == len(have) == len(pieces)
     assert have.complete == (len(pieces) == total)
     assert PieceSet.from_bytes(have.to_bytes(), total) == have
-    assert have.without(pieces) == PieceSet.empty(total)
+    assert have.without_pieces(pieces) == PieceSet.empty(total)
     assert have.with_pieces(range(total)) == PieceSet.full(total)
 
 

@@ -9,7 +9,13 @@ import msgspec
 import pytest
 
 from gossipcache.errors import ProtocolError
-from gossipcache.protocol.codec import Message, decode, decode_unsigned, encode, encode_unchecked
+from gossipcache.protocol.codec import (
+    Message,
+    decode,
+    decode_noncanonical,
+    encode,
+    encode_unchecked,
+)
 from gossipcache.protocol.messages.membership import (
     Accusation,
     Ack,
@@ -69,7 +75,7 @@ def test_decode_fills_in_omitted_defaults() -> None:
 def test_decode_ignores_unknown_fields() -> None:
     old = encode(PING)
     newer = cbor2.dumps(cbor2.loads(old) | {"mood": "new"}, canonical=True)
-    assert decode(newer, Ping) == decode_unsigned(newer, Ping) == PING
+    assert decode(newer, Ping) == decode_noncanonical(newer, Ping) == PING
     assert decode(cbor2.dumps([3, 5, *plain(Ballot())[2:], "new"]), Ballot) == Ballot(3, 5)
 
 
@@ -92,14 +98,14 @@ def test_decode_rejects_invalid_encoding(defect: str) -> None:
 
 
 def test_decode_unsigned_accepts_unsorted_keys() -> None:
-    found = decode_unsigned(INVALID_ENCODINGS["keys out of order"], Gossip)
+    found = decode_noncanonical(INVALID_ENCODINGS["keys out of order"], Gossip)
     assert found == Gossip(cluster_id=b"cluster!", sender=b"n" * 16)
 
 
 @pytest.mark.parametrize("defect", ["no sender", "text for bytes"])
 def test_decode_unsigned_validates_schema(defect: str) -> None:
     with pytest.raises(ProtocolError):
-        decode_unsigned(INVALID_ENCODINGS[defect], Gossip)
+        decode_noncanonical(INVALID_ENCODINGS[defect], Gossip)
 
 
 @pytest.mark.parametrize("sequence", [1.0, True], ids=["a float", "a boolean"])

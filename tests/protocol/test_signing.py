@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gossipcache.errors import IntegrityError
 from gossipcache.protocol.signing import (
-    MAX_SIGNATURE_BATCH,
+    MAX_SIGNATURE_BATCH_SIZE,
     Identity,
     Signed,
     verify,
@@ -29,14 +29,23 @@ def make_payloads(count: int) -> list[bytes]:
 
 @pytest.mark.parametrize(
     "count",
-    [0, 1, 2, 3, 5, MAX_SIGNATURE_BATCH, MAX_SIGNATURE_BATCH + 1, 2 * MAX_SIGNATURE_BATCH + 3],
+    [
+        0,
+        1,
+        2,
+        3,
+        5,
+        MAX_SIGNATURE_BATCH_SIZE,
+        MAX_SIGNATURE_BATCH_SIZE + 1,
+        2 * MAX_SIGNATURE_BATCH_SIZE + 3,
+    ],
 )
 def test_batch_signed_payloads_verify_independently(count: int) -> None:
     signed = SIGNER.sign_batch(DOMAIN, make_payloads(count))
     assert [verify_batched(statement, DOMAIN) for statement in signed] == make_payloads(count)
     assert {statement.signer for statement in signed} <= {SIGNER.node_id}
     signatures = {statement.signature[:64] for statement in signed}
-    assert len(signatures) == -(-count // MAX_SIGNATURE_BATCH)
+    assert len(signatures) == -(-count // MAX_SIGNATURE_BATCH_SIZE)
 
 
 def test_batch_of_one_uses_plain_signature() -> None:

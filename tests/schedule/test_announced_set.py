@@ -9,7 +9,11 @@ from hypothesis import strategies as st
 
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
-from gossipcache.protocol.messages.schedule import MAX_BATCH_ENTRIES, AnnounceBatch, AnnouncedTask
+from gossipcache.protocol.messages.schedule import (
+    MAX_ANNOUNCE_BATCH_ENTRIES,
+    AnnounceBatch,
+    AnnouncedTask,
+)
 from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.signing import sign_announcement
 from tests.fakes.identities import identity, node_id
@@ -18,7 +22,7 @@ from tests.fakes.identities import identity, node_id
 def test_largest_batch_fits_in_one_message() -> None:
     held = tuple(
         AnnouncedTask(TaskId(number.to_bytes(32, "big")), bytes(32), 2**22, 2**22)
-        for number in range(MAX_BATCH_ENTRIES)
+        for number in range(MAX_ANNOUNCE_BATCH_ENTRIES)
     )
     request = sign_announcement(
         AnnounceBatch(held=held), identity(1), cluster_id=bytes(8), replica=node_id(2)

@@ -24,7 +24,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from gossipcache.protocol.policy import amend_policy, initial_policy, sign_policy
+from gossipcache.protocol.policy import amend_policy, create_initial_policy, sign_policy
 from sim.cluster.machine import SimMachine
 from tests.node.harness import make_delete_request
 from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
@@ -163,7 +163,9 @@ def test_forged_and_replayed_policies_are_ignored() -> None:
         attacker = await start_with_untrusted_scheduler(cluster)
         old = await cluster.amend_policy("n0", write="publisher")
         await cluster.amend_policy("n0", admission="closed")
-        made_up = structs.replace(initial_policy(attacker.cluster.cluster_id, "anyone"), number=9)
+        made_up = structs.replace(
+            create_initial_policy(attacker.cluster.cluster_id, "anyone"), number=9
+        )
         own = PolicyUpdate(
             signing_keys=old.signing_keys, policy=sign_policy(made_up, attacker.identity)
         )

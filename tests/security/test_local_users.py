@@ -93,7 +93,7 @@ def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
     with pytest.raises(SourceChanged):
         next(read_tree_files(disk, shared, found, follow_links=False))
     with closing(SourceReader(parcel)) as reader, pytest.raises(SourceChanged):
-        next(reader.iter_parts(parcel.starts))
+        next(reader.iter_parts(parcel.file_offsets))
 
 
 def test_client_refuses_default_home_node_of_other_user(

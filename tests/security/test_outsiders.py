@@ -180,7 +180,7 @@ def test_client_that_skips_certificate_verification_is_refused(recorded: Recorde
         context.set_alpn_protocols(["gossipcache/1"])
         if credentials is not None:
             with NamedTemporaryFile("w") as file:
-                file.write(credentials.chain + OUTSIDER.private_pem())
+                file.write(credentials.chain + OUTSIDER.export_private_key_pem())
                 file.flush()
                 context.load_cert_chain(file.name)
         with (

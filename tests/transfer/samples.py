@@ -13,7 +13,7 @@ from gossipcache.model.ids import TaskId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.filesystem import Disk, DiskFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.chunks import OnBytesDone, ignore_progress, inline_worker
+from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress, inline_worker
 from gossipcache.transfer.files.ingest import IngestResult, StreamIngester, ingest_file
 from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
 from gossipcache.transfer.files.materialize import ContentFile, CopyMethod, materialize_content
@@ -186,7 +186,7 @@ def export_task(
     umask: int = 0o022,
     overwrite: bool = False,
     link: bool = False,
-    progress: OnBytesDone = ignore_progress,
+    progress: ByteProgressCallback = ignore_progress,
 ) -> CopyMethod:
     """Export `TASK` from the store, performing both the node's and the client's steps."""
     store, signed = harness.store, harness.manifest()

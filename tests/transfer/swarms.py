@@ -11,8 +11,10 @@ from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.transfer.download.core import DownloadCore, StallDetector
 from gossipcache.transfer.download.events import (
-    CancelPiece,
-    CheckPiece,
+    BytesReceived,
+    CancelPieceRequest,
+    ChannelOpened,
+    ConnectToParent,
     DiagnoseStall,
     DigestTreeReady,
     DropParent,
@@ -20,18 +22,16 @@ from gossipcache.transfer.download.events import (
     Event,
     FetchPiece,
     FinishDownload,
-    OpenParent,
     ParentHasPieces,
     ParentLost,
-    ParentProgressed,
     ParentRefused,
     ParentsAssigned,
     PieceChecked,
     PieceReceived,
     RequestQueued,
     RequestRejected,
-    SlotOpened,
     StoreReady,
+    VerifyPiece,
 )
 from gossipcache.transfer.limits import QUEUED_NOTICE_INTERVAL_S
 from tests.fakes.manifests import PIECE, manifest_for, random_content
@@ -120,7 +120,7 @@ class SwarmSimulation:
         for node, parent in self.parents.items():
             if parent.requests and (parent.trickles or parent.sends_control_messages):
                 size_bytes = StallDetector.MIN_PROGRESS_BYTES if parent.trickles else 100
-                effects += self.core.handle(ParentProgressed(node, size_bytes), self.now)
+                effects += self.core.handle_event(BytesReceived(node, size_bytes), self.now)
         return effects
 
     def _deliver(self, event: Event) -> None:
@@ -142,25 +142,25 @@ class SwarmSimulation:
                     self.at(self.now + QUEUED_NOTICE_INTERVAL_S, event)
             case ParentLost(node):
                 self._drop_requests(node)
-            case SlotOpened(node) | ParentHasPieces(node):
+            case ChannelOpened(node) | ParentHasPieces(node):
                 if self.now >= self.parents[node].dies_at:
                     return
-        self._apply(self.core.handle(event, self.now))
+        self._apply(self.core.handle_event(event, self.now))
 
     def _apply(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
-                case OpenParent(node, connections):
+                case ConnectToParent(node, connections):
                     self._open(node, connections)
                 case FetchPiece(node, slot, index, request_id):
                     self._fetch(node, slot, index, request_id)
-                case CheckPiece(node, index, request_id):
+                case VerifyPiece(node, index, request_id):
                     valid = not self.parents[node].sends_corrupt_pieces
                     if valid:
                         self.present |= 1 << index
                         self.fetched.append(index)
                     self.at(self.now + 0.001, PieceChecked(request_id, valid))
-                case CancelPiece(node, _, request_id):
+                case CancelPieceRequest(node, _, request_id):
                     del self._pending[request_id]
                     del self.parents[node].requests[request_id]
                 case DropParent(node, fault):
@@ -180,7 +180,7 @@ class SwarmSimulation:
             self.at(self.now, ParentRefused(node, "busy"))
         else:
             for slot in range(connections):
-                self.at(self.now, SlotOpened(node, slot, rtt_s=0.001))
+                self.at(self.now, ChannelOpened(node, slot, rtt_s=0.001))
             self.at(self.now, ParentHasPieces(node, parent.pieces & self.all_pieces))
             if parent.dies_at < float("inf"):
                 self.at(parent.dies_at, ParentLost(node))

@@ -10,13 +10,13 @@ from gossipcache.transfer.merkle import (
     MAX_PAGE_BYTES,
     DigestTree,
     DigestTreeBuilder,
-    page_count,
-    piece_digest,
+    count_pages,
+    hash_piece,
 )
 
 
 def tree_of(piece_count: int) -> DigestTree:
-    return DigestTree(b"".join(piece_digest(b"%d" % index) for index in range(piece_count)))
+    return DigestTree(b"".join(hash_piece(b"%d" % index) for index in range(piece_count)))
 
 
 @pytest.mark.parametrize("piece_count", [0, 1, 2, FANOUT, FANOUT + 1, 3 * FANOUT + 7])
@@ -25,7 +25,7 @@ def test_builder_accepts_pages_in_any_order(piece_count: int) -> None:
     builder = DigestTreeBuilder(tree.root, piece_count)
     while builder.tree is None:
         level, index = rng.choice(builder.missing_pages())
-        page = tree.page(level, index)
+        page = tree.get_page(level, index)
         assert len(page) <= MAX_PAGE_BYTES
         builder.add_page(level, index, page)
     assert builder.tree.digests == tree.digests
@@ -36,9 +36,9 @@ def test_builder_accepts_pages_in_any_order(piece_count: int) -> None:
 def test_page_counts_of_three_level_tree() -> None:
     piece_count = FANOUT * FANOUT + 1
     tree = DigestTree(bytes(32 * piece_count))
-    assert tree.levels == 3
-    assert [page_count(piece_count, level) for level in range(3)] == [FANOUT + 1, 2, 1]
-    assert len(tree.page(0, FANOUT)) == 32
+    assert tree.level_count == 3
+    assert [count_pages(piece_count, level) for level in range(3)] == [FANOUT + 1, 2, 1]
+    assert len(tree.get_page(0, FANOUT)) == 32
 
 
 @pytest.mark.parametrize("forged", [b"", bytes(32), bytes(MAX_PAGE_BYTES)])
@@ -52,15 +52,15 @@ def test_forged_page_is_rejected(forged: bytes) -> None:
 def test_page_digests_are_domain_separated_by_level() -> None:
     # The level-1 page holds two digests, just like the leaf page of a two-piece file.
     tree = tree_of(FANOUT + 1)
-    assert DigestTree(tree.page(1, 0)).root != tree.root
+    assert DigestTree(tree.get_page(1, 0)).root != tree.root
 
 
 def test_page_with_wrong_index_is_rejected() -> None:
     tree = tree_of(2 * FANOUT)
     builder = DigestTreeBuilder(tree.root, 2 * FANOUT)
-    builder.add_page(1, 0, tree.page(1, 0))
+    builder.add_page(1, 0, tree.get_page(1, 0))
     with pytest.raises(IntegrityError):
-        builder.add_page(0, 0, tree.page(0, 1))
+        builder.add_page(0, 0, tree.get_page(0, 1))
 
 
 def test_unexpected_page_is_ignored() -> None:
@@ -79,7 +79,7 @@ def test_empty_file_has_fixed_root() -> None:
 
 def test_find_zero_pieces_returns_only_full_size_pieces() -> None:
     pieces = (bytes(8), b"12345678", bytes(8), bytes(7))
-    tree = DigestTree(b"".join(map(piece_digest, pieces)))
+    tree = DigestTree(b"".join(map(hash_piece, pieces)))
     assert tree.find_zero_pieces(8) == [0, 2]
     assert tree_of(3).find_zero_pieces(8) == []
 
@@ -89,6 +89,6 @@ def test_verify_piece_detects_corruption() -> None:
     assert tree.verify_piece(1, b"1")
     assert not tree.verify_piece(1, b"2")
     with pytest.raises(IndexError):
-        tree.digest_at(3)
+        tree.get_piece_digest(3)
     with pytest.raises(IndexError):
-        tree.page(1, 0)
+        tree.get_page(1, 0)

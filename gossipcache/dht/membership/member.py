@@ -15,7 +15,7 @@ from gossipcache.protocol.codec import (
     MIN_PROTOCOL_VERSION,
     decode,
     encode,
-    encode_plain,
+    encode_builtins,
 )
 from gossipcache.protocol.messages.membership import (
     ACCUSATION_DOMAIN,
@@ -273,7 +273,7 @@ def sign_accusation(
 def _encode_accusation(
     cluster_id: bytes, subject: bytes, incarnation: int, verdict: Verdict
 ) -> bytes:
-    return encode_plain([cluster_id, subject, incarnation, verdict])
+    return encode_builtins([cluster_id, subject, incarnation, verdict])
 
 
 def parse_unverified_address(record: Signed) -> Address:

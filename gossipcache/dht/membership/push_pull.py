@@ -34,7 +34,7 @@ from gossipcache.protocol.messages.membership import (
     SyncRangeRequest,
     SyncRangeResponse,
 )
-from gossipcache.protocol.messages.rpc import REFUSAL_PREFIX
+from gossipcache.protocol.messages.rpc import REFUSAL_MESSAGE_PREFIX
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.env import Network
 from gossipcache.system.metrics import Metrics
@@ -284,7 +284,7 @@ class PushPull:
             self.rejection = error
         if isinstance(error, DuplicateNodeKey):
             address = target if isinstance(target, Address) else self._join_targets.get(target)
-            if address is not None and error.message.startswith(REFUSAL_PREFIX):
+            if address is not None and error.message.startswith(REFUSAL_MESSAGE_PREFIX):
                 error = _make_duplicate_key_error(self._core.me.address, address)
             self._record_key_conflict(error)
         if target not in self._join_targets or not self._is_join_pending:
@@ -422,7 +422,7 @@ class PushPull:
 def _describe_join_failure(address: Address, error: GossipcacheError | None) -> str:
     if error is None:
         return f"no response from {address} yet"
-    message = error.message.removeprefix(REFUSAL_PREFIX)
+    message = error.message.removeprefix(REFUSAL_MESSAGE_PREFIX)
     if isinstance(error, ProtocolError):
         message = f"it is not a gossipcache node ({message})"
     if str(address) in message:

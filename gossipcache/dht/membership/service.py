@@ -57,7 +57,7 @@ from gossipcache.protocol.messages.membership import (
     TcpPingRequest,
     TcpPingResponse,
 )
-from gossipcache.protocol.messages.rpc import REFUSAL_PREFIX
+from gossipcache.protocol.messages.rpc import REFUSAL_MESSAGE_PREFIX
 from gossipcache.protocol.signing import Identity, PublicKey
 from gossipcache.system.concurrency import log_errors, run_and_log_errors, supervise
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
@@ -397,7 +397,7 @@ class MembershipService:
         problems, rejection = self._push_pull.list_problems(), self._push_pull.rejection
         is_isolated = self._core.is_isolated(trio.current_time())
         if rejection is not None and not problems and (is_isolated or self._core.table.is_alone):
-            reason = rejection.message.removeprefix(REFUSAL_PREFIX)
+            reason = rejection.message.removeprefix(REFUSAL_MESSAGE_PREFIX)
             message = f"the cluster no longer admits this node: {reason}"
             return (JoinFailure(rejection.code, message, rejection.hint),)
         return (*problems, NO_SCHEDULER_REACHABLE) if is_isolated else problems

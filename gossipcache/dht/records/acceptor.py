@@ -26,11 +26,11 @@ from gossipcache.protocol.codec import (
     CompactRecord,
     Message,
     decode,
-    decode_unsigned,
+    decode_noncanonical,
     encode,
-    encode_plain,
+    encode_builtins,
     encode_unchecked,
-    take_page,
+    take_response_page,
 )
 from gossipcache.protocol.manifest import Count
 from gossipcache.protocol.messages.paxos import (
@@ -107,12 +107,12 @@ def decode_value(register: Register) -> RecordValue | None:
     """Decode the value of a register, or return None if it is empty."""
     if not register.value:
         return None
-    return decode_unsigned(register.value, RecordValue)
+    return decode_noncanonical(register.value, RecordValue)
 
 
 def encode_value(value: RecordValue) -> bytes:
     """Encode a record for storage in a register."""
-    return encode_plain(msgspec.to_builtins(value, builtin_types=(bytes,)))
+    return encode_builtins(msgspec.to_builtins(value, builtin_types=(bytes,)))
 
 
 class AcceptorState(CompactRecord, frozen=True):
@@ -243,7 +243,7 @@ class Acceptor:
                 results = (self._prepare_register(key, ballot) for key in keys)
             case PaxosAcceptRequest(proposals=proposals, ballot=ballot):
                 results = (self._accept_proposal(proposal, ballot) for proposal in proposals)
-        return PaxosResponse(answers=take_page(results, _estimate_row_size))
+        return PaxosResponse(answers=take_response_page(results, _estimate_row_size))
 
     def _adopt_and_match_ring(self, ring: VersionedRing) -> bool:
         """Adopt `ring` if it is newer, and return whether `ring` is now our current ring."""

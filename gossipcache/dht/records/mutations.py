@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value, get_replicas
 from gossipcache.errors import ClockSkew, Conflict, NotPermitted, StaleVersion, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.codec import decode, encode_plain
+from gossipcache.protocol.codec import decode, encode_builtins
 from gossipcache.protocol.manifest import (
     MAX_MANIFEST_BYTES,
     MAX_RENEWAL_BYTES,
@@ -41,7 +41,7 @@ MAX_CLOCK_SKEW_MS = 300_000
 """How far a publisher's clock may run ahead. If it lags by more than this, the record is given a
 higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
-_NO_EXPIRY_MARKER = b"expires_at" + encode_plain(None)
+_NO_EXPIRY_MARKER = b"expires_at" + encode_builtins(None)
 """The bytes that appear in the encoded manifest of a task without a TTL."""
 MAX_COPIES_BY_NON_PUBLISHER = 3
 """The most copies that a node may request of a task that it did not publish."""

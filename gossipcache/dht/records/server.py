@@ -49,7 +49,7 @@ from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPer
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
-from gossipcache.protocol.codec import Message, encode_unchecked, take_page
+from gossipcache.protocol.codec import Message, encode_unchecked, take_response_page
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
 from gossipcache.protocol.messages.diagnostics import (
     MAX_CHANGED_TASKS,
@@ -402,7 +402,7 @@ class RecordServer:
             latest += [(registers[key].version, key) for key in batch if key in registers]
             latest = nlargest(MAX_CHANGED_TASKS, latest)
             await trio.lowlevel.checkpoint()
-        return take_page(
+        return take_response_page(
             self._iter_changed_tasks(key for _, key in latest),
             lambda change: len(encode_unchecked(change)),
         )
@@ -436,7 +436,7 @@ class RecordServer:
         ]
         if all(value is None for value in values):
             raise NotReady("scheduler cannot reach a quorum")  # The client tries another.
-        page = take_page(values, lambda value: len(value or b"") + ROW_OVERHEAD_BYTES)
+        page = take_response_page(values, lambda value: len(value or b"") + ROW_OVERHEAD_BYTES)
         earliest_s, latest_s = self._compute_median_times()
         return ReadRecordsResponse(
             values=page,
@@ -483,7 +483,7 @@ class RecordServer:
         )
         results = [_build_write_result(outcomes[key], writes.get(key)) for key in changes]
         return WriteRecordsResponse(
-            results=take_page(results, lambda item: len(item.value) + ROW_OVERHEAD_BYTES)
+            results=take_response_page(results, lambda item: len(item.value) + ROW_OVERHEAD_BYTES)
         )
 
     def _penalize_invalid_signatures(self, sender: NodeId, results: RegisterResults) -> None:

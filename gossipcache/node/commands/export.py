@@ -150,7 +150,7 @@ async def _provide(
         return signed, *await _fetch(services, request, signed, room, meter)
     except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
         meter.set_waiting_for("a local program that is reading the previous version")
-        waited = await services.downloads.wait_for_conflicting(signed)
+        waited = await services.downloads.wait_for_conflicting_download(signed)
         meter.set_waiting_for("")
         if not (waited or await is_replaced(services, signed)):
             raise

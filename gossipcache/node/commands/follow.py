@@ -189,7 +189,7 @@ class SubscriptionManager:
         if stored is None or not stored.complete or stored.manifest_name != current.hash:
             if services.drain_lock.locked():
                 raise Busy("the node is being drained")
-            if await services.downloads.wait_for_conflicting(current):
+            if await services.downloads.wait_for_conflicting_download(current):
                 return await self._fetch_latest_version(entry)
             await fetch(services, current)
             stored = services.store.find(entry.task_id)

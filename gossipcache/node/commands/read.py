@@ -194,7 +194,7 @@ class TaskReader:
         """
         if self._archive is None or not self._checks_digest or self._is_digest_verified:
             return
-        ends_served, is_end = self._archive.served_file_ends, part.end == file.end
+        ends_served, is_end = self._archive.verified_by_file_offset, part.end == file.end
         if ends_served.get(file.offset) or not (is_end or file.offset in ends_served):
             return
         size = self._manifest.piece_size
@@ -239,7 +239,7 @@ class TaskReader:
         if self._download is None:
             return
         ahead = max(1, READAHEAD_BYTES // self._manifest.piece_size)
-        self._download.prioritize(range(index, min(stop, index + ahead)))
+        self._download.prioritize_pieces(range(index, min(stop, index + ahead)))
         await self._download.wait_for_piece(index)
         if self._checks_digest and self._download.has_all_pieces:
             await self._download.wait_written()
@@ -345,7 +345,9 @@ async def open_reader(
                     break
                 except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound) as error:
                     # A node downloads one version of a task at a time.
-                    if reader is None and await services.downloads.wait_for_conflicting(signed):
+                    if reader is None and await services.downloads.wait_for_conflicting_download(
+                        signed
+                    ):
                         continue
                     if not await is_replaced(services, signed):
                         raise
@@ -372,7 +374,7 @@ async def _find_manifest(
 
     Small content arrives inline with the manifest and is stored immediately.
     """
-    running = services.downloads.active_manifest(derive_task_id(query.cid, query.tag))
+    running = services.downloads.get_active_manifest(derive_task_id(query.cid, query.tag))
     if local or (running is not None and not matches_query(query, running)):
         running = None
     if running is not None and is_digest_cid(query.cid):

@@ -287,7 +287,7 @@ async def drop_if_over(services: NodeContext, task_id: TaskId) -> bool:
     if not _replaces(record, stored):
         await take_renewal(services, stored, record)
         return False
-    if services.downloads.active_manifest(task_id) is None:
+    if services.downloads.get_active_manifest(task_id) is None:
         await set_aside(services, stored)
     return True
 

@@ -183,7 +183,7 @@ async def joined(
     """Takes part in the download of a task, and announces the result. With `check` the digest of
     the whole content is verified even if the cid is not this digest. For the last three see
     `DownloadManager.join`."""
-    services.downloads.check_no_conflict(signed)
+    services.downloads.check_no_version_conflict(signed)
     if swarm is None:
         await _take_place(services, signed)
     await _make_room(services, signed)

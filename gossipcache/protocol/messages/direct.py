@@ -25,7 +25,7 @@ from gossipcache.protocol.codec import Message
 
 DIRECT_PROTOCOL_VERSION = b"\x01"
 ACCEPTED, REFUSED = b"\x01", b"\x00"
-PART_BYTES = 4 * 2**20
+PART_SIZE_BYTES = 4 * 2**20
 DIGEST_BYTES = 32
 LENGTH_PREFIX_BYTES = 4
 HEARTBEAT = bytes(LENGTH_PREFIX_BYTES)
@@ -68,7 +68,7 @@ class PartHeader(Message, frozen=True, kw_only=True, tag="part"):
     """The header that precedes each part: `size` bytes of content, starting at `offset`."""
 
     offset: ByteCount
-    size: Annotated[int, Meta(ge=1, le=PART_BYTES)]
+    size: Annotated[int, Meta(ge=1, le=PART_SIZE_BYTES)]
     is_hole: bool
     """Whether the part is all zeros, in which case no data follows."""
 

@@ -17,9 +17,9 @@ from msgspec import Meta
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import NodeIdBytes
 
-MAX_GREETING_BYTES = 1024
+MAX_HELLO_BYTES = 1024
 RUN_ID_BYTES = 16
-REFUSAL_PREFIX = "the node refused: "
+REFUSAL_MESSAGE_PREFIX = "the node refused: "
 """The prefix of error messages that originate from a `HandshakeRefusal`."""
 MAX_CALL_ID = 2**63 - 1
 

@@ -51,16 +51,16 @@ from gossipcache.protocol.signing import Signed
 from gossipcache.protocol.swarm import STRIPE_COUNT
 
 ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
-MAX_BATCH_ENTRIES = 800
+MAX_ANNOUNCE_BATCH_ENTRIES = 800
 """Keeps a batch within the size limit of a control message."""
 MAX_TOMBSTONES_PER_MESSAGE = 32
 """The maximum number of tombstones per response. The rest follow in the next one."""
 MAX_HOLDERS_PER_MESSAGE = 1000
 MAX_REPLICAS = 16
-SET_DIGEST_BYTES = 16
+ANNOUNCED_SET_DIGEST_BYTES = 16
 
 PieceCount = Annotated[int, Meta(ge=0, le=MAX_PIECES)]
-TaskIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_BATCH_ENTRIES)]
+TaskIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_ANNOUNCE_BATCH_ENTRIES)]
 ReplicaIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REPLICAS)]
 
 
@@ -93,7 +93,7 @@ class AnnounceBatch(CompactRecord, frozen=True, kw_only=True):
 
     fresh: bool = False
     """Whether this batch replaces all of the node's earlier announcements to the replica."""
-    held: Annotated[tuple[AnnouncedTask, ...], Meta(max_length=MAX_BATCH_ENTRIES)] = ()
+    held: Annotated[tuple[AnnouncedTask, ...], Meta(max_length=MAX_ANNOUNCE_BATCH_ENTRIES)] = ()
     withdrawn: TaskIds = ()
 
 
@@ -133,7 +133,9 @@ class HeartbeatRequest(Message, frozen=True, kw_only=True, tag="heartbeat"):
     """A holder's renewal of all its announcements to a replica, sent once per lease interval."""
 
     entries: Count
-    set_digest: Annotated[bytes, Meta(min_length=SET_DIGEST_BYTES, max_length=SET_DIGEST_BYTES)]
+    set_digest: Annotated[
+        bytes, Meta(min_length=ANNOUNCED_SET_DIGEST_BYTES, max_length=ANNOUNCED_SET_DIGEST_BYTES)
+    ]
     """The digest of everything that the holder has announced to this replica."""
 
 

@@ -27,6 +27,7 @@ from gossipcache.protocol.messages.transfer import (
 )
 from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.transfer.download.events import (
+    ChannelOpened,
     Event,
     ParentHasPieces,
     ParentLost,
@@ -34,7 +35,6 @@ from gossipcache.transfer.download.events import (
     PieceReceived,
     RequestQueued,
     RequestRejected,
-    SlotOpened,
     SuperSeedingAnnounced,
 )
 from gossipcache.transfer.download.progress import FaultCause
@@ -49,21 +49,21 @@ class SharedDigestTree:
     def __init__(self, signed: SignedManifest) -> None:
         self._builder = DigestTreeBuilder(signed.manifest.root, signed.manifest.piece_count)
         self._tree = self._builder.tree
-        self.complete = trio.Event()
+        self.completed = trio.Event()
         """Set once `tree` is available."""
         if self._tree is not None:
-            self.complete.set()
+            self.completed.set()
 
     @property
     def tree(self) -> DigestTree:
-        """The digest tree. Wait for `complete` before reading it."""
+        """The digest tree. Wait for `completed` before reading it."""
         assert self._tree is not None
         return self._tree
 
     def set_tree(self, tree: DigestTree) -> None:
         """Store the complete tree and stop requesting pages."""
         self._tree = tree
-        self.complete.set()
+        self.completed.set()
 
     def next_page_range(self, parent_index: int) -> tuple[int, int, int] | None:
         """Return the next page range as (level, first, count), or None if no pages are missing.
@@ -98,7 +98,7 @@ class _BufferedChannel:
         self._pending_have = 0
         """Bitmap of the pieces to include in the next `Have` message."""
 
-    def post(self, message: Message) -> None:
+    def send_or_queue(self, message: Message) -> None:
         """Send a message immediately if possible, or else queue it.
 
         The queue is bounded, because each request produces at most two messages.
@@ -106,7 +106,7 @@ class _BufferedChannel:
         if not self.channel.send_nowait(message):
             self._flush_needed.set()
 
-    def send_have(self, pieces: int) -> None:
+    def queue_have(self, pieces: int) -> None:
         """Queue a `Have` message, so that the parent stops offering `pieces`."""
         self._pending_have |= pieces
         self._flush_needed.set()
@@ -140,22 +140,22 @@ class ParentConnection:
         transport: RpcTransport,
         node: NodeId,
         signed: SignedManifest,
-        pages: SharedDigestTree,
+        digest_tree: SharedDigestTree,
         emit: EventCallback,
     ) -> None:
         self._transport = transport
         self._node = node
         self._signed = signed
-        self._pages = pages
+        self._digest_tree = digest_tree
         self._emit = emit
-        self._slots: dict[int, _BufferedChannel] = {}
+        self._channels: dict[int, _BufferedChannel] = {}
         self._seen_bytes = 0
         self._scope = trio.CancelScope()
 
     def poll_received_bytes(self) -> int:
         """Return the number of bytes received on all channels since the previous call."""
         before = self._seen_bytes
-        self._seen_bytes = sum(slot.channel.received_bytes for slot in self._slots.values())
+        self._seen_bytes = sum(slot.channel.received_bytes for slot in self._channels.values())
         return self._seen_bytes - before
 
     async def run(self, connections: int, parent_index: int) -> None:
@@ -163,10 +163,10 @@ class ParentConnection:
         final_event: Event = ParentLost(self._node)
         with self._scope:
             try:
-                await self._run_slots(connections, parent_index)
+                await self._run_channels(connections, parent_index)
             # If several channels fail together, the last matching clause wins.
             except* NodeUnreachable:
-                cause: FaultCause = "broken" if self._slots else "unreachable"
+                cause: FaultCause = "broken" if self._channels else "unreachable"
                 final_event = ParentLost(self._node, cause=cause)
             except* TimedOut:
                 final_event = ParentLost(self._node, cause="silent")
@@ -187,28 +187,28 @@ class ParentConnection:
 
     def request_piece(self, slot: int, request_id: int, index: int, buffer: memoryview) -> None:
         """Request piece `index`, and receive it directly into `buffer`."""
-        buffered = self._slots[slot]
+        buffered = self._channels[slot]
         received = PieceReceived(request_id)
         buffered.channel.expect_piece(request_id, buffer, lambda: self._emit(received))
-        buffered.post(PieceRequest(request_id=request_id, index=index))
+        buffered.send_or_queue(PieceRequest(request_id=request_id, index=index))
 
     def cancel_request(self, slot: int, request_id: int) -> None:
         """Cancel a request. Data in flight may still be written to its buffer."""
-        buffered = self._slots[slot]
+        buffered = self._channels[slot]
         buffered.channel.cancel_piece(request_id)
-        buffered.post(PieceCancel(request_id=request_id))
+        buffered.send_or_queue(PieceCancel(request_id=request_id))
 
     def send_have(self, pieces: int) -> None:
         """Tell the parent not to offer the pieces in the bitmap `pieces`."""
-        self._slots[0].send_have(pieces)
+        self._channels[0].queue_have(pieces)
 
-    async def _run_slots(self, connections: int, parent_index: int) -> None:
+    async def _run_channels(self, connections: int, parent_index: int) -> None:
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._run_slot, 0, parent_index)
+            await nursery.start(self._run_channel, 0, parent_index)
             for slot in range(1, connections):
-                nursery.start_soon(self._run_slot, slot, parent_index)
+                nursery.start_soon(self._run_channel, slot, parent_index)
 
-    async def _run_slot(
+    async def _run_channel(
         self,
         slot: int,
         parent_index: int,
@@ -220,7 +220,7 @@ class ParentConnection:
             if slot == 0:
                 raise
             return  # Additional connections are optional.
-        self._slots[slot] = _BufferedChannel(channel)
+        self._channels[slot] = _BufferedChannel(channel)
         try:
             try:
                 opened, rtt_s = await self._open_task(channel, parent_index, follow=slot == 0)
@@ -228,14 +228,14 @@ class ParentConnection:
                 if slot == 0:
                     raise
                 return  # A busy parent accepts only one channel per child.
-            self._emit(SlotOpened(self._node, slot, rtt_s))
+            self._emit(ChannelOpened(self._node, slot, rtt_s))
             if opened.super_seeding:
                 self._emit(SuperSeedingAnnounced(self._node))
             elif opened.complete:
                 self._emit(ParentHasPieces(self._node, full_bitmap(self._piece_count)))
             task_status.started()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._slots[slot].flush_loop, self._piece_count)
+                nursery.start_soon(self._channels[slot].flush_loop, self._piece_count)
                 while True:
                     self._handle_message(await channel.receive())
         finally:
@@ -250,9 +250,11 @@ class ParentConnection:
         the round-trip time in seconds.
         """
         sent_at = trio.current_time()
-        name = self._signed.hash
+        manifest_hash = self._signed.hash
         await channel.send(
-            OpenTaskRequest(task_id=self._signed.task_id, manifest_name=name, follow=follow)
+            OpenTaskRequest(
+                task_id=self._signed.task_id, manifest_name=manifest_hash, follow=follow
+            )
         )
         request = await self._request_pages(channel, parent_index)
         match await channel.receive():
@@ -267,7 +269,7 @@ class ParentConnection:
                 page = await self._receive_page(channel)
                 if (page.level, page.index) != (request.level, index):
                     raise ProtocolError("received an unrequested digest tree page")
-                self._pages.add_page(page)
+                self._digest_tree.add_page(page)
             request = await self._request_pages(channel, parent_index)
         return opened, rtt_s
 
@@ -275,7 +277,7 @@ class ParentConnection:
         self, channel: PieceChannel, parent_index: int
     ) -> DigestPageRequest | None:
         """Request the next pages of the digest tree. Return None if the tree is complete."""
-        page_range = self._pages.next_page_range(parent_index)
+        page_range = self._digest_tree.next_page_range(parent_index)
         if page_range is None:
             return None
         level, first, count = page_range

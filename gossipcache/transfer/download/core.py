@@ -1,6 +1,6 @@
 """The download state machine: which parents to use, and which piece to request from each.
 
-This module does no I/O. `handle(event, now)` and `handle_timeout(now)` return effects, which the
+This module does no I/O. `handle_event` and `handle_timeout` return effects, which the
 caller must apply in order. Times are in seconds on the monotonic clock.
 
 - *Hedging*: a piece is normally requested from one parent. If that parent stalls, is late or queues
@@ -28,8 +28,10 @@ from gossipcache.protocol.manifest import Manifest
 from gossipcache.system.rate_limit import RateLimiter
 from gossipcache.transfer.download.events import (
     BufferBudgetChanged,
-    CancelPiece,
-    CheckPiece,
+    BytesReceived,
+    CancelPieceRequest,
+    ChannelOpened,
+    ConnectToParent,
     DemandChanged,
     DiagnoseStall,
     DigestTreeReady,
@@ -38,10 +40,8 @@ from gossipcache.transfer.download.events import (
     Event,
     FetchPiece,
     FinishDownload,
-    OpenParent,
     ParentHasPieces,
     ParentLost,
-    ParentProgressed,
     ParentRefused,
     ParentsAssigned,
     PieceChecked,
@@ -49,9 +49,9 @@ from gossipcache.transfer.download.events import (
     RequestQueued,
     RequestRejected,
     SendHave,
-    SlotOpened,
     StoreReady,
     SuperSeedingAnnounced,
+    VerifyPiece,
 )
 from gossipcache.transfer.download.picker import PiecePicker
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
@@ -70,7 +70,7 @@ PARENT_QUEUE_TIMEOUT_S = 240.0
 
 Without this limit, a malicious parent could occupy one of our connections forever.
 """
-OFFER_TIMEOUT_S = 0.5
+SEED_OFFER_TIMEOUT_S = 0.5
 """How long to wait, with no parent delivering, before requesting unoffered pieces from a seed.
 
 This must be several times the interval at which partial parents batch their `Have` messages.
@@ -81,13 +81,13 @@ _ENDGAME_MIN_SPEEDUP = 3.0
 """In the endgame, duplicate a request if that would deliver the piece this many times sooner."""
 _ENDGAME_MIN_AGE_S = 1.0
 """In the endgame, younger requests are duplicated only if their parent is clearly slower."""
-_OPEN_GRACE_S = 1.0
+_PARENT_OPEN_GRACE_S = 1.0
 """A parent that has not opened the task within this time is reported as unresponsive."""
 _MAX_PRIORITY_DELAY_S = 0.02
 """The longest that other requests may delay a priority piece before we cancel them."""
 _MAX_VERIFY_BACKLOG = 4
 """Stop requesting when more pieces than this await verification, since we are the bottleneck."""
-_INITIAL_PARTIAL_WINDOW = 2
+_PARTIAL_PARENT_INITIAL_WINDOW = 2
 """The request window of a partial parent that has not delivered a piece yet.
 
 Keeping it small lets each of the parent's children receive its first piece sooner.
@@ -131,7 +131,7 @@ class ThroughputEstimator:
         self._sample_bytes = 0
         self._sample_count = 0
 
-    def restart(self, now: float) -> None:
+    def start_sample(self, now: float) -> None:
         """Start a new sample, for example after an idle period."""
         self._sample_started_at, self._sample_bytes = now, 0
 
@@ -145,7 +145,7 @@ class ThroughputEstimator:
         if span_s >= _RATE_SAMPLE_INTERVAL_S:
             self.rate = _RATE_EWMA_WEIGHT * sample + (1 - _RATE_EWMA_WEIGHT) * (self.rate or 0.0)
             self._sample_count += 1
-            self.restart(now)
+            self.start_sample(now)
 
 
 @dataclass(slots=True, eq=False)
@@ -212,7 +212,7 @@ class ParentState:
             limit = min(limit, len(self.slots))
         return len(self.requests) < limit
 
-    def pipelined_requests(self) -> list[InFlightRequest]:
+    def list_pipelined_requests(self) -> list[InFlightRequest]:
         """Return the requests that are not first in line on their connection."""
         first: dict[int, InFlightRequest] = {}
         return [
@@ -233,7 +233,7 @@ class ParentState:
         self.last_request_at = now
         if not self.requests:
             self.last_progress_at = now
-            self.throughput.restart(now)
+            self.throughput.start_sample(now)
             if self.is_queued:  # We kept our position in the parent's queue.
                 self.queued_since = now
         self.requests[request.request_id] = request
@@ -317,7 +317,7 @@ class DownloadCore:
         self._finished = False
 
     @property
-    def missing_count(self) -> int:
+    def missing_piece_count(self) -> int:
         """The number of pieces that have not been stored yet."""
         return self._picker.missing.bit_count()
 
@@ -327,7 +327,7 @@ class DownloadCore:
 
         This may be in the future if a delay is expected.
         """
-        return self._stall_detector.since
+        return self._stall_detector.stalled_since
 
     def collect_faults(self, now: float) -> tuple[ParentFault, ...]:
         """Return the latest fault of each parent that has not delivered a piece since."""
@@ -335,11 +335,11 @@ class DownloadCore:
             parent.node: ParentFault(parent.node, "silent", parent.last_progress_at)
             for parent in self._parents.values()
             if parent.is_stalled
-            or not (parent.slots or now < parent.last_progress_at + _OPEN_GRACE_S)
+            or not (parent.slots or now < parent.last_progress_at + _PARENT_OPEN_GRACE_S)
         }
         return tuple((silent | self._faults).values())
 
-    def handle(self, event: Event, now: float) -> list[Effect]:
+    def handle_event(self, event: Event, now: float) -> list[Effect]:
         """Process `event`, ignoring it if it refers to an unknown parent or request."""
         effects: list[Effect] = []
         parents = self._parents
@@ -352,18 +352,18 @@ class DownloadCore:
                 self._picker.mark_present(present)
                 self._stall_detector.record_progress(now)
                 self._is_store_ready, self._is_opening_store = True, False
-            case ParentsAssigned(nodes, border):
+            case ParentsAssigned(nodes, cross_zone_plan):
                 self._assigned = nodes
-                self._picker.set_cross_zone_plan(border)
-            case SlotOpened(node, slot, rtt_s) if node in parents:
+                self._picker.set_cross_zone_plan(cross_zone_plan)
+            case ChannelOpened(node, slot, rtt_s) if node in parents:
                 parents[node].slots.setdefault(slot, 0)
                 parents[node].rtt_s = rtt_s
             case ParentHasPieces(node, pieces) if node in parents:
                 self._picker.add_parent_pieces(node, pieces)
             case SuperSeedingAnnounced(node) if node in parents:
                 self._picker.mark_super_seeding(node)
-            case ParentProgressed(node, size_bytes) if node in parents:
-                self._on_progress(parents[node], now)
+            case BytesReceived(node, size_bytes) if node in parents:
+                self._on_parent_activity(parents[node], now)
                 self._stall_detector.record_bytes(size_bytes, now)
             case RequestQueued(node, request_id, is_dequeued) if self._is_in_flight(
                 node, request_id
@@ -394,7 +394,7 @@ class DownloadCore:
                 for parent in parents.values():
                     if parent.requested_pieces & pieces:
                         effects += self._preempt_requests(parent)
-        return effects + self._advance(now)
+        return effects + self._plan_next_effects(now)
 
     def next_timeout(self) -> float | None:
         """Return the time at which to call `handle_timeout`, or None if no timer is pending."""
@@ -417,7 +417,7 @@ class DownloadCore:
             ]
             if self._idle_since is not None and not self._may_request_unoffered:
                 deadlines.append(self._idle_since + self._offer_timeout_s)
-        deadlines.append(self._stall_check_at)
+        deadlines.append(self._next_stall_check_at)
         due = min(deadlines, default=inf)
         return None if due == inf else due
 
@@ -426,16 +426,16 @@ class DownloadCore:
         effects: list[Effect] = []
         for parent in list(self._parents.values()):
             effects += self._check_parent_timeouts(parent, now)
-        effects += self._advance(now)
+        effects += self._plan_next_effects(now)
         return effects + self._check_stall(now)
 
-    def _advance(self, now: float) -> list[Effect]:
+    def _plan_next_effects(self, now: float) -> list[Effect]:
         if self._finished:
             return []
         if self._is_store_ready and not self._picker.missing:
             self._finished = True
             return [FinishDownload()]
-        effects = self._open_parents(now)
+        effects = self._connect_to_parents(now)
         self._throttled_until = None
         if self._is_store_ready:
             effects += self._request_priority_pieces(now)
@@ -443,7 +443,7 @@ class DownloadCore:
             effects += self._request_pieces(now)
             effects += self._request_unoffered_pieces(now)
             effects += self._request_endgame_pieces(now)
-            effects += self._send_have()
+            effects += self._send_have_to_seeds()
         return effects
 
     # Connecting and disconnecting
@@ -453,7 +453,7 @@ class DownloadCore:
         """The parent limit, which the scheduler can raise for a download that lags behind."""
         return max(MAX_ACTIVE_PARENTS, len(self._assigned))
 
-    def _open_parents(self, now: float) -> list[Effect]:
+    def _connect_to_parents(self, now: float) -> list[Effect]:
         """Connect to the assigned parents.
 
         Parents that are no longer assigned are dropped only if the limit would be exceeded.
@@ -461,22 +461,22 @@ class DownloadCore:
         if self._parents.keys() == set(self._assigned):
             return []
         effects: list[Effect] = []
-        wanted = [node for node in self._assigned if self._may_open_parent(node, now)]
+        wanted = [node for node in self._assigned if self._may_connect_to(node, now)]
         former = [other for other in self._parents.values() if other.node not in self._assigned]
         surplus = len(self._parents) + len(wanted) - self._max_parents
         for parent in former[: max(0, surplus)]:
             effects += self._drop_parent(parent)
         # Two connections get the best throughput from a single parent. In a swarm, parents have
         # other children too, and extra connections on an uplink only make each piece slower.
-        use_one_connection = self.missing_count <= PIPELINE_DEPTH or len(self._assigned) > 1
+        use_one_connection = self.missing_piece_count <= PIPELINE_DEPTH or len(self._assigned) > 1
         connections = 1 if use_one_connection else CONNECTIONS_PER_PARENT
         for node in wanted:
             window = PIPELINE_DEPTH * connections
             self._parents[node] = ParentState(node, window, last_progress_at=now)
-            effects.append(OpenParent(node, connections))
+            effects.append(ConnectToParent(node, connections))
         return effects
 
-    def _may_open_parent(self, node: NodeId, now: float) -> bool:
+    def _may_connect_to(self, node: NodeId, now: float) -> bool:
         is_backing_off = node in self._backoffs and now < self._backoffs[node].until
         return not (node in self._parents or node in self._banned or is_backing_off)
 
@@ -485,7 +485,7 @@ class DownloadCore:
         self._faults[node] = ParentFault(node, cause, now)
         retry_at = self._back_off(node, now)
         if cause == "busy":
-            self._stall_detector.record_queued(retry_at)
+            self._stall_detector.postpone_while_queued(retry_at)
 
     def _back_off(self, node: NodeId, now: float) -> float:
         """Apply exponential backoff with jitter to a parent, and return when it expires."""
@@ -588,12 +588,12 @@ class DownloadCore:
         del self._in_flight[request.request_id]
         request.parent.remove_request(request)
 
-    def _cancel_request(self, request: InFlightRequest) -> CancelPiece:
+    def _cancel_request(self, request: InFlightRequest) -> CancelPieceRequest:
         self._remove_request(request)
         self._allow_hedging(request)
-        return CancelPiece(request.parent.node, request.slot, request.request_id)
+        return CancelPieceRequest(request.parent.node, request.slot, request.request_id)
 
-    def _find_duplicates(self, request: InFlightRequest) -> list[InFlightRequest]:
+    def _find_duplicate_requests(self, request: InFlightRequest) -> list[InFlightRequest]:
         """Return the other in-flight requests for the same piece."""
         requests = self._in_flight.values()
         return [
@@ -614,17 +614,19 @@ class DownloadCore:
                 other for other in self._verifying.values() if other.index == request.index
             ]
             if not verifying and all(other.is_hedgeable for other in in_flight):
-                self._picker.release(request.index, is_in_flight=bool(in_flight) and not is_late)
+                self._picker.release_piece(
+                    request.index, is_in_flight=bool(in_flight) and not is_late
+                )
 
     def _stop_hedging(self, requests: Iterable[InFlightRequest]) -> None:
         """Undo `_allow_hedging` for the pieces that have not been requested elsewhere yet."""
         for request in requests:
-            if request.is_hedgeable and self._picker.reclaim(request.index):
+            if request.is_hedgeable and self._picker.reclaim_piece(request.index):
                 request.is_hedgeable = False
 
     # Responses
 
-    def _on_progress(self, parent: ParentState, now: float) -> None:
+    def _on_parent_activity(self, parent: ParentState, now: float) -> None:
         parent.last_progress_at = now
         if parent.is_stalled:
             parent.is_stalled = False
@@ -638,11 +640,11 @@ class DownloadCore:
             return []  # Otherwise a malicious parent could stall us for an hour by requeueing it.
         parent = request.parent
         parent.last_progress_at = parent.last_queued_at = now
-        self._stall_detector.record_queued(now)
+        self._stall_detector.postpone_while_queued(now)
         if is_dequeued:
             request.is_dequeued, parent.queued_since = True, None
             self._stop_hedging([request])
-            others = self._find_duplicates(request)
+            others = self._find_duplicate_requests(request)
             return [self._cancel_request(other) for other in others if other.parent.is_queued]
         if parent.queued_since is None:
             parent.queued_since = now
@@ -654,14 +656,17 @@ class DownloadCore:
         parent = request.parent
         self._remove_request(request)
         elapsed_s = parent.record_piece(request, now, self._budget)
-        self._on_progress(parent, now)
+        self._on_parent_activity(parent, now)
         self._stall_detector.record_progress(now)
         self._stop_hedging(parent.requests.values())
         self._backoffs.pop(parent.node, None)
         self._verifying[request.request_id] = request
-        self._picker.reclaim(request.index)
-        check = CheckPiece(parent.node, request.index, request.request_id, elapsed_s)
-        return [check, *(self._cancel_request(other) for other in self._find_duplicates(request))]
+        self._picker.reclaim_piece(request.index)
+        check = VerifyPiece(parent.node, request.index, request.request_id, elapsed_s)
+        return [
+            check,
+            *(self._cancel_request(other) for other in self._find_duplicate_requests(request)),
+        ]
 
     def _on_piece_checked(self, request: InFlightRequest, valid: bool, now: float) -> list[Effect]:
         node = request.parent.node
@@ -680,13 +685,15 @@ class DownloadCore:
     def _on_piece_refused(self, request: InFlightRequest, now: float) -> list[Effect]:
         parent = request.parent
         self._remove_request(request)
-        self._on_progress(parent, now)
+        self._on_parent_activity(parent, now)
         self._allow_hedging(request)
         if self._picker.is_super_seeding(parent.node):
             self._penalize_parent(parent.node, "missing", now)
             return self._drop_parent(parent, "rejected a request for an advertised piece")
         self._picker.remove_parent_piece(parent.node, request.index)
-        return [CancelPiece(parent.node, request.slot, request.request_id)]  # Frees the buffer.
+        return [
+            CancelPieceRequest(parent.node, request.slot, request.request_id)
+        ]  # Frees the buffer.
 
     # Requesting pieces
 
@@ -694,7 +701,7 @@ class DownloadCore:
         is_full = len(self._in_flight) + len(self._verifying) >= self._budget
         return not is_full and len(self._verifying) <= _MAX_VERIFY_BACKLOG
 
-    def _may_request(self, now: float) -> bool:
+    def _check_request_limits(self, now: float) -> bool:
         """Return whether the buffer budget and the rate limit allow another request.
 
         If the rate limit does not, arrange for `next_timeout` to return the time when it will.
@@ -709,13 +716,13 @@ class DownloadCore:
         return False
 
     def _can_request_from(self, parent: ParentState) -> bool:
-        if parent.requests and self._picker.is_scarce(parent.node):
+        if parent.requests and self._picker.has_few_useful_pieces(parent.node):
             return False
         if parent.requested_pieces & self._picker.priority and not self._has_short_pipeline(parent):
             return False
         initial_window = max(1, self._budget // len(self._parents))
         if self._picker.is_partial_parent(parent.node):
-            initial_window = min(initial_window, _INITIAL_PARTIAL_WINDOW)
+            initial_window = min(initial_window, _PARTIAL_PARENT_INITIAL_WINDOW)
         return parent.has_window_space(initial_window)
 
     def _request_pieces(self, now: float) -> list[Effect]:
@@ -723,7 +730,7 @@ class DownloadCore:
         if not (self._picker.unrequested and self._has_buffer_budget()):
             return effects
         ready = [parent for parent in self._parents.values() if self._can_request_from(parent)]
-        while ready and self._picker.unrequested and self._may_request(now):
+        while ready and self._picker.unrequested and self._check_request_limits(now):
             parent = min(ready, key=attrgetter("load"))
             index = self._picker.pick(parent.node, parent.requested_pieces)
             if index is not None:
@@ -746,13 +753,13 @@ class DownloadCore:
             parent for parent in self._parents.values() if self._can_request_priority_from(parent)
         ]
         while ready and picker.priority & picker.unrequested:
-            parent = min(ready, key=self._rank_by_latency)
+            parent = min(ready, key=self._latency_sort_key)
             index = picker.find_priority_piece(parent.node, parent.requested_pieces)
             if index is None or not self._can_request_priority_from(parent):
                 ready.remove(parent)
                 continue
             effects += self._preempt_requests(parent)
-            if not self._may_request(now):
+            if not self._check_request_limits(now):
                 break
             picker.mark_requested(parent.node, index)
             effects.append(self._send_request(parent, index, now))
@@ -763,7 +770,7 @@ class DownloadCore:
             return False
         return (parent.requested_pieces & self._picker.priority).bit_count() < parent.window
 
-    def _rank_by_latency(self, parent: ParentState) -> tuple[bool, float, tuple[float, float]]:
+    def _latency_sort_key(self, parent: ParentState) -> tuple[bool, float, tuple[float, float]]:
         """Return a sort key that orders parents by the expected latency of one more request."""
         latency_s = parent.estimate_backlog_s() + parent.estimate_transfer_s(
             self._manifest.piece_size
@@ -784,7 +791,9 @@ class DownloadCore:
             return []
         priority = self._picker.priority
         behind = [
-            request for request in parent.pipelined_requests() if not priority >> request.index & 1
+            request
+            for request in parent.list_pipelined_requests()
+            if not priority >> request.index & 1
         ]
         return [self._cancel_request(request) for request in behind]
 
@@ -798,18 +807,18 @@ class DownloadCore:
         We do not wait for the last few pieces, because by then every parent may be a seed that
         offers them slowly.
         """
-        return OFFER_TIMEOUT_S if self.missing_count > OFFER_BATCH_PIECES else 0.0
+        return SEED_OFFER_TIMEOUT_S if self.missing_piece_count > OFFER_BATCH_PIECES else 0.0
 
     def _request_unoffered_pieces(self, now: float) -> list[Effect]:
         """Request unoffered pieces from super-seeding parents if no parent is delivering."""
         picker, effects = self._picker, list[Effect]()
         seeds = [other for other in self._parents.values() if picker.is_super_seeding(other.node)]
-        self._update_idle_state(seeds, now)
+        self._update_offer_timeout(seeds, now)
         if not self._may_request_unoffered:
             return effects
         for parent in seeds:
             while self._can_request_from(parent):
-                if not self._may_request(now):
+                if not self._check_request_limits(now):
                     return effects
                 index = picker.pick_unoffered(parent.node, parent.requested_pieces)
                 if index is None:
@@ -817,7 +826,7 @@ class DownloadCore:
                 effects.append(self._send_request(parent, index, now))
         return effects
 
-    def _update_idle_state(self, seeds: list[ParentState], now: float) -> None:
+    def _update_offer_timeout(self, seeds: list[ParentState], now: float) -> None:
         serving = [parent for parent in self._parents.values() if parent.is_serving]
         if serving or not (self._picker.unrequested and seeds):
             self._idle_since = None
@@ -828,7 +837,7 @@ class DownloadCore:
         elif self._idle_since is not None and now >= self._idle_since + self._offer_timeout_s:
             self._may_request_unoffered = True
 
-    def _send_have(self) -> Iterator[SendHave]:
+    def _send_have_to_seeds(self) -> Iterator[SendHave]:
         """Tell seeds which pieces we obtained elsewhere, so that they offer different ones.
 
         This is necessary only when every parent is super-seeding.
@@ -836,7 +845,7 @@ class DownloadCore:
         opened = [parent.node for parent in self._parents.values() if parent.slots]
         if all(map(self._picker.is_super_seeding, opened)):
             for node in opened:
-                if pieces := self._picker.take_have_update(node):
+                if pieces := self._picker.pop_unreported_pieces(node):
                     yield SendHave(node, pieces)
 
     # Endgame
@@ -847,7 +856,7 @@ class DownloadCore:
             at, request = min(
                 self._iter_endgame_candidates(parent), key=itemgetter(0), default=(inf, None)
             )
-            if request is not None and at <= now and self._may_request(now):
+            if request is not None and at <= now and self._check_request_limits(now):
                 effects.append(self._send_request(parent, request.index, now))
         return effects
 
@@ -889,7 +898,7 @@ class DownloadCore:
         return self._is_opening_store or bool(self._verifying) or not wants_any
 
     @property
-    def _stall_check_at(self) -> float:
+    def _next_stall_check_at(self) -> float:
         """The time at which to diagnose a lack of progress.
 
         While requests are outstanding, we normally get a piece or a stalled parent within seconds,
@@ -908,15 +917,15 @@ class DownloadCore:
 
     def _check_stall(self, now: float) -> list[Effect]:
         detector = self._stall_detector
-        if self._finished or now < self._stall_check_at:
+        if self._finished or now < self._next_stall_check_at:
             return []
         effects: list[Effect] = [DiagnoseStall(timed_out=detector.record_check(now))]
-        if now - detector.since >= PARENT_OPEN_TIMEOUT_S:
+        if now - detector.stalled_since >= PARENT_OPEN_TIMEOUT_S:
             # Reconnecting makes an idle parent advertise all of its pieces again.
             for parent in list(self._parents.values()):
                 if parent.slots and not parent.requests:
                     effects += self._drop_parent(parent)
-            effects += self._advance(now)
+            effects += self._plan_next_effects(now)
         return effects
 
 
@@ -928,7 +937,7 @@ class StallDetector:
     """
 
     FIRST_CHECK_DELAY_S = 1.0
-    MAX_QUEUED_S = 3600.0
+    MAX_QUEUE_WAIT_S = 3600.0
     """The longest that a download may wait for upload slots without receiving a piece."""
     MIN_PROGRESS_BYTES = 64 * 1024
     """How much data counts as progress. Less than this might be only control messages."""
@@ -952,22 +961,22 @@ class StallDetector:
 
     def postpone(self, until: float) -> None:
         """Suspend the timer until `until`, because no data is expected before then."""
-        if until > self.since:
+        if until > self.stalled_since:
             self._restart(until)
 
-    def record_queued(self, until: float) -> None:
-        """Suspend the timer while a parent serves other children, for up to `MAX_QUEUED_S`."""
-        self.postpone(min(until, self._last_progress_at + self.MAX_QUEUED_S))
+    def postpone_while_queued(self, until: float) -> None:
+        """Suspend the timer while a parent serves other children, for up to `MAX_QUEUE_WAIT_S`."""
+        self.postpone(min(until, self._last_progress_at + self.MAX_QUEUE_WAIT_S))
 
     def _restart(self, at: float) -> None:
-        self.since = at
+        self.stalled_since = at
         self.next_check_at = at + self.FIRST_CHECK_DELAY_S
         """When to diagnose the stall next."""
 
     @property
     def deadline(self) -> float:
         """The time at which the download fails unless it makes progress."""
-        return self.since + self._timeout_s
+        return self.stalled_since + self._timeout_s
 
     def record_check(self, now: float) -> bool:
         """Record a stall check, and return whether the deadline has passed.
@@ -975,6 +984,6 @@ class StallDetector:
         The next check is scheduled with exponential backoff.
         """
         timed_out = now >= self.deadline
-        later = min(self.deadline, 2 * now - self.since + 1.0)
+        later = min(self.deadline, 2 * now - self.stalled_since + 1.0)
         self.next_check_at = now + self._timeout_s if timed_out else later
         return timed_out

@@ -77,7 +77,7 @@ class LocalDedup:
         is_tree = self._signed.manifest.kind == "tree"
         return is_tree and not self._extents and bool(self._other_tasks)
 
-    def find_pieces(self, tree: DigestTree) -> None:
+    def find_duplicate_pieces(self, tree: DigestTree) -> None:
         """Match the piece digests in `tree` against other versions of the task.
 
         These are the task's superseded content, and tasks with the same cid but a different tag.
@@ -94,14 +94,15 @@ class LocalDedup:
                 known = self._store.tree(task.signed)
                 size = task.signed.manifest.piece_size
                 offsets = {
-                    known.digest_at(index): index * size for index in range(known.piece_count)
+                    known.get_piece_digest(index): index * size
+                    for index in range(known.piece_count)
                 }
                 for index in range(tree.piece_count):
-                    if (offset := offsets.get(tree.digest_at(index))) is not None:
+                    if (offset := offsets.get(tree.get_piece_digest(index))) is not None:
                         start, length = index * manifest.piece_size, manifest.piece_length(index)
                         self._piece_extents[index] = _Extent(start, length, task.signed, offset)
 
-    def find_files(self, file: DiskFile) -> None:
+    def find_duplicate_files(self, file: DiskFile) -> None:
         """Find local copies of a directory's files; `file` must already contain the listing."""
         manifest = self._signed.manifest
         files = read_listing(file, manifest).files()
@@ -157,14 +158,16 @@ class LocalDedup:
 
         The files are laid out contiguously, beginning at offset `start`.
         """
-        locations = self._search_store({digest: size for digest, size in files if size})
+        locations = self._locate_files_in_store({digest: size for digest, size in files if size})
         for digest, size in files:
             if digest in locations:
                 source, offset = locations[digest]
                 self._extents.append(_Extent(start, size, source, offset))
             start += size
 
-    def _search_store(self, wanted: Mapping[bytes, int]) -> dict[bytes, tuple[SignedManifest, int]]:
+    def _locate_files_in_store(
+        self, wanted: Mapping[bytes, int]
+    ) -> dict[bytes, tuple[SignedManifest, int]]:
         """Search the store for files, and return the task and offset of each one found.
 
         `wanted` maps the digest of each file to its size.
@@ -178,12 +181,12 @@ class LocalDedup:
             manifest = task.signed.manifest
             if manifest.listing_size <= remaining_bytes and len(locations) < len(wanted):
                 remaining_bytes -= manifest.listing_size
-                for digest, offset in self._iter_files(task):
+                for digest, offset in self._iter_file_digests(task):
                     if digest in wanted:
                         locations.setdefault(digest, (task.signed, offset))
         return locations
 
-    def _iter_files(self, task: StoredTask) -> Iterator[tuple[bytes, int]]:
+    def _iter_file_digests(self, task: StoredTask) -> Iterator[tuple[bytes, int]]:
         """Yield the digest and content offset of each file in `task`."""
         manifest = task.signed.manifest
         scheme, _, digest = manifest.digest.partition(":")

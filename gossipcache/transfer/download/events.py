@@ -27,11 +27,11 @@ class ParentsAssigned(Struct, frozen=True):
     """The scheduler replaced the list of parents, which is sorted best first."""
 
     parents: tuple[NodeId, ...]
-    border: CrossZonePlan = NO_CROSS_ZONE_PLAN
+    cross_zone_plan: CrossZonePlan = NO_CROSS_ZONE_PLAN
     """Which parents are in other zones, and which pieces to fetch from them."""
 
 
-class SlotOpened(Struct, frozen=True):
+class ChannelOpened(Struct, frozen=True):
     """A parent opened the task on connection number `slot`, counting from 0."""
 
     parent: NodeId
@@ -52,7 +52,7 @@ class SuperSeedingAnnounced(Struct, frozen=True):
     parent: NodeId
 
 
-class ParentProgressed(Struct, frozen=True):
+class BytesReceived(Struct, frozen=True):
     """Data arrived from a parent, which shows that it has not stalled."""
 
     parent: NodeId
@@ -136,10 +136,10 @@ Event = (
     DigestTreeReady
     | StoreReady
     | ParentsAssigned
-    | SlotOpened
+    | ChannelOpened
     | ParentHasPieces
     | SuperSeedingAnnounced
-    | ParentProgressed
+    | BytesReceived
     | RequestQueued
     | PieceReceived
     | PieceChecked
@@ -152,7 +152,7 @@ Event = (
 )
 
 
-class OpenParent(Struct, frozen=True):
+class ConnectToParent(Struct, frozen=True):
     """Open `connections` channels to a parent, and open the task on each."""
 
     parent: NodeId
@@ -168,7 +168,7 @@ class FetchPiece(Struct, frozen=True):
     request_id: int
 
 
-class CheckPiece(Struct, frozen=True):
+class VerifyPiece(Struct, frozen=True):
     """Verify and write a piece whose transfer took `elapsed_s`."""
 
     parent: NodeId
@@ -177,7 +177,7 @@ class CheckPiece(Struct, frozen=True):
     elapsed_s: float
 
 
-class CancelPiece(Struct, frozen=True):
+class CancelPieceRequest(Struct, frozen=True):
     """Cancel a request and discard its response."""
 
     parent: NodeId
@@ -213,10 +213,10 @@ class FinishDownload(Struct, frozen=True):
 
 
 Effect = (
-    OpenParent
+    ConnectToParent
     | FetchPiece
-    | CheckPiece
-    | CancelPiece
+    | VerifyPiece
+    | CancelPieceRequest
     | DropParent
     | SendHave
     | DiagnoseStall

@@ -16,13 +16,19 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
 from gossipcache.system.concurrency import run_and_log_errors, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.download.progress import DownloadProgress, DownloadResult, OnProgress
+from gossipcache.transfer.download.progress import (
+    DownloadProgress,
+    DownloadProgressCallback,
+    DownloadResult,
+)
 from gossipcache.transfer.download.runner import Downloader, LivePieces, PieceDemand
 
 DOWNLOAD_LINGER_S = 5.0
 """How long a download continues after its last reader leaves, since readers often return."""
 
-OpenSession = Callable[[SignedManifest, Collection[int]], AbstractAsyncContextManager[ParentSource]]
+SchedulerSessionFactory = Callable[
+    [SignedManifest, Collection[int]], AbstractAsyncContextManager[ParentSource]
+]
 
 _log = logging.getLogger(__name__)
 
@@ -33,7 +39,7 @@ class DownloadHandle:
     def __init__(
         self,
         piece_count: int,
-        on_progress: OnProgress | None,
+        on_progress: DownloadProgressCallback | None,
         on_demand_changed: Callable[[], None] = lambda: None,
         *,
         fetch_all: bool = True,
@@ -63,7 +69,7 @@ class DownloadHandle:
         """Return whether all of `pieces` are readable from the store."""
         return not _range_to_bitmap(pieces) & ~self._present
 
-    def prioritize(self, pieces: range) -> None:
+    def prioritize_pieces(self, pieces: range) -> None:
         """Fetch `pieces` before all others, replacing this handle's previous priorities."""
         needed = _range_to_bitmap(pieces) & ~self._present
         if needed != self.priority_pieces:
@@ -95,7 +101,9 @@ class DownloadHandle:
             raise self._outcome
         await self._changed.wait()
 
-    def notify_pieces(self, present: int, progress: DownloadProgress | None = None) -> None:
+    def notify_pieces_available(
+        self, present: int, progress: DownloadProgress | None = None
+    ) -> None:
         """Mark the bitmap `present` as readable, and report `progress` to the caller."""
         self._present |= present
         if progress is not None and self._on_progress is not None:
@@ -172,7 +180,7 @@ class _SharedDownload:
         self.is_in_store = present is not None
         self.present = present or 0
         for handle in self.handles:
-            handle.notify_pieces(self.present, progress)
+            handle.notify_pieces_available(self.present, progress)
 
     @property
     def needs_digest_check(self) -> bool:
@@ -197,7 +205,7 @@ class DownloadManager:
     def __init__(
         self,
         downloader: Downloader,
-        session: OpenSession,
+        session: SchedulerSessionFactory,
         on_end: Callable[[TaskId], None] = lambda _task_id: None,
     ) -> None:
         """Create a manager, which starts no downloads until `run` is called.
@@ -221,11 +229,11 @@ class DownloadManager:
             await trio.sleep_forever()
 
     @property
-    def count(self) -> int:
+    def running_count(self) -> int:
         """The number of running downloads."""
         return len(self._running)
 
-    def active_manifest(self, task_id: TaskId) -> SignedManifest | None:
+    def get_active_manifest(self, task_id: TaskId) -> SignedManifest | None:
         """Return the manifest being downloaded for `task_id`, or None if there is none."""
         shared = self._running.get(task_id)
         is_stopping = shared is None or shared.written is not None or shared.scope.cancel_called
@@ -233,22 +241,22 @@ class DownloadManager:
             None if shared is None or is_stopping or self._is_invalidated(shared) else shared.signed
         )
 
-    def check_no_conflict(self, signed: SignedManifest) -> None:
+    def check_no_version_conflict(self, signed: SignedManifest) -> None:
         """Raise `Conflict` if another version of the task is being downloaded for a caller."""
-        if self._find_conflicting(signed) is not None:
+        if self._find_conflicting_download(signed) is not None:
             raise Conflict("another version of this file is being downloaded", "try again later")
 
-    async def wait_for_conflicting(self, signed: SignedManifest) -> bool:
+    async def wait_for_conflicting_download(self, signed: SignedManifest) -> bool:
         """Wait for the download of any other version of the task to finish.
 
         Returns whether there was one, in which case `signed` may be out of date.
         """
-        other = self._find_conflicting(signed)
+        other = self._find_conflicting_download(signed)
         if other is not None:
             await other.finished.wait()
         return other is not None
 
-    def _find_conflicting(self, signed: SignedManifest) -> _SharedDownload | None:
+    def _find_conflicting_download(self, signed: SignedManifest) -> _SharedDownload | None:
         shared = self._running.get(signed.task_id)
         if shared is None or shared.signed.hash == signed.hash or shared.is_abandoned:
             return None
@@ -265,7 +273,7 @@ class DownloadManager:
         self,
         signed: SignedManifest,
         *,
-        on_progress: OnProgress | None = None,
+        on_progress: DownloadProgressCallback | None = None,
         check_digest: bool = False,
         fetch_all: bool = True,
         linger_s: float = 0.0,
@@ -281,14 +289,14 @@ class DownloadManager:
             on_progress: See `PieceDemand`.
             check_digest: See `PieceDemand`.
             fetch_all: If false, this caller needs only the pieces that it passes to
-                `DownloadHandle.prioritize`.
+                `DownloadHandle.prioritize_pieces`.
             linger_s: How long to keep downloading if this caller is the last to leave.
             swarm: Supplies parents instead of the scheduler. Ignored if the download is running.
 
         Raises:
             Conflict: If another version of the task is being downloaded.
         """
-        shared = await self._get_or_start(signed, check_digest, swarm)
+        shared = await self._get_or_start_download(signed, check_digest, swarm)
         piece_count = signed.manifest.piece_count
         own_handle = DownloadHandle(
             piece_count, on_progress, shared.update_demand, fetch_all=fetch_all
@@ -296,7 +304,7 @@ class DownloadManager:
         shared.handles += (own_handle,)
         shared.update_demand()
         shared.scope.deadline = math.inf
-        own_handle.notify_pieces(shared.present)
+        own_handle.notify_pieces_available(shared.present)
         if shared.written is not None and not check_digest:
             own_handle.notify_written(shared.written)
         try:
@@ -315,7 +323,7 @@ class DownloadManager:
         signed: SignedManifest,
         into: DiskFile,
         *,
-        on_progress: OnProgress | None = None,
+        on_progress: DownloadProgressCallback | None = None,
         check_digest: bool = False,
     ) -> DownloadResult:
         """Download a task directly into the file `into`, for when the store is full.
@@ -339,11 +347,11 @@ class DownloadManager:
             del self._running[signed.task_id]
             placeholder.finished.set()
 
-    async def _get_or_start(
+    async def _get_or_start_download(
         self, signed: SignedManifest, check_digest: bool, swarm: ParentSource | None
     ) -> _SharedDownload:
         while (shared := self._running.get(signed.task_id)) is not None:
-            self.check_no_conflict(signed)
+            self.check_no_version_conflict(signed)
             is_stopping = shared.scope.cancel_called or self._is_invalidated(shared)
             if shared.signed.hash == signed.hash and not is_stopping:
                 shared.check_digest |= check_digest
@@ -377,7 +385,7 @@ class DownloadManager:
         outcome: DownloadResult | BaseException | None = None
         try:
             with shared.scope:
-                outcome = await self._download(shared)
+                outcome = await self._download_and_verify(shared)
         except Exception as error:
             outcome = unwrap_single_error(error)
             if shared.written is not None:
@@ -393,7 +401,7 @@ class DownloadManager:
                 handle.notify_finished(outcome or Interrupted("the download was cancelled"))
             self._on_end(shared.signed.task_id)
 
-    async def _download(self, shared: _SharedDownload) -> DownloadResult:
+    async def _download_and_verify(self, shared: _SharedDownload) -> DownloadResult:
         signed, store = shared.signed, self._downloader.store
         stored = store.find(signed.task_id)
         have = stored.have if stored and stored.manifest_name == signed.hash else ()

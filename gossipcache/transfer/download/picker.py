@@ -17,9 +17,9 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.swarm import CrossZonePlan
 
-MAX_RECENT_BATCHES = 32
+MAX_RECENT_HAVE_BATCHES = 32
 """How many batches of newly advertised pieces are remembered for the tie-breaker."""
-SCARCE_PIECES_PER_PARENT = 3
+SCARCITY_THRESHOLD_PER_PARENT = 3
 """With fewer useful pieces per parent than this, a parent may soon have nothing to send."""
 
 
@@ -52,7 +52,7 @@ class PiecePicker:
         self._rarity: list[int] | None = None
         self._seen = 0
         """Every piece that any parent has advertised."""
-        self._recent_batches: deque[int] = deque(maxlen=MAX_RECENT_BATCHES)
+        self._recent_batches: deque[int] = deque(maxlen=MAX_RECENT_HAVE_BATCHES)
         """Pieces grouped by the message that first advertised them, newest first."""
         self._cross_zone_parents: set[NodeId] = set()
         """Parents in other zones, including former ones, which may still be connected."""
@@ -105,7 +105,7 @@ class PiecePicker:
         """Return whether `parent` has advertised only some of the pieces."""
         return self._parent_pieces.get(parent, 0) != self.all_pieces
 
-    def is_scarce(self, parent: NodeId) -> bool:
+    def has_few_useful_pieces(self, parent: NodeId) -> bool:
         """Return whether `parent` is a partial parent and useful pieces are in short supply.
 
         If so, we do not pipeline requests, because an idle parent might deliver a queued piece
@@ -115,7 +115,7 @@ class PiecePicker:
             return False
         levels = self._get_rarity_levels()
         known = levels[0] & self.unrequested if levels else 0
-        return known.bit_count() < SCARCE_PIECES_PER_PARENT * len(self._parent_pieces)
+        return known.bit_count() < SCARCITY_THRESHOLD_PER_PARENT * len(self._parent_pieces)
 
     def pick(self, parent: NodeId, exclude: int = 0) -> int | None:
         """Pick a piece to request from `parent` and mark it as requested.
@@ -124,9 +124,9 @@ class PiecePicker:
         """
         candidates = self.unrequested & self._parent_pieces.get(parent, 0) & ~exclude
         if parent in self._super_seeds:
-            candidates &= ~self._get_other_parents_pieces(self._super_seeds)
+            candidates &= ~self._get_pieces_of_other_parents(self._super_seeds)
         elif parent in self._cross_zone_parents:
-            candidates &= self._stripe_pieces & ~self._get_other_parents_pieces(
+            candidates &= self._stripe_pieces & ~self._get_pieces_of_other_parents(
                 self._cross_zone_parents
             )
         return self._pick_from(parent, candidates)
@@ -150,7 +150,7 @@ class PiecePicker:
             in_zone = (
                 self.all_pieces
                 if has_local_seed
-                else self._get_other_parents_pieces(self._cross_zone_parents)
+                else self._get_pieces_of_other_parents(self._cross_zone_parents)
             )
             candidates &= self._stripe_pieces | ~in_zone
         return _lowest_set_bit(candidates) if candidates else None
@@ -162,7 +162,7 @@ class PiecePicker:
             self._super_seeds[parent] |= 1 << index
         return index
 
-    def take_have_update(self, parent: NodeId) -> int:
+    def pop_unreported_pieces(self, parent: NodeId) -> int:
         """Return the pieces to report to a super-seeding parent, and mark them as reported.
 
         These are the pieces that we have or are getting elsewhere. The result is 0 if the parent's
@@ -177,13 +177,13 @@ class PiecePicker:
         self._parent_pieces[parent] |= new_pieces
         return new_pieces
 
-    def reclaim(self, index: int) -> bool:
+    def reclaim_piece(self, index: int) -> bool:
         """Undo `release` for piece `index`, and return whether it was still unrequested."""
         was_unrequested = bool(self.unrequested >> index & 1)
         self.unrequested &= ~(1 << index)
         return was_unrequested
 
-    def release(self, index: int, *, is_in_flight: bool = False) -> None:
+    def release_piece(self, index: int, *, is_in_flight: bool = False) -> None:
         """Make piece `index` available for picking again.
 
         With `is_in_flight`, it may still arrive, so other pieces are picked first.
@@ -201,7 +201,7 @@ class PiecePicker:
             return None
         return self.mark_requested(parent, self._choose_rarest(candidates))
 
-    def _get_other_parents_pieces(self, parents: Collection[NodeId]) -> int:
+    def _get_pieces_of_other_parents(self, parents: Collection[NodeId]) -> int:
         """Return the pieces held by any parent that is not in `parents`."""
         pieces = 0
         for parent, held in self._parent_pieces.items():
@@ -234,10 +234,10 @@ class PiecePicker:
             self._rarity = []
             for parent, pieces in self._parent_pieces.items():
                 if pieces != self.all_pieces and parent not in self._super_seeds:
-                    self._add_to_rarity(pieces)
+                    self._add_to_rarity_levels(pieces)
         return self._rarity
 
-    def _add_to_rarity(self, pieces: int) -> None:
+    def _add_to_rarity_levels(self, pieces: int) -> None:
         assert self._rarity is not None
         for level, common in enumerate(self._rarity):
             self._rarity[level] = common | pieces

@@ -76,5 +76,5 @@ class DownloadResult:
     """False if the download bypassed the store."""
 
 
-OnProgress = Callable[[DownloadProgress], None]
-OnWritten = Callable[[DownloadResult], None]
+DownloadProgressCallback = Callable[[DownloadProgress], None]
+DownloadWrittenCallback = Callable[[DownloadResult], None]

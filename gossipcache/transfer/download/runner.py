@@ -25,8 +25,9 @@ from gossipcache.transfer.download.core import DownloadCore
 from gossipcache.transfer.download.dedup import LocalDedup
 from gossipcache.transfer.download.events import (
     BufferBudgetChanged,
-    CancelPiece,
-    CheckPiece,
+    BytesReceived,
+    CancelPieceRequest,
+    ConnectToParent,
     DemandChanged,
     DiagnoseStall,
     DigestTreeReady,
@@ -35,21 +36,20 @@ from gossipcache.transfer.download.events import (
     Event,
     FetchPiece,
     FinishDownload,
-    OpenParent,
     ParentLost,
-    ParentProgressed,
     ParentRefused,
     ParentsAssigned,
     PieceChecked,
     RateLimitChanged,
     SendHave,
     StoreReady,
+    VerifyPiece,
 )
 from gossipcache.transfer.download.progress import (
     DownloadProgress,
+    DownloadProgressCallback,
     DownloadResult,
-    OnProgress,
-    OnWritten,
+    DownloadWrittenCallback,
     ParentFault,
     StallDiagnoser,
     StallVerdict,
@@ -86,8 +86,8 @@ class PieceDemand:
 
     def __init__(
         self,
-        on_progress: OnProgress | None = None,
-        on_written: OnWritten | None = None,
+        on_progress: DownloadProgressCallback | None = None,
+        on_written: DownloadWrittenCallback | None = None,
         *,
         check_digest: bool = False,
     ) -> None:
@@ -176,7 +176,7 @@ class PieceBufferPool:
             if not self._download_count:
                 self._free.clear()
 
-    def budget_per_download(self, piece_size: int) -> int:
+    def max_buffers_per_download(self, piece_size: int) -> int:
         """Return how many buffers each running download may hold, which is at least one."""
         share_bytes = self._limit_bytes // max(1, self._download_count)
         return max(1, min(MAX_BUFFERS_PER_DOWNLOAD, share_bytes // piece_size))
@@ -192,7 +192,7 @@ class PieceBufferPool:
     def release(self, buffer: memoryview) -> None:
         """Return a buffer to the pool. Nothing may write to it afterwards."""
         free = self._free.setdefault(len(buffer), [])
-        if len(free) < self.budget_per_download(len(buffer)):
+        if len(free) < self.max_buffers_per_download(len(buffer)):
             free.append(buffer)
 
 
@@ -231,19 +231,19 @@ class DownloadStats:
         size = self._manifest.piece_length(index)
         self.done_bytes += size
         self.bytes_by_source[source] = self.bytes_by_source.get(source, 0) + size
-        tally = self._unreported.setdefault(source, _ParentTransferStats())
-        tally.pieces.append(index)
-        tally.size_bytes += size
-        tally.elapsed_s += elapsed_s
+        stats = self._unreported.setdefault(source, _ParentTransferStats())
+        stats.pieces.append(index)
+        stats.size_bytes += size
+        stats.elapsed_s += elapsed_s
 
     def record_failure(self, source: NodeId) -> None:
         """Count a corrupt piece, lost connection or refusal against `source`."""
         self._unreported.setdefault(source, _ParentTransferStats()).failures += 1
 
-    def progress(self) -> DownloadProgress:
+    def build_progress(self) -> DownloadProgress:
         return DownloadProgress(self.done_bytes, self.resumed_bytes, self.bytes_by_source)
 
-    def take_reports(self) -> tuple[PieceReport, ...]:
+    def pop_reports(self) -> tuple[PieceReport, ...]:
         """Return the pending per-parent reports and clear them."""
         tallies, self._unreported = self._unreported, {}
         return tuple(
@@ -325,22 +325,22 @@ class _DownloadRunner:
     ) -> None:
         self._downloader = downloader
         self._demand = demand
-        self._waits_for = ""
+        self._stall_reason = ""
         """The stall reason that was last reported to callers."""
         self._workers = downloader.env.workers
         self._config = downloader.config
         self._metrics = downloader.metrics
         self._signed = signed
         self._manifest = signed.manifest
-        self._swarm = swarm
+        self._parent_source = swarm
         self._buffers = downloader.buffers
-        self._budget = self._buffers.budget_per_download(self._manifest.piece_size)
+        self._budget = self._buffers.max_buffers_per_download(self._manifest.piece_size)
         limiter = downloader.limits.download.create_limiter(signed.task_id)
         rng = downloader.env.rng
         self._core = DownloadCore(
             self._config, self._manifest, self._budget, rng, limiter, trio.current_time()
         )
-        self._pages = SharedDigestTree(signed)
+        self._digest_tree = SharedDigestTree(signed)
         self._stats = DownloadStats(self._manifest)
         self._writer = PieceWriter(
             self._workers, downloader.store, signed, into, self._on_piece_checked
@@ -359,12 +359,12 @@ class _DownloadRunner:
 
     async def run(self) -> DownloadResult:
         try:
-            async with trio.open_nursery() as saving:
+            async with trio.open_nursery() as checkpoint_nursery:
                 # Checkpoints have their own nursery, so that a slow fsync cannot delay callers once
                 # the last piece is written.
-                saving.start_soon(self._run_or_fail, self._checkpoint_loop)
-                await self._run_or_fail(self._fetch_pieces)
-                saving.cancel_scope.cancel()
+                checkpoint_nursery.start_soon(self._run_or_fail_download, self._checkpoint_loop)
+                await self._run_or_fail_download(self._fetch_pieces)
+                checkpoint_nursery.cancel_scope.cancel()
             if self._error is not None:
                 raise self._error
             await self._writer.sync()
@@ -379,7 +379,7 @@ class _DownloadRunner:
             self._spawn(self._watch_assignments)
             self._spawn(self._watch_limits)
             self._spawn(self._watch_demand)
-            self._spawn(self._open_store)
+            self._spawn(self._open_store_and_deduplicate)
             self._spawn(self._report_loop)
             for _ in range(WRITER_THREADS):
                 self._spawn(self._writer.run)
@@ -391,9 +391,9 @@ class _DownloadRunner:
 
     def _spawn(self, job: Callable[[], Awaitable[None]]) -> None:
         assert self._nursery is not None
-        self._nursery.start_soon(self._run_or_fail, job)
+        self._nursery.start_soon(self._run_or_fail_download, job)
 
-    async def _run_or_fail(self, job: Callable[[], Awaitable[None]]) -> None:
+    async def _run_or_fail_download(self, job: Callable[[], Awaitable[None]]) -> None:
         """Run `job`, and fail the download if it raises."""
         try:
             await job()
@@ -411,13 +411,13 @@ class _DownloadRunner:
 
     async def _watch_assignments(self) -> None:
         while True:
-            parents = await self._swarm.next_parents()
-            self._dispatch(ParentsAssigned(parents, self._swarm.cross_zone_plan))
+            parents = await self._parent_source.next_parents()
+            self._dispatch_event(ParentsAssigned(parents, self._parent_source.cross_zone_plan))
 
     async def _watch_limits(self) -> None:
         while True:
             await self._downloader.limits.wait_for_change()
-            self._dispatch(RateLimitChanged())
+            self._dispatch_event(RateLimitChanged())
 
     async def _watch_demand(self) -> None:
         while True:
@@ -428,16 +428,18 @@ class _DownloadRunner:
         pieces, fetch_all = self._demand.priority_pieces, self._demand.fetch_all
         if fetch_all and self._is_copying:  # Avoid fetching pieces that we may be able to copy.
             pieces, fetch_all = pieces | self._listing_pieces, False
-        self._dispatch(DemandChanged(pieces, fetch_all))
+        self._dispatch_event(DemandChanged(pieces, fetch_all))
 
-    async def _open_store(self) -> None:
+    async def _open_store_and_deduplicate(self) -> None:
         """Wait for the digest tree, open the store, and copy any local duplicates."""
         tree = await self._writer.load_stored_tree()
         if tree is not None:
-            self._pages.set_tree(tree)
-        await self._pages.complete.wait()
-        self._dispatch(DigestTreeReady())
-        resumed = await self._writer.open(self._pages.tree, check_digest=self._demand.check_digest)
+            self._digest_tree.set_tree(tree)
+        await self._digest_tree.completed.wait()
+        self._dispatch_event(DigestTreeReady())
+        resumed = await self._writer.open(
+            self._digest_tree.tree, check_digest=self._demand.check_digest
+        )
         self._stats.record_resumed(resumed)
         self._live_pieces.register(self._signed.task_id, resumed)
         self._notify_progress()
@@ -445,7 +447,7 @@ class _DownloadRunner:
             dedup = await self._workers.run(self._find_local_duplicates)
             self._is_copying = dedup.may_share_files or bool(dedup.copyable_pieces)
             self._dispatch_demand()
-        self._dispatch(StoreReady(resumed.bits))
+        self._dispatch_event(StoreReady(resumed.bits))
         if self._is_copying:
             await self._copy_local_duplicates(dedup)
 
@@ -462,7 +464,7 @@ class _DownloadRunner:
 
     def _find_local_duplicates(self) -> LocalDedup:
         dedup = LocalDedup(self._downloader.store, self._signed)
-        dedup.find_pieces(self._pages.tree)
+        dedup.find_duplicate_pieces(self._digest_tree.tree)
         return dedup
 
     async def _copy_local_duplicates(self, dedup: LocalDedup) -> None:
@@ -480,15 +482,15 @@ class _DownloadRunner:
         if dedup.may_share_files:
             while not all(map(self._has_piece, range(self._listing_pieces.bit_length()))):
                 await self._live_pieces.wait_for_change(self._signed.task_id)
-            await self._workers.run(lambda: dedup.find_files(self._writer.file))
+            await self._workers.run(lambda: dedup.find_duplicate_files(self._writer.file))
         for index in dedup.copyable_pieces:
             is_copied = not self._has_piece(index) and await self._workers.run(copy)
             if is_copied and not self._has_piece(index):
                 self._stats.record_copied(index)
                 self._live_pieces.add(self._signed.task_id, index)
-                self._swarm.report_pieces((index,) if self._is_cached else (), ())
+                self._parent_source.report_pieces((index,) if self._is_cached else (), ())
                 self._notify_progress()
-                self._dispatch(StoreReady(1 << index))
+                self._dispatch_event(StoreReady(1 << index))
         self._is_copying = False
         self._dispatch_demand()
 
@@ -500,7 +502,7 @@ class _DownloadRunner:
                 await trio.sleep_forever()
             self._apply_effects(self._handle_timeout(trio.current_time()))
 
-    def _dispatch(self, event: Event) -> None:
+    def _dispatch_event(self, event: Event) -> None:
         try:
             self._apply_effects(self._handle_event(event, trio.current_time()))
         except Exception as error:
@@ -521,12 +523,14 @@ class _DownloadRunner:
     def _handle_event(self, event: Event, now: float) -> list[Effect]:
         if isinstance(event, ParentLost | ParentRefused):
             self._on_parent_lost(event)
-        budget = self._buffers.budget_per_download(self._manifest.piece_size)
+        budget = self._buffers.max_buffers_per_download(self._manifest.piece_size)
         if budget == self._budget:
-            return self._core.handle(event, now)
+            return self._core.handle_event(event, now)
         self._budget = budget
         # Handle the event first, so that a larger budget sends no requests to a lost parent.
-        return self._core.handle(event, now) + self._core.handle(BufferBudgetChanged(budget), now)
+        return self._core.handle_event(event, now) + self._core.handle_event(
+            BufferBudgetChanged(budget), now
+        )
 
     def _handle_timeout(self, now: float) -> list[Effect]:
         """Run the core's timeouts.
@@ -536,45 +540,47 @@ class _DownloadRunner:
         effects: list[Effect] = []
         for node, connection in self._connections.items():
             if received_bytes := connection.poll_received_bytes():
-                effects += self._core.handle(ParentProgressed(node, received_bytes), now)
+                effects += self._core.handle_event(BytesReceived(node, received_bytes), now)
         return effects + self._core.handle_timeout(now)
 
     def _apply_effect(self, effect: Effect) -> None:
         match effect:
-            case OpenParent(parent, connections):
-                self._open_parent(parent, connections)
+            case ConnectToParent(parent, connections):
+                self._connect_to_parent(parent, connections)
             case FetchPiece(parent, slot, index, request_id):
                 buffer = self._buffers.acquire(self._manifest.piece_size)
                 self._receiving[request_id] = (parent, buffer)
                 view = buffer[: self._manifest.piece_length(index)]
                 self._connections[parent].request_piece(slot, request_id, index, view)
-            case CheckPiece(request_id=request_id):
+            case VerifyPiece(request_id=request_id):
                 _, buffer = self._receiving.pop(request_id)
                 length = self._manifest.piece_length(effect.index)
                 is_awaited = bool(self._demand.priority_pieces >> effect.index & 1)
                 self._writer.enqueue(effect, buffer, length, is_priority=is_awaited)
-            case CancelPiece(parent, slot, request_id):
+            case CancelPieceRequest(parent, slot, request_id):
                 # Do not return the buffer to the pool, because data may still be written to it.
                 del self._receiving[request_id]
                 self._connections[parent].cancel_request(slot, request_id)
             case SendHave(parent, pieces):
                 self._connections[parent].send_have(pieces)
             case DropParent(parent, fault):
-                self._close_parent(parent, fault)
+                self._disconnect_from_parent(parent, fault)
             case DiagnoseStall():
                 self._spawn(partial(self._diagnose_stall, effect))
 
     # Parents
 
-    def _open_parent(self, node: NodeId, connections: int) -> None:
+    def _connect_to_parent(self, node: NodeId, connections: int) -> None:
         transport = self._downloader.transport
-        connection = ParentConnection(transport, node, self._signed, self._pages, self._dispatch)
+        connection = ParentConnection(
+            transport, node, self._signed, self._digest_tree, self._dispatch_event
+        )
         self._spawn(partial(connection.run, connections, len(self._connections)))
         self._connections[node] = connection
 
     def _on_parent_lost(self, event: ParentLost | ParentRefused) -> None:
         self._connections.pop(event.parent, None)
-        self._abandon_buffers(event.parent)
+        self._discard_receive_buffers(event.parent)
         match event:
             case ParentRefused(code="busy") | ParentLost(graceful=True):
                 return
@@ -585,17 +591,17 @@ class _DownloadRunner:
             case ParentLost():
                 fault = "connection lost"
         self._stats.record_failure(event.parent)
-        self._swarm.report_failure(event.parent, fault)
+        self._parent_source.report_failure(event.parent, fault)
 
-    def _close_parent(self, node: NodeId, fault: str | None) -> None:
+    def _disconnect_from_parent(self, node: NodeId, fault: str | None) -> None:
         self._connections.pop(node).close()
-        self._abandon_buffers(node)
+        self._discard_receive_buffers(node)
         if fault is not None:
             self._metrics.count("parents_dropped")
             self._stats.record_failure(node)
-            self._swarm.report_failure(node, fault)
+            self._parent_source.report_failure(node, fault)
 
-    def _abandon_buffers(self, node: NodeId) -> None:
+    def _discard_receive_buffers(self, node: NodeId) -> None:
         for request_id in [key for key, value in self._receiving.items() if value[0] == node]:
             del self._receiving[request_id]
 
@@ -609,7 +615,7 @@ class _DownloadRunner:
             return  # The download made progress during the diagnosis.
         if verdict.error is not None:
             raise verdict.error
-        self._waits_for = verdict.waits_for
+        self._stall_reason = verdict.waits_for
         self._notify_progress()
 
     # Pieces
@@ -624,16 +630,16 @@ class _DownloadRunner:
                 self._metrics.count("pieces_rejected")
         except Exception as error:
             self._fail(error)
-        self._dispatch(PieceChecked(check.request_id, checked.valid))
+        self._dispatch_event(PieceChecked(check.request_id, checked.valid))
 
-    def _record_piece(self, check: CheckPiece) -> None:
+    def _record_piece(self, check: VerifyPiece) -> None:
         if self._has_piece(check.index):
             return  # Already copied from a local task.
         length = self._manifest.piece_length(check.index)
         self._metrics.count("pieces_received")
         self._metrics.count("piece_received_bytes", length)
         is_first = not self._stats.done_bytes
-        self._waits_for = ""
+        self._stall_reason = ""
         self._stats.record_received(check.parent, check.index, check.elapsed_s)
         self._live_pieces.add(self._signed.task_id, check.index)
         if is_first:
@@ -642,7 +648,9 @@ class _DownloadRunner:
 
     def _notify_progress(self) -> None:
         if self._demand.on_progress is not None:
-            self._demand.on_progress(replace(self._stats.progress(), waits_for=self._waits_for))
+            self._demand.on_progress(
+                replace(self._stats.build_progress(), waits_for=self._stall_reason)
+            )
 
     # Reporting and completion
 
@@ -657,9 +665,9 @@ class _DownloadRunner:
             self._report_to_scheduler()
 
     def _report_to_scheduler(self) -> None:
-        if reports := self._stats.take_reports():
+        if reports := self._stats.pop_reports():
             have = [index for report in reports for index in report.pieces]
-            self._swarm.report_pieces(have if self._is_cached else (), reports)
+            self._parent_source.report_pieces(have if self._is_cached else (), reports)
 
     async def _finalize(self) -> None:
         await self._writer.finalize()

@@ -17,14 +17,14 @@ from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.download.events import CheckPiece
+from gossipcache.transfer.download.events import VerifyPiece
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 
 WRITER_THREADS = 2
 """One thread can hash while the other writes. More threads would only contend for the file."""
-_MAX_CATCH_UP_PIECES = 4
+_MAX_DEFERRED_HASHES_PER_FEED = 4
 """The maximum number of deferred pieces to hash whenever a new piece arrives."""
 _REORDER_BUFFER_BYTES = 8 * 2**20
 """Memory for out-of-order pieces. With two connections, most are only one position early."""
@@ -36,7 +36,7 @@ _REORDER_WINDOW_PIECES = 16
 class PieceCheckResult:
     """The outcome of verifying one piece. `buffer` may now be reused."""
 
-    check: CheckPiece
+    check: VerifyPiece
     buffer: memoryview
     valid: bool
 
@@ -100,9 +100,9 @@ class PieceWriter:
         """
         self._tree = tree
         self._checks_digest = check_digest or self._signed.manifest.is_content_addressed
-        return await self._workers.run(self._open)
+        return await self._workers.run(self._open_destination)
 
-    def _open(self) -> PieceSet:
+    def _open_destination(self) -> PieceSet:
         signed, manifest = self._signed, self._signed.manifest
         resumed, is_complete = PieceSet.empty(manifest.piece_count), False
         if self._into is None:
@@ -115,9 +115,9 @@ class PieceWriter:
         self._file = self._into or self._store.open_data(signed)
         if not is_complete:
             resumed = self._fill_zero_pieces(resumed)
-        if self._checks_digest and not is_complete and OutOfOrderHasher.supports(manifest):
+        if self._checks_digest and not is_complete and OutOfOrderHasher.supports_manifest(manifest):
             self._content_hasher = OutOfOrderHasher(manifest, self._file)
-            self._content_hasher.add_existing(list(resumed))
+            self._content_hasher.add_existing_pieces(list(resumed))
         return resumed
 
     def _fill_zero_pieces(self, present: PieceSet) -> PieceSet:
@@ -134,14 +134,14 @@ class PieceWriter:
     # Pieces
 
     def enqueue(
-        self, check: CheckPiece, buffer: memoryview, size: int, *, is_priority: bool = False
+        self, check: VerifyPiece, buffer: memoryview, size: int, *, is_priority: bool = False
     ) -> None:
         """Queue the piece in `buffer[:size]` for verification.
 
         If `is_priority` is set, it goes to the front of the queue.
         """
         add = self._queue.appendleft if is_priority else self._queue.append
-        add(partial(self._check_piece, check, buffer, size))
+        add(partial(self._verify_and_write_queued_piece, check, buffer, size))
         self._idle_workers.unpark()
 
     async def run(self) -> None:
@@ -158,7 +158,9 @@ class PieceWriter:
         """Discard the queued pieces that no worker has started to process."""
         self._queue.clear()
 
-    def _check_piece(self, check: CheckPiece, buffer: memoryview, size: int) -> PieceCheckResult:
+    def _verify_and_write_queued_piece(
+        self, check: VerifyPiece, buffer: memoryview, size: int
+    ) -> PieceCheckResult:
         return PieceCheckResult(check, buffer, self.verify_and_write(check.index, buffer[:size]))
 
     def verify_and_write(self, index: int, data: memoryview) -> bool:
@@ -185,9 +187,11 @@ class PieceWriter:
         pieces = list(self._unsynced)
         if not pieces or not self._can_checkpoint:
             return
-        task_id, name = self._signed.task_id, self._signed.hash
+        task_id, manifest_hash = self._signed.task_id, self._signed.hash
         try:
-            await self._workers.run(lambda: self._store.mark(task_id, pieces, manifest_name=name))
+            await self._workers.run(
+                lambda: self._store.mark(task_id, pieces, manifest_name=manifest_hash)
+            )
         except Exception:
             self._can_checkpoint = False
             raise
@@ -273,7 +277,7 @@ class OutOfOrderHasher:
         self._scratch: bytearray | None = None
 
     @staticmethod
-    def supports(manifest: Manifest) -> bool:
+    def supports_manifest(manifest: Manifest) -> bool:
         """Return whether the manifest's digest is a hash of the raw bytes (not of a listing)."""
         return manifest.digest.startswith(("sha256:", "blake3:"))
 
@@ -294,13 +298,15 @@ class OutOfOrderHasher:
             self._defer_piece(index, data)
             return
         try:
-            self._hash_deferred_pieces(_REORDER_WINDOW_PIECES if blocking else _MAX_CATCH_UP_PIECES)
+            self._hash_deferred_pieces(
+                _REORDER_WINDOW_PIECES if blocking else _MAX_DEFERRED_HASHES_PER_FEED
+            )
             if index == self._next_index:
                 self._state.update(data)
                 self._next_index += 1
             else:
                 self._defer_piece(index, data)
-            self._hash_deferred_pieces(_MAX_CATCH_UP_PIECES)
+            self._hash_deferred_pieces(_MAX_DEFERRED_HASHES_PER_FEED)
         finally:
             self._hash_lock.release()
 
@@ -308,7 +314,7 @@ class OutOfOrderHasher:
         """Finish hashing the complete file, and raise `IntegrityError` on a mismatch."""
         with self._hash_lock:
             while self._next_index < self._manifest.piece_count:
-                self._hash_next()
+                self._hash_next_piece()
             digest = self._state.hexdigest()
         if digest != self._manifest.digest.partition(":")[2]:
             raise IntegrityError(
@@ -316,7 +322,7 @@ class OutOfOrderHasher:
                 "the publisher signed an incorrect digest; choose another with --publisher",
             )
 
-    def add_existing(self, pieces: list[int]) -> None:
+    def add_existing_pieces(self, pieces: list[int]) -> None:
         """Register pieces that were already in the file when the download started."""
         with self._pending_lock:
             self._pending.update(pieces)
@@ -339,13 +345,13 @@ class OutOfOrderHasher:
             with self._pending_lock:
                 if self._next_index not in self._pending:
                     return
-            self._hash_next()
+            self._hash_next_piece()
 
-    def _hash_next(self) -> None:
+    def _hash_next_piece(self) -> None:
         with self._pending_lock:
             buffer = self._buffered.pop(self._next_index, None)
         if buffer is None:
-            self._hash_from_file()
+            self._hash_next_piece_from_file()
         else:
             self._state.update(buffer[: self._manifest.piece_length(self._next_index)])
             with self._pending_lock:
@@ -353,7 +359,7 @@ class OutOfOrderHasher:
                 self._buffers_available += 1
         self._next_index += 1
 
-    def _hash_from_file(self) -> None:
+    def _hash_next_piece_from_file(self) -> None:
         if self._scratch is None:
             self._scratch = bytearray(min(2**20, self._manifest.piece_size))
         offset = self._next_index * self._manifest.piece_size

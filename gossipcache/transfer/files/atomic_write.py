@@ -33,8 +33,8 @@ from gossipcache.transfer.files.chunks import CHUNK_BYTES, read_chunks
 _STAGING_DIR_PREFIX = ".gossipcache-"
 _STAGING_DIR_SUFFIX = ".part"
 _STAGED_ENTRY_PREFIX = "staged-"
-_STALE_AGE_NS = 86400 * 10**9
-_ALWAYS_SCAN_DIR_BYTES = 64 * 1024
+_STALE_STAGING_AGE_NS = 86400 * 10**9
+_ALWAYS_SCAN_MAX_DIR_BYTES = 64 * 1024
 """Directories up to this `st_size` (a few thousand files) are always scanned for stale entries."""
 _EXCHANGE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _PERMISSION_ERRNOS = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
@@ -93,8 +93,10 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
     Another user could create an entry with a matching name. We therefore skip directories with a
     different owner or unexpected contents, and ignore anything that cannot be opened or removed.
     """
-    stamp = directory.stat()
-    if stamp is not None and crc32(token.encode()) % (stamp.size // _ALWAYS_SCAN_DIR_BYTES + 1):
+    file_stat = directory.stat()
+    if file_stat is not None and crc32(token.encode()) % (
+        file_stat.size // _ALWAYS_SCAN_MAX_DIR_BYTES + 1
+    ):
         return
     names: list[str] = []
     with suppress(OSError):  # The directory may be writable but not readable.
@@ -102,13 +104,16 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
     for name in filter(is_staging_dir_name, names):
         with suppress(OSError, GossipcacheError):
             with closing(directory.open_dir(name)) as staging:
-                inside = staging.list_names()
-                stats = [staging.stat(), *map(staging.stat, inside)]
+                entry_names = staging.list_names()
+                stats = [staging.stat(), *map(staging.stat, entry_names)]
                 if not staging.is_owned_by_user() or not all(
-                    inner.startswith(_STAGED_ENTRY_PREFIX) for inner in inside
+                    inner.startswith(_STAGED_ENTRY_PREFIX) for inner in entry_names
                 ):
                     continue
-                if any(stamp and now_ns - stamp.mtime_ns < _STALE_AGE_NS for stamp in stats):
+                if any(
+                    file_stat and now_ns - file_stat.mtime_ns < _STALE_STAGING_AGE_NS
+                    for file_stat in stats
+                ):
                     continue
                 staging.clear()
             directory.remove(name)
@@ -117,7 +122,7 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
 class StagedOutput:
     """A set of files and directories to be added atomically to a destination directory.
 
-    Call `reserve`, create the entries, then call `apply_metadata` and `commit`. Always call
+    Call `reserve_paths`, create the entries, then call `apply_metadata` and `commit`. Always call
     `close`, which removes anything uncommitted. Other entries in the destination are left alone.
     """
 
@@ -151,7 +156,7 @@ class StagedOutput:
         self._pending_modes: dict[PathParts, int] = {}
         self._pending_mtimes: dict[PathParts, int] = {}
 
-    def reserve(self, entries: Iterable[tuple[PathParts, EntryKind]]) -> None:
+    def reserve_paths(self, entries: Iterable[tuple[PathParts, EntryKind]]) -> None:
         """Check `entries` for conflicts, and assign each a location in a staging directory.
 
         Parent directories may be omitted, but must otherwise precede their contents.
@@ -210,10 +215,10 @@ class StagedOutput:
         for parts in staging:
             self._staging_dirs[parts] = None
             try:
-                stamp = self._dirs.mkdir(parts).stat()
-                if len(parts) == 1 and stamp is not None:
+                file_stat = self._dirs.mkdir(parts).stat()
+                if len(parts) == 1 and file_stat is not None:
                     _remove_stale_staging_dirs(
-                        self._dirs.open(()), stamp.mtime_ns, self._staging_name
+                        self._dirs.open(()), file_stat.mtime_ns, self._staging_name
                     )
             except OSError as error:
                 if error.errno not in _PERMISSION_ERRNOS:
@@ -224,29 +229,31 @@ class StagedOutput:
                     "check the directory's owner and permissions, or choose another output path",
                 ) from error
 
-    def create(self, parts: PathParts, attributes: FileAttributes = DEFAULT_ATTRIBUTES) -> DiskFile:
+    def create_file(
+        self, parts: PathParts, attributes: FileAttributes = DEFAULT_ATTRIBUTES
+    ) -> DiskFile:
         """Create and open a staged file, which the caller must write and close."""
-        directory, name = self._prepare_parent(parts)
+        directory, name = self._ensure_parent_dir(parts)
         file = directory.open(name, "create")
         self._record_file(parts, attributes)
         return file
 
-    def clone(self, source: DiskFile, parts: PathParts, attributes: FileAttributes) -> bool:
+    def reflink(self, source: DiskFile, parts: PathParts, attributes: FileAttributes) -> bool:
         """Stage a reflink of `source`. Return False if the file system does not support it."""
-        directory, name = self._prepare_parent(parts)
+        directory, name = self._ensure_parent_dir(parts)
         if not directory.clone(source, name):
             return False
         self._record_file(parts, attributes)
         return True
 
-    def link(
+    def hard_link(
         self, existing: DiskFile, parts: PathParts, attributes: FileAttributes | None = None
     ) -> None:
         """Stage a hard link to `existing`, applying `attributes` if they are given.
 
         Raises `OSError` if the two are on different file systems.
         """
-        directory, name = self._prepare_parent(parts)
+        directory, name = self._ensure_parent_dir(parts)
         directory.link(existing, name)
         self._created[parts] = "file"
         if attributes is not None:
@@ -267,7 +274,7 @@ class StagedOutput:
 
     def symlink(self, target: str, parts: PathParts) -> None:
         """Stage a symlink. Raises `NotPermitted` if the file system does not support them."""
-        directory, name = self._prepare_parent(parts)
+        directory, name = self._ensure_parent_dir(parts)
         try:
             directory.symlink(target, name)
         except PermissionError as error:
@@ -283,12 +290,12 @@ class StagedOutput:
     def mkdir(self, parts: PathParts) -> None:
         """Stage a directory, unless it already exists."""
         if parts not in self._existing_dirs and parts not in self._created:
-            directory, name = self._prepare_parent(parts)
+            directory, name = self._ensure_parent_dir(parts)
             directory.make_dir(name).close()
             self._created[parts] = "directory"
             self._pending_modes[parts] = 0o777
 
-    def _prepare_parent(self, parts: PathParts) -> tuple[DirHandle, str]:
+    def _ensure_parent_dir(self, parts: PathParts) -> tuple[DirHandle, str]:
         """Create any missing parent directories of `parts` in the staging directory.
 
         Returns a handle for the immediate parent, and the name of the entry within it.
@@ -299,10 +306,10 @@ class StagedOutput:
             ancestor = ancestor[:-1]
         for directory in reversed(missing):
             self.mkdir(directory)
-        staged = self._staged_parts(parts)
+        staged = self._to_staged_parts(parts)
         return self._dirs.open(staged[:-1]), staged[-1]
 
-    def _staged_parts(self, parts: PathParts) -> PathParts:
+    def _to_staged_parts(self, parts: PathParts) -> PathParts:
         """Translate a destination path to its location in a staging directory."""
         length = next(n for n in range(1, len(parts) + 1) if parts[:n] in self._staged_names)
         name = self._staged_names[parts[:length]]
@@ -310,16 +317,16 @@ class StagedOutput:
 
     def staged_path(self, parts: PathParts) -> PurePath:
         """Return the full path of an entry while it is staged."""
-        return self._path.joinpath(*self._staged_parts(parts))
+        return self._path.joinpath(*self._to_staged_parts(parts))
 
     def apply_metadata(self) -> None:
         """Set the modes and mtimes of all staged entries, syncing them first if requested."""
         # Go bottom-up, because the umask may leave a directory inaccessible to us.
-        pending = [(self._staged_parts(parts), parts) for parts in reversed(self._pending_modes)]
+        pending = [(self._to_staged_parts(parts), parts) for parts in reversed(self._pending_modes)]
         if self._options.sync:
             self._bulk_sync(self._created)
             for parts, kind in reversed(self._created.items()):
-                _sync_entry(self._dirs, self._staged_parts(parts), kind)
+                _sync_entry(self._dirs, self._to_staged_parts(parts), kind)
             for staging in self._staging_dirs:
                 self._dirs.open(staging).sync()
         for staged, parts in pending:
@@ -345,7 +352,7 @@ class StagedOutput:
         so far are rolled back.
 
         Raises:
-            Conflict: If a conflicting entry has appeared since `reserve`.
+            Conflict: If a conflicting entry has appeared since `reserve_paths`.
         """
         targets = list(self._staged_names if paths is None else paths)
         self._bulk_sync(self._replacing)
@@ -353,7 +360,7 @@ class StagedOutput:
         transaction = _RenameTransaction(self._dirs, self._path, self._options)
         try:
             for parts in targets:
-                transaction.move(self._staged_parts(parts), parts)
+                transaction.move(self._to_staged_parts(parts), parts)
             if self._options.sync:
                 for directory in dict.fromkeys(parts[:-1] for parts in targets):
                     self._dirs.open(directory).sync()
@@ -373,7 +380,7 @@ class StagedOutput:
 
     def _make_exists_error(self, existing: list[PathParts]) -> Conflict:
         if len(existing) == 1:
-            return file_exists_error(self._path.joinpath(*existing[0]))
+            return make_file_exists_error(self._path.joinpath(*existing[0]))
         names = _format_names("/".join(parts) for parts in existing)
         return Conflict(
             f"{len(existing)} files already exist in {self._path}: {names}",
@@ -423,7 +430,7 @@ class _RenameTransaction:
             for name in self._dirs.open(staged).list_names():
                 self.move((*staged, name), (*target, name))
         elif not self._options.overwrite or not _is_replaceable(ours, theirs):
-            raise file_exists_error(self._path.joinpath(*target))
+            raise make_file_exists_error(self._path.joinpath(*target))
         else:
             # Sync first, or a power failure could persist the rename but not the data, losing both
             # the old and the new file.
@@ -445,7 +452,7 @@ class _RenameTransaction:
         self._exchanged.append((staged, target))
         replaced = source.stat(staged[-1])
         if replaced is not None and replaced.kind in ("directory", "other"):
-            raise file_exists_error(self._path.joinpath(*target))
+            raise make_file_exists_error(self._path.joinpath(*target))
 
     def overwrite_mount_points(self) -> None:
         """Overwrite bind-mounted target files in place, because they cannot be renamed over.
@@ -476,8 +483,11 @@ class _RenameTransaction:
 
     def _is_own_entry(self, directory: DirHandle, target: PathParts) -> bool:
         """Return whether `target` is still the entry that we wrote."""
-        stamp = directory.stat(target[-1])
-        return stamp is not None and self._our_inodes.get(target, stamp.inode) == stamp.inode
+        file_stat = directory.stat(target[-1])
+        return (
+            file_stat is not None
+            and self._our_inodes.get(target, file_stat.inode) == file_stat.inode
+        )
 
 
 def _sync_entry(dirs: _DirHandleCache, staged: PathParts, kind: str) -> None:
@@ -541,17 +551,17 @@ class _DirHandleCache:
             inner = directory.open_dir(parts[end - 1])
             if end > length + 1:
                 directory.close()
-            directory = self._verify_identity(parts[:end], inner)
+            directory = self._check_not_replaced(parts[:end], inner)
         return self._add_to_cache(parts, directory) if length < len(parts) else directory
 
     def mkdir(self, parts: PathParts) -> DirHandle:
         """Create a directory and return its handle."""
         directory = self.open(parts[:-1]).make_dir(parts[-1])
-        return self._add_to_cache(parts, self._verify_identity(parts, directory))
+        return self._add_to_cache(parts, self._check_not_replaced(parts, directory))
 
-    def _verify_identity(self, parts: PathParts, directory: DirHandle) -> DirHandle:
-        stamp = directory.stat()
-        found = ((0, 0), 0) if stamp is None else (stamp.file_id, stamp.owner)
+    def _check_not_replaced(self, parts: PathParts, directory: DirHandle) -> DirHandle:
+        file_stat = directory.stat()
+        found = ((0, 0), 0) if file_stat is None else (file_stat.file_id, file_stat.owner)
         if self._seen.setdefault(parts, found) != found:
             directory.close()
             path = self._path.joinpath(*parts)
@@ -585,7 +595,7 @@ def overwrite_in_place(content: DiskFile, file: DiskFile, *, sync: bool) -> None
         file.sync()
 
 
-def file_exists_error(target: PurePath) -> Conflict:
+def make_file_exists_error(target: PurePath) -> Conflict:
     return Conflict(
         f"{target} already exists", "add --overwrite to replace it, or choose another output path"
     )

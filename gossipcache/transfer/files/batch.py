@@ -57,7 +57,7 @@ def _write_batch(
     disk: Disk, targets: Mapping[int, SmallFile], token: str
 ) -> dict[int, GossipcacheError]:
     failed: dict[int, GossipcacheError] = {}
-    tokens = _assign_tokens(targets, token)
+    tokens = _assign_staging_tokens(targets, token)
     outputs: dict[str, StagedOutput] = {}
 
     def attempt(index: int, work: Callable[[int, SmallFile], None]) -> None:
@@ -77,10 +77,10 @@ def _write_batch(
                 token=tokens[index],
             )
         parts = (target.path.name,)
-        output.reserve([(parts, "file")])
+        output.reserve_paths([(parts, "file")])
         mtime_ns = unpack_mtimes(target.times, 1) if target.options.times else []
         attributes = FileAttributes(target.executable, *mtime_ns)
-        with closing(output.create(parts, attributes)) as file:
+        with closing(output.create_file(parts, attributes)) as file:
             file.truncate(len(target.data))
             if target.data:
                 write_sparse(file.write_at, 0, memoryview(target.data))
@@ -114,7 +114,7 @@ def _write_batch(
     return failed
 
 
-def _assign_tokens(targets: Mapping[int, SmallFile], token: str) -> dict[int, str]:
+def _assign_staging_tokens(targets: Mapping[int, SmallFile], token: str) -> dict[int, str]:
     """Assign each file the token of a `StagedOutput`.
 
     Files share an output if they have the same directory and options, and distinct names.

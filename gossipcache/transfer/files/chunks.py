@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 2**20
 LARGE_CHUNK_BYTES = 4 * 2**20
 """The chunk size for multithreaded work on large files, which reduces context switches."""
-MIN_THREADED_BYTES = 16 * 2**20
+MULTITHREADING_THRESHOLD_BYTES = 16 * 2**20
 """Content smaller than this is processed in a single thread."""
-_HOLE_BYTES = 2**20
-_ZEROS = bytes(_HOLE_BYTES)
+_MIN_HOLE_BYTES = 2**20
+_ZEROS = bytes(_MIN_HOLE_BYTES)
 
-OnBytesDone = Callable[[int], None]
+ByteProgressCallback = Callable[[int], None]
 """Called in the worker thread with the number of bytes processed. It may raise to abort."""
 
 
@@ -56,8 +56,8 @@ def write_sparse(
     Pass `DiskFile.punch_hole` as `punch` unless the range is known to contain only zeros already.
     """
     start = 0
-    for at in range(0, len(chunk), _HOLE_BYTES):
-        part = chunk[at : at + _HOLE_BYTES]
+    for at in range(0, len(chunk), _MIN_HOLE_BYTES):
+        part = chunk[at : at + _MIN_HOLE_BYTES]
         # Comparing memoryviews is slow, so test the first byte and then compare a copy.
         is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
         if is_hole and punch(offset + at, len(part)):

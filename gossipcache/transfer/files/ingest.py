@@ -22,8 +22,8 @@ from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStat
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     LARGE_CHUNK_BYTES,
-    MIN_THREADED_BYTES,
-    OnBytesDone,
+    MULTITHREADING_THRESHOLD_BYTES,
+    ByteProgressCallback,
     ignore_progress,
     inline_worker,
     write_sparse,
@@ -77,15 +77,15 @@ class PieceHasher:
             self._piece_bytes += len(part)
             data = data[len(part) :]
             if self._piece_bytes == self._piece_size:
-                self._end_piece()
+                self._finish_piece()
 
-    def digests(self) -> bytes:
+    def finish(self) -> bytes:
         """Finish the last piece, and return the concatenated digests."""
         if self._piece_bytes:
-            self._end_piece()
+            self._finish_piece()
         return bytes(self._digests)
 
-    def _end_piece(self) -> None:
+    def _finish_piece(self) -> None:
         self._digests += self._piece.digest()
         self._piece, self._piece_bytes = blake3(), 0
 
@@ -114,7 +114,7 @@ class StreamIngester:
         """Close the file and return its size and digests."""
         self._file.truncate(self._hasher.size)  # Trailing zeros were skipped.
         self.close()
-        return self._hasher.result()
+        return self._hasher.build_result()
 
     def close(self) -> None:
         """Close the file. This is idempotent."""
@@ -130,23 +130,25 @@ class _ContentHasher:
         self.size = 0
 
     def update(self, data: memoryview) -> None:
-        self.update_pieces(data)
-        self.update_content(data)
+        self.update_piece_hashes(data)
+        self.update_content_hash(data)
 
-    def update_pieces(self, data: memoryview) -> None:
+    def update_piece_hashes(self, data: memoryview) -> None:
         self._pieces.update(data)
         self.size += len(data)
 
-    def update_content(self, data: memoryview) -> None:
+    def update_content_hash(self, data: memoryview) -> None:
         for state in (self._sha256, self._blake3):
             if state is not None:
                 state.update(data)
 
-    def result(self, method: CopyMethod = "copy", linked: LinkStamp | None = None) -> IngestResult:
+    def build_result(
+        self, method: CopyMethod = "copy", linked: LinkStamp | None = None
+    ) -> IngestResult:
         return IngestResult(
             size=self.size,
             piece_size=self._piece_size,
-            tree=DigestTree(self._pieces.digests()),
+            tree=DigestTree(self._pieces.finish()),
             blake3=self._blake3.hexdigest() if self._blake3 else None,
             sha256=self._sha256.hexdigest() if self._sha256 else None,
             method=method,
@@ -164,7 +166,7 @@ def ingest_file(
     link: bool = False,
     want_sha256: bool = False,
     new_worker: SerialWorkerFactory = inline_worker,
-    progress: OnBytesDone = ignore_progress,
+    progress: ByteProgressCallback = ignore_progress,
 ) -> IngestResult:
     """Copy or link an open file into `staging`, and hash it.
 
@@ -193,8 +195,8 @@ def ingest_file(
             _hash_and_copy(source, copy, before.size, hasher, new_worker, progress)
     after = source.stat()
     if hasher.size != before.size or LinkStamp.of(before) != LinkStamp.of(after):
-        raise source_changed_error(path)
-    return hasher.result(method, LinkStamp.of(before) if method == "link" else None)
+        raise make_source_changed_error(path)
+    return hasher.build_result(method, LinkStamp.of(before) if method == "link" else None)
 
 
 def _try_hard_link(disk: Disk, source: DiskFile, new: PurePath) -> bool:
@@ -217,7 +219,7 @@ def hash_in_memory(data: bytes, *, piece_size: int, want_sha256: bool) -> Ingest
         return IngestResult(len(data), piece_size, DigestTree(digest), digest.hex())
     hasher = _ContentHasher(want_sha256, piece_size)
     hasher.update(memoryview(data))
-    return hasher.result()
+    return hasher.build_result()
 
 
 def _hash_and_copy(
@@ -226,9 +228,9 @@ def _hash_and_copy(
     size: int,
     hasher: _ContentHasher,
     new_worker: SerialWorkerFactory,
-    progress: OnBytesDone,
+    progress: ByteProgressCallback,
 ) -> None:
-    if size < MIN_THREADED_BYTES:
+    if size < MULTITHREADING_THRESHOLD_BYTES:
         new_worker = inline_worker
     chunk_bytes = min(LARGE_CHUNK_BYTES, max(size, 1))
     buffers = cycle([memoryview(bytearray(chunk_bytes)) for _ in range(2)])
@@ -241,10 +243,10 @@ def _hash_and_copy(
             chunk = buffer[: file.read_into(offset, buffer)]
             if not chunk:
                 break
-            hash_worker.submit(partial(hasher.update_content, chunk))
+            hash_worker.submit(partial(hasher.update_content_hash, chunk))
             if write is not None:
                 write_worker.submit(partial(write_sparse, write, offset, chunk))
-            hasher.update_pieces(chunk)
+            hasher.update_piece_hashes(chunk)
             progress(hasher.size)
         hash_worker.wait()
         write_worker.wait()
@@ -256,7 +258,7 @@ def compute_digest_tree(file: DiskFile, piece_size: int) -> DigestTree:
     while count := file.read_into(offset, buffer):
         hasher.update(buffer[:count])
         offset += count
-    return DigestTree(hasher.digests())
+    return DigestTree(hasher.finish())
 
 
 def resolve_symlink(disk: Disk, path: PurePath) -> PurePath:
@@ -270,14 +272,14 @@ def resolve_and_stat(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | N
     There is no stat result if the path does not exist.
     """
     for _ in range(_MAX_SYMLINK_HOPS):
-        stamp = disk.stat(path)
-        if stamp is None or stamp.kind != "link":
-            return path, stamp
+        file_stat = disk.stat(path)
+        if file_stat is None or file_stat.kind != "link":
+            return path, file_stat
         path = path.parent / disk.read_symlink(path)
     raise UsageError(f"cannot read {path}: too many levels of symbolic links")
 
 
-def open_source(disk: Disk, path: PurePath, stamp: FileStat | None = None) -> DiskFile:
+def open_source_file(disk: Disk, path: PurePath, expected_stat: FileStat | None = None) -> DiskFile:
     """Open a file for reading, and check that the file matches `stamp`.
 
     The check matters because anyone with write access to a parent directory could swap in a
@@ -290,14 +292,14 @@ def open_source(disk: Disk, path: PurePath, stamp: FileStat | None = None) -> Di
             f"cannot read {path}: {error.strerror}", "check its owner and permissions"
         ) from error
     except FileNotFoundError as error:
-        raise source_changed_error(path) from error
-    if stamp is not None and file.stat().file_id != stamp.file_id:
+        raise make_source_changed_error(path) from error
+    if expected_stat is not None and file.stat().file_id != expected_stat.file_id:
         file.close()
-        raise source_changed_error(path)
+        raise make_source_changed_error(path)
     return file
 
 
-def source_changed_error(path: PurePath) -> SourceChanged:
+def make_source_changed_error(path: PurePath) -> SourceChanged:
     return SourceChanged(
         f"{path} changed while it was being read",
         "wait until nothing is writing to it, then try again",

@@ -27,10 +27,10 @@ from gossipcache.transfer.files.chunks import (
 from gossipcache.transfer.files.ingest import (
     IngestResult,
     PieceHasher,
-    open_source,
+    make_source_changed_error,
+    open_source_file,
     resolve_and_stat,
     resolve_symlink,
-    source_changed_error,
 )
 from gossipcache.transfer.files.listing import (
     DirectoryEntry,
@@ -41,7 +41,7 @@ from gossipcache.transfer.files.listing import (
     build_listing,
     decode_listing,
     encode_listing,
-    listing_digest,
+    hash_listing,
     validate_symlink,
 )
 from gossipcache.transfer.files.mtimes import pack_mtimes
@@ -50,7 +50,7 @@ from gossipcache.transfer.store.blobs import Staging
 
 _PLACEHOLDER_DIGEST = bytes(DIGEST_BYTES)
 _LENGTH_PREFIX_BYTES = 8
-_HOME_MARKER_FILES = frozenset(("node.key", "node.lock"))
+_NODE_HOME_MARKER_FILES = frozenset(("node.key", "node.lock"))
 """Files that identify a node's home directory.
 
 We skip such directories, because they hold secret keys and change during an import.
@@ -186,10 +186,10 @@ class TreeIngester:
         return IngestResult(
             size=self._size,
             piece_size=self._piece_size,
-            tree=DigestTree(head.digests() + self._tail_hasher.digests()),
+            tree=DigestTree(head.finish() + self._tail_hasher.finish()),
             blake3=None,
             listing_size=self._listing_size,
-            listing_digest=listing_digest(listing),
+            listing_digest=hash_listing(listing),
         )
 
     def close(self) -> None:
@@ -206,7 +206,7 @@ class TreeStreamIngester:
         self._piece_size = piece_size
         self._head = bytearray()
         """Buffers the listing until it is complete."""
-        self._ingest: TreeIngester | None = None
+        self._ingester: TreeIngester | None = None
 
     def feed(self, data: Buffer) -> None:
         """Consume the next bytes of the stream, which may be split at any point.
@@ -215,8 +215,8 @@ class TreeStreamIngester:
             ProtocolError: If the stream is malformed.
             NoSpace: If the store is full. The call may be retried with the same data.
         """
-        if self._ingest is not None:
-            self._ingest.feed(data)
+        if self._ingester is not None:
+            self._ingester.feed(data)
             return
         before = len(self._head)
         self._head += memoryview(data).cast("B")
@@ -230,23 +230,23 @@ class TreeStreamIngester:
             return
         draft = decode_listing(bytes(self._head[_LENGTH_PREFIX_BYTES:end]))
         try:
-            self._ingest = TreeIngester(self._disk, self._staging, draft, self._piece_size)
+            self._ingester = TreeIngester(self._disk, self._staging, draft, self._piece_size)
         except NoSpace:
             del self._head[before:]
             raise
-        self._ingest.feed(bytes(self._head[end:]))
+        self._ingester.feed(bytes(self._head[end:]))
         self._head.clear()
 
     def finish(self) -> IngestResult:
         """Finish the stream and return its size and digests."""
-        if self._ingest is None:
+        if self._ingester is None:
             raise ProtocolError("directory stream ended before the end of its listing")
-        return self._ingest.finish()
+        return self._ingester.finish()
 
     def close(self) -> None:
         """Close the file. This is idempotent."""
-        if self._ingest is not None:
-            self._ingest.close()
+        if self._ingester is not None:
+            self._ingester.close()
 
 
 def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
@@ -257,7 +257,7 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
     while pending:
         directory, prefix, ancestors = pending.pop()
         names, is_empty = disk.list_dir(directory), True
-        if _HOME_MARKER_FILES.issubset(names):
+        if _NODE_HOME_MARKER_FILES.issubset(names):
             if not prefix:
                 raise UsageError(
                     f"cannot share {path}: it is a node's home directory and contains secret keys",
@@ -276,7 +276,7 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
                         "remove the symlink",
                     )
             if file_stat is None:
-                raise source_changed_error(entry_path)
+                raise make_source_changed_error(entry_path)
             if file_stat.kind == "other" or (
                 file_stat.kind == "directory" and is_staging_dir_name(name)
             ):
@@ -292,12 +292,14 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
                 pending.append((entry_path, relative + b"/", ancestors | {_get_file_id(file_stat)}))
             else:
                 tree.entries[relative] = ScannedEntry(
-                    _build_entry(disk, entry_path, relative, file_stat), entry_path, file_stat
+                    _build_listing_entry(disk, entry_path, relative, file_stat),
+                    entry_path,
+                    file_stat,
                 )
         if is_empty and prefix:
             file_stat = disk.stat(directory)
             if file_stat is None:
-                raise source_changed_error(directory)
+                raise make_source_changed_error(directory)
             tree.entries[prefix[:-1]] = ScannedEntry(
                 DirectoryEntry(prefix[:-1]), directory, file_stat
             )
@@ -308,7 +310,9 @@ def _get_file_id(file_stat: FileStat | None) -> tuple[int, int]:
     return (0, 0) if file_stat is None else file_stat.file_id
 
 
-def _build_entry(disk: Disk, path: PurePath, relative: bytes, file_stat: FileStat) -> TreeEntry:
+def _build_listing_entry(
+    disk: Disk, path: PurePath, relative: bytes, file_stat: FileStat
+) -> TreeEntry:
     if file_stat.kind == "file":
         return FileEntry(
             relative, file_stat.size, bool(file_stat.mode & 0o100), _PLACEHOLDER_DIGEST
@@ -334,17 +338,17 @@ def read_tree_files(
     buffer = memoryview(bytearray(CHUNK_BYTES))
     for entry in tree.draft_listing.files():
         scanned, done = tree.entries[entry.path], 0
-        with closing(open_source(disk, scanned.path, scanned.file_stat)) as file:
+        with closing(open_source_file(disk, scanned.path, scanned.file_stat)) as file:
             while done < entry.size:
                 chunk_view = buffer[: min(len(buffer), entry.size - done)]
                 if file.read_into(done, chunk_view) != len(chunk_view):
-                    raise source_changed_error(scanned.path)
+                    raise make_source_changed_error(scanned.path)
                 done += len(chunk_view)
                 yield chunk_view
         if disk.stat(scanned.path) != scanned.file_stat:
-            raise source_changed_error(scanned.path)
+            raise make_source_changed_error(scanned.path)
     rescanned = scan_tree(disk, path, follow_links=follow_links).entries
     for relative in sorted(tree.entries.keys() | rescanned.keys()):
         if tree.entries.get(relative) != rescanned.get(relative):
             known = tree.entries.get(relative) or rescanned[relative]
-            raise source_changed_error(known.path)
+            raise make_source_changed_error(known.path)

@@ -19,7 +19,7 @@ from blake3 import blake3
 from msgspec import Meta
 
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.protocol.codec import CompactRecord, decode, encode, encode_plain
+from gossipcache.protocol.codec import CompactRecord, decode, encode, encode_builtins
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Count, Digest, Manifest
 from gossipcache.system.filesystem import DiskFile
 
@@ -110,7 +110,7 @@ def decode_listing(data: bytes) -> Listing:
             for _ in range(batch):
                 offset = _skip_entry(data, offset)
             # Prefix the batch with a CBOR array header, so that it decodes on its own.
-            part = encode_plain([0] * batch)[:-batch] + data[start:offset]
+            part = encode_builtins([0] * batch)[:-batch] + data[start:offset]
             entries += decode(part, list[TreeEntry], MAX_LISTING_BYTES)
     except IndexError:
         offset = -1
@@ -169,7 +169,7 @@ def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
     return number, end
 
 
-def listing_digest(data: bytes) -> str:
+def hash_listing(data: bytes) -> str:
     """Return the hex BLAKE3-256 of an encoded listing, which is the digest of the tree."""
     return blake3(data).hexdigest()
 
@@ -181,7 +181,7 @@ def read_listing(file: DiskFile, manifest: Manifest) -> Listing:
 
 def verify_listing(raw: bytes, manifest: Manifest) -> Listing:
     """Decode `raw`, raising `IntegrityError` unless it is valid and matches `manifest`."""
-    if f"tree:{listing_digest(raw)}" != manifest.digest:
+    if f"tree:{hash_listing(raw)}" != manifest.digest:
         raise IntegrityError("directory listing does not match the digest in the manifest")
     try:
         listing = decode_listing(raw)

@@ -26,7 +26,7 @@ from gossipcache.transfer.files.atomic_write import (
     check_not_directory,
     is_directory,
 )
-from gossipcache.transfer.files.chunks import OnBytesDone, ignore_progress
+from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class ContentFile:
     verified_mtime_ns: int | None = None
     """The file's mtime when the node verified it, used to detect later writes."""
 
-    def mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
+    def iter_mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
         """Return the modification time for each of `count` files. None means the current time."""
         known = unpack_mtimes(self.times, count) if options.times else []
         return iter(known) if known else repeat(None, count)
@@ -84,7 +84,7 @@ def materialize_content(
     *,
     token: str,
     link: bool = False,
-    progress: OnBytesDone = ignore_progress,
+    progress: ByteProgressCallback = ignore_progress,
 ) -> CopyMethod:
     """Write `content` to `target`, and return the method that was used.
 
@@ -110,13 +110,13 @@ def _materialize_file(
     options: OutputOptions,
     token: str,
     link: bool,
-    progress: OnBytesDone,
+    progress: ByteProgressCallback,
 ) -> CopyMethod:
     check_not_directory(disk, target)
     with closing(StagedOutput(disk, target.parent, options, token=token)) as output:
         parts = (target.name,)
-        output.reserve([(parts, "file")])
-        attributes = FileAttributes(content.executable, next(content.mtimes_ns(options, 1)))
+        output.reserve_paths([(parts, "file")])
+        attributes = FileAttributes(content.executable, next(content.iter_mtimes_ns(options, 1)))
         method = _stage_file(output, parts, content, attributes, link=link, progress=progress)
         check_unmodified(content.file, content.verified_mtime_ns)
         output.apply_metadata()
@@ -131,18 +131,18 @@ def _stage_file(
     attributes: FileAttributes,
     *,
     link: bool,
-    progress: OnBytesDone,
+    progress: ByteProgressCallback,
 ) -> CopyMethod:
     if link or content.is_temporary:
         try:
-            output.link(content.file, parts, attributes if content.is_temporary else None)
+            output.hard_link(content.file, parts, attributes if content.is_temporary else None)
             return "link" if link else "copy"
         except OSError as error:
             if error.errno not in _LINK_UNSUPPORTED_ERRNOS:
                 raise
-    if output.clone(content.file, parts, attributes):
+    if output.reflink(content.file, parts, attributes):
         return "reflink"
-    with closing(output.create(parts, attributes)) as file:
+    with closing(output.create_file(parts, attributes)) as file:
         file.truncate(content.size)
         copy_range(file, content.file, 0, content.size, progress)
     return "copy"
@@ -153,7 +153,7 @@ def copy_range(
     source: DiskFile,
     start: int,
     size: int,
-    progress: OnBytesDone,
+    progress: ByteProgressCallback,
     *,
     move: bool = False,
 ) -> None:
@@ -176,7 +176,7 @@ def _materialize_tree(
     options: OutputOptions,
     *,
     token: str,
-    progress: OnBytesDone,
+    progress: ByteProgressCallback,
 ) -> None:
     """Unpack a directory into `target`, creating it if necessary.
 
@@ -192,7 +192,7 @@ def _materialize_tree(
 
     listing = decode_listing(content.file.read_at(0, content.listing_size))
     entries = listing.entries
-    mtimes_ns = content.mtimes_ns(options, sum(1 for _ in listing.files()))
+    mtimes_ns = content.iter_mtimes_ns(options, sum(1 for _ in listing.files()))
     output, root = reserve_output_paths(disk, listing, target, options, token=token)
 
     def split_output_path(path: bytes) -> PathParts:
@@ -206,7 +206,7 @@ def _materialize_tree(
                 output.mkdir(split_output_path(entry.path))
             elif isinstance(entry, FileEntry):
                 attributes = FileAttributes(entry.executable, next(mtimes_ns))
-                with closing(output.create(split_output_path(entry.path), attributes)) as file:
+                with closing(output.create_file(split_output_path(entry.path), attributes)) as file:
                     file.truncate(entry.size)
                     # Consuming a temporary source avoids needing twice the disk space.
                     copy_range(
@@ -242,11 +242,11 @@ def reserve_output_paths(
     )
     output = StagedOutput(disk, directory, options, token=token)
     try:
-        claims = (
+        paths = (
             ((*root, *decode_path(entry.path).split("/")), kinds[type(entry)])
             for entry in listing.entries
         )
-        output.reserve([(root, "directory"), *claims])
+        output.reserve_paths([(root, "directory"), *paths])
     except BaseException:
         output.close()
         raise

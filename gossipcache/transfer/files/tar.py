@@ -66,7 +66,7 @@ class VirtualTar:
             size = entry.size if isinstance(entry, FileEntry) else 0
             at += _compute_header_size(entry) + size + -size % tarfile.BLOCKSIZE
             content += size
-        self.served_file_ends: dict[int, bool] = {}
+        self.verified_by_file_offset: dict[int, bool] = {}
         """Files whose last byte was served in a range request, keyed by content offset.
 
         The value is True if the file's digest was verified first.

@@ -219,7 +219,7 @@ def _settle(store: Store, task: StoredTask) -> None:
 
     def checked(now: StoredTask) -> StoredTask:
         if bad and not now.settled:
-            return replace(now, written=False, marked=now.have.without(bad).to_bytes())
+            return replace(now, written=False, marked=now.have.without_pieces(bad).to_bytes())
         return settled(now)
 
     store.update_all([task.task_id], checked, sync=False)

@@ -15,8 +15,8 @@ from gossipcache.system.env import SerialWorkerFactory
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
-    MIN_THREADED_BYTES,
-    OnBytesDone,
+    MULTITHREADING_THRESHOLD_BYTES,
+    ByteProgressCallback,
     ignore_progress,
     inline_worker,
     read_chunks,
@@ -33,14 +33,14 @@ def bad_pieces(
     manifest: Manifest,
     tree: DigestTree,
     pieces: Iterable[int],
-    progress: OnBytesDone = ignore_progress,
+    progress: ByteProgressCallback = ignore_progress,
 ) -> tuple[int, ...]:
     """Those of `pieces` that cannot be read from `file`, or do not have the digests in `tree`."""
     buffer = memoryview(bytearray(HOT_BYTES))
     bad, done = [], 0
     for index in pieces:
         try:
-            is_good = _digest(file, manifest, index, buffer) == tree.digest_at(index)
+            is_good = _digest(file, manifest, index, buffer) == tree.get_piece_digest(index)
         except (IntegrityError, OSError) as error:
             check_is_damage(error)
             is_good = False
@@ -63,7 +63,7 @@ def check_pieces(
     manifest: Manifest,
     tree: DigestTree,
     lanes: SerialWorkerFactory,
-    progress: OnBytesDone,
+    progress: ByteProgressCallback,
 ) -> None:
     """Verifies all pieces, with two threads if the content is large. Raises `IntegrityError` for a
     bad piece; `bad_pieces` then finds them all."""
@@ -72,11 +72,11 @@ def check_pieces(
     def work() -> None:
         buffer = memoryview(bytearray(min(HOT_BYTES, max(manifest.size, 1))))
         for index in left:
-            if _digest(file, manifest, index, buffer) != tree.digest_at(index):
+            if _digest(file, manifest, index, buffer) != tree.get_piece_digest(index):
                 raise rotten(f"piece {index} of {manifest.cid!r}")
             progress(min(next(done) * manifest.piece_size, manifest.size))
 
-    with (lanes if manifest.size >= MIN_THREADED_BYTES else inline_worker)() as beside:
+    with (lanes if manifest.size >= MULTITHREADING_THRESHOLD_BYTES else inline_worker)() as beside:
         beside.submit(work)
         work()
         beside.wait()
@@ -169,7 +169,7 @@ def matching_tree(manifest: Manifest, data: bytes) -> DigestTree | None:
 def _is_whole(manifest: Manifest, data: bytes, tree: DigestTree) -> bool:
     scheme, _, expected = manifest.digest.partition(":")
     if scheme == "blake3" and tree.piece_count == 1:
-        return tree.digest_at(0).hex() == expected  # the whole is one piece
+        return tree.get_piece_digest(0).hex() == expected  # the whole is one piece
     if scheme == "sha256":
         return hashlib.sha256(data).hexdigest() == expected
     return scheme == "blake3" and blake3(data).hexdigest() == expected

@@ -34,7 +34,7 @@ from gossipcache.model.units import format_count, parse_size_or_percentage
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
-from gossipcache.transfer.files.chunks import OnBytesDone, ignore_progress
+from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.blobs import (
     Budget,
@@ -529,7 +529,7 @@ class Store(Catalogue):
                     for index in task.have:
                         offset = index * manifest.piece_size
                         copy.write_at(offset, file.read_at(offset, manifest.piece_length(index)))
-                have = task.have.without(bad_pieces(copy, manifest, tree, task.have))
+                have = task.have.without_pieces(bad_pieces(copy, manifest, tree, task.have))
             place = Place(staging.number)
             self.files.seal(staging.number, [SealedManifest.of(task, tree, None)])
             self.files.sync([staging.number])
@@ -689,7 +689,9 @@ class Store(Catalogue):
                 return task.task_id
         return None
 
-    def verify(self, task_id: TaskId, progress: OnBytesDone = ignore_progress) -> tuple[int, ...]:
+    def verify(
+        self, task_id: TaskId, progress: ByteProgressCallback = ignore_progress
+    ) -> tuple[int, ...]:
         """Hashes the pieces that are there, or all pieces of a suspect task. Returns the bad ones.
 
         Bad pieces are removed from the bitmap, so the task is partial until a download repairs it.
@@ -729,7 +731,7 @@ class Store(Catalogue):
         task: StoredTask,
         pieces: Collection[int],
         stamp: FileStat | None,
-        progress: OnBytesDone,
+        progress: ByteProgressCallback,
     ) -> tuple[int, ...]:
         if stamp is None or stamp.kind != "file":
             return tuple(pieces)
@@ -767,7 +769,7 @@ class Store(Catalogue):
         sizes_fit = stamp is not None and stamp.size == manifest.size
         if now.written and not bad:
             return replace(now, verified_at=self._wall_time())
-        have = (PieceSet.full(now.piece_count) if now.suspect else now.durable).without(bad)
+        have = (PieceSet.full(now.piece_count) if now.suspect else now.durable).without_pieces(bad)
         accepted = now.digest_checked or not manifest.is_content_addressed
         was_whole = now.finished or (now.suspect and accepted)
         finished = have.complete and sizes_fit and was_whole

@@ -34,21 +34,21 @@ from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import LivePieces
 from gossipcache.transfer.limits import TransferLimits
-from gossipcache.transfer.merkle import DigestTree, page_count
+from gossipcache.transfer.merkle import DigestTree, count_pages
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.super_seeding import SuperSeeder
 
 CHANNEL_IDLE_TIMEOUT_S = 300.0
-HAVE_INTERVAL_S = 0.1
+HAVE_MESSAGE_INTERVAL_S = 0.1
 """Minimum interval between `Have` messages, except to a child with no pending requests."""
-HAVE_POLL_INTERVAL_S = 30.0
+NEW_PIECES_POLL_INTERVAL_S = 30.0
 """How often to check a partial task for new pieces when it is not being downloaded."""
 MIN_UPLOAD_BYTES_PER_S = 16 * 1024
 """Children that receive more slowly than this are disconnected."""
 
 
-class OfferCoordinator:
+class SuperSeedingCoordinator:
     """A wrapper around `SuperSeeder` that wakes a channel when its child needs a new offer."""
 
     def __init__(self, piece_count: int, start: int) -> None:
@@ -65,9 +65,9 @@ class OfferCoordinator:
             self._wake(child)
 
     async def wait_until_offer_due(self, child: NodeId) -> None:
-        """Wait until `child` has used up its offers, or for at most `HAVE_INTERVAL_S`."""
+        """Wait until `child` has used up its offers, or for at most `HAVE_MESSAGE_INTERVAL_S`."""
         due = self._wakeups[child] = trio.Event()
-        with trio.move_on_after(HAVE_INTERVAL_S):
+        with trio.move_on_after(HAVE_MESSAGE_INTERVAL_S):
             await due.wait()
         self._wakeups.pop(child, None)
 
@@ -86,28 +86,30 @@ class ServedTask:
     manifest_name: bytes
     tree: DigestTree
     file: DiskFile
-    initial_entry: StoredTask
+    initial_store_entry: StoredTask
     """The store's entry at the time the channel was opened."""
 
     @property
     def task_id(self) -> TaskId:
         return TaskId(self.manifest.task_id)
 
-    def current_entry(self) -> StoredTask | None:
+    def find_store_entry(self) -> StoredTask | None:
         """Return the store entry to serve from, or None if the task can no longer be served.
 
         If the task was replaced or moved, we keep serving the open file, provided that it is
         complete and not linked to a user's file.
         """
         stored = self.store.named(self.task_id, self.manifest_name)
-        if stored is not None and stored.place == self.initial_entry.place:
+        if stored is not None and stored.place == self.initial_store_entry.place:
             return stored
         if stored is None and self.store.find(self.task_id) is None:
             return None
-        is_complete = self.initial_entry.have.complete and self.initial_entry.linked is None
-        return self.initial_entry if is_complete else None
+        is_complete = (
+            self.initial_store_entry.have.complete and self.initial_store_entry.linked is None
+        )
+        return self.initial_store_entry if is_complete else None
 
-    def available_pieces(self, stored: StoredTask) -> int:
+    def get_available_pieces(self, stored: StoredTask) -> int:
         """Return the bitmap of the pieces that can be served right now."""
         live = None if stored.have.complete else self.live_pieces.get_bitmap(self.task_id)
         return stored.have.bits if live is None else live
@@ -123,7 +125,7 @@ class UploadSession:
         self,
         channel: PieceChannel,
         task: ServedTask,
-        offers: OfferCoordinator | None,
+        offers: SuperSeedingCoordinator | None,
         workers: WorkerPool,
         limits: TransferLimits,
         metrics: Metrics,
@@ -148,7 +150,7 @@ class UploadSession:
 
     async def run(self, *, follow: bool) -> None:
         """Serve requests until the channel closes or the task is deleted."""
-        is_complete = self._task.initial_entry.have.complete
+        is_complete = self._task.initial_store_entry.have.complete
         super_seeding = (
             is_complete and self._offers is not None and not self._offers.core.is_task_too_small
         )
@@ -213,7 +215,7 @@ class UploadSession:
 
     def _queue_page_request(self, level: int, pages: range) -> None:
         tree = self._task.tree
-        if level >= tree.levels or pages.stop > page_count(tree.piece_count, level):
+        if level >= tree.level_count or pages.stop > count_pages(tree.piece_count, level):
             raise ProtocolError("digest tree page out of range")
         if len(self._requested_pages) + len(pages) > MAX_PAGES_PER_REQUEST:
             raise ProtocolError(f"too many pending page requests (limit {MAX_PAGES_PER_REQUEST})")
@@ -224,13 +226,13 @@ class UploadSession:
             await self._work_available.wait()
             self._work_available = trio.Event()
             while self._requested_pages or self._requests:
-                if self._task.current_entry() is None:
+                if self._task.find_store_entry() is None:
                     await self._send_message(TaskRefused(code="not_found"))
                     done.cancel()
                     return
                 if self._requested_pages:
                     level, index = self._requested_pages.popleft()
-                    data = self._task.tree.page(level, index)
+                    data = self._task.tree.get_page(level, index)
                     await self._send_message(
                         DigestPageResponse(level=level, index=index, data=data)
                     )
@@ -240,16 +242,16 @@ class UploadSession:
 
     async def _serve_next_request(self) -> None:
         async with self._limits.upload_slot(self._child, self._send_queue_status):
-            stored = self._task.current_entry()  # Check again, since the wait can take minutes.
+            stored = self._task.find_store_entry()  # Check again, since the wait can take minutes.
             if stored is None or not self._requests:
                 return
             request_id, index = next(iter(self._requests.items()))
             del self._requests[request_id]
             lost: int | None = index
             try:
-                if self._task.available_pieces(stored) >> index & 1 and await self._is_unmodified(
+                if self._task.get_available_pieces(
                     stored
-                ):
+                ) >> index & 1 and await self._is_content_unmodified(stored):
                     await self._send_piece(request_id, index)
                 else:
                     await self._send_message(PieceRefused(request_id=request_id))
@@ -269,7 +271,7 @@ class UploadSession:
         if scope.cancelled_caught:
             raise NodeUnreachable("timed out sending a message to a child")
 
-    async def _is_unmodified(self, stored: StoredTask) -> bool:
+    async def _is_content_unmodified(self, stored: StoredTask) -> bool:
         """Return whether the content is unchanged since it was verified.
 
         Only a task that is hard-linked to a user's file can change.
@@ -306,18 +308,18 @@ class UploadSession:
         """Advertise the pieces that we have, and then each new one until the task is complete."""
         task_id, total = self._task.task_id, self._task.manifest.piece_count
         while (
-            stored := self._task.current_entry()
+            stored := self._task.find_store_entry()
         ) is not None and self._announced.bit_count() < total:
-            new_pieces = self._task.available_pieces(stored) & ~self._announced
+            new_pieces = self._task.get_available_pieces(stored) & ~self._announced
             if not new_pieces:
-                with trio.move_on_after(HAVE_POLL_INTERVAL_S):
+                with trio.move_on_after(NEW_PIECES_POLL_INTERVAL_S):
                     await self._task.live_pieces.wait_for_change(task_id)
                 continue
             for message in make_have_messages(new_pieces, total):
                 await self._channel.send(message)
             self._announced |= new_pieces
             if not self._idle.is_set():  # Avoid a needless trip through the event loop.
-                with trio.move_on_after(HAVE_INTERVAL_S):
+                with trio.move_on_after(HAVE_MESSAGE_INTERVAL_S):
                     await self._idle.wait()
 
     async def _offer_pieces(self) -> None:
@@ -325,7 +327,8 @@ class UploadSession:
         offers, total = self._offers, self._task.manifest.piece_count
         assert offers is not None
         while (
-            not offers.core.has_offered_all(self._child) and self._task.current_entry() is not None
+            not offers.core.has_offered_all(self._child)
+            and self._task.find_store_entry() is not None
         ):
             for message in make_have_messages(offers.core.next_offer(self._child), total):
                 await self._channel.send(message)

@@ -17,7 +17,7 @@ from gossipcache.transfer.download.runner import LivePieces
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
-from gossipcache.transfer.upload.channel import OfferCoordinator, ServedTask, UploadSession
+from gossipcache.transfer.upload.channel import ServedTask, SuperSeedingCoordinator, UploadSession
 
 OPEN_TASK_TIMEOUT_S = 10.0
 """How long a new channel has to send `OpenTaskRequest`."""
@@ -57,7 +57,7 @@ class PieceServer:
         self._metrics = metrics
         self._live_pieces = live_pieces
         self._limits = limits
-        self._offers: dict[bytes, OfferCoordinator] = {}
+        self._offers: dict[bytes, SuperSeedingCoordinator] = {}
         """Super-seeding state by manifest hash, for complete tasks that have children."""
         self._channels: dict[NodeId, dict[trio.CancelScope, None]] = {}
         """The cancel scopes of each child's channels, oldest first."""
@@ -67,7 +67,7 @@ class PieceServer:
         """Serve a channel until it closes, disconnecting the child on a protocol error."""
         self._metrics.count("piece_channels")
         try:
-            await self._admit_channel(channel)
+            await self._serve_or_refuse(channel)
         except* ProtocolError:
             self._metrics.count("piece_protocol_errors")
         except* (trio.EndOfChannel, NodeUnreachable):
@@ -77,7 +77,7 @@ class PieceServer:
         finally:
             await channel.aclose()
 
-    async def _admit_channel(self, channel: PieceChannel) -> None:
+    async def _serve_or_refuse(self, channel: PieceChannel) -> None:
         child = channel.peer.node_id
         if sum(map(len, self._channels.values())) >= MAX_CHANNELS and not self._evict_channel_for(
             child
@@ -97,13 +97,13 @@ class PieceServer:
         We close the oldest channel of the child that has the most. Otherwise, a few nodes could
         lock out all others by holding idle channels.
         """
-        greedy = max(self._channels, key=lambda node: len(self._channels[node]))
-        if len(self._channels[greedy]) <= max(
+        busiest = max(self._channels, key=lambda node: len(self._channels[node]))
+        if len(self._channels[busiest]) <= max(
             GUARANTEED_CHANNELS_PER_CHILD, len(self._channels.get(child, ())) + 1
         ):
             return False
-        oldest = next(iter(self._channels[greedy]))
-        self._remove_channel(greedy, oldest)
+        oldest = next(iter(self._channels[busiest]))
+        self._remove_channel(busiest, oldest)
         oldest.cancel()
         self._metrics.count("piece_channels_evicted")
         return True
@@ -115,12 +115,12 @@ class PieceServer:
             self._channels.pop(child, None)
 
     async def _refuse_as_busy(self, channel: PieceChannel) -> None:
-        await _receive_open_task(channel)
+        await _receive_open_task_request(channel)
         self._metrics.count("piece_channels_refused")
         await channel.send(TaskRefused(code="busy"))
 
     async def _serve_task(self, channel: PieceChannel) -> None:
-        request = await _receive_open_task(channel)
+        request = await _receive_open_task_request(channel)
         task_id = TaskId(request.task_id)
         with ExitStack() as stack:
             opened = await self._open_task(request, stack)
@@ -130,7 +130,7 @@ class PieceServer:
                 return
             self._store.touch(task_id, self._scheduler_time())
             offers = stack.enter_context(
-                self._join_super_seeding(opened, channel.peer.node_id, request)
+                self._register_for_super_seeding(opened, channel.peer.node_id, request)
             )
             upload = UploadSession(
                 channel,
@@ -147,33 +147,33 @@ class PieceServer:
                 raise
 
     @contextmanager
-    def _join_super_seeding(
+    def _register_for_super_seeding(
         self, task: ServedTask, child: NodeId, request: OpenTaskRequest
-    ) -> Iterator[OfferCoordinator | None]:
+    ) -> Iterator[SuperSeedingCoordinator | None]:
         """Register `child` for super-seeding for the duration of the block.
 
         Yields None if super-seeding does not apply to the task.
         """
-        stored, name = task.current_entry(), request.manifest_name
+        stored, manifest_hash = task.find_store_entry(), request.manifest_name
         if stored is None or not stored.have.complete or not task.manifest.piece_count:
             yield None
             return
         if not request.follow:
-            offers = self._offers.get(name)
+            offers = self._offers.get(manifest_hash)
             yield offers if offers is not None and offers.core.has_child(child) else None
             return
         total = task.manifest.piece_count
         # The publisher starts at piece 0, so that a sole child can hash the content in order.
         is_publisher = stored.signed.publisher == self._node_id
         start = 0 if is_publisher else self._env.rng.randrange(total)
-        offers = self._offers.setdefault(name, OfferCoordinator(total, start))
+        offers = self._offers.setdefault(manifest_hash, SuperSeedingCoordinator(total, start))
         offers.core.add_child(child)
         try:
             yield offers
         finally:
             offers.core.remove_child(child)
             if offers.core.is_idle:
-                self._offers.pop(name, None)
+                self._offers.pop(manifest_hash, None)
 
     def _find_task(self, request: OpenTaskRequest) -> StoredTask | None:
         """Return the task with the requested manifest, or None if it is missing or expired.
@@ -216,11 +216,13 @@ class PieceServer:
         if stored is None or stored.place != found.place:
             # The entry lists the pieces we have, so it must describe the file that we opened.
             return "not_found"
-        manifest, name = stored.signed.manifest, stored.manifest_name
-        return ServedTask(self._store, self._live_pieces, manifest, name, tree, file, stored)
+        manifest, manifest_hash = stored.signed.manifest, stored.manifest_name
+        return ServedTask(
+            self._store, self._live_pieces, manifest, manifest_hash, tree, file, stored
+        )
 
 
-async def _receive_open_task(channel: PieceChannel) -> OpenTaskRequest:
+async def _receive_open_task_request(channel: PieceChannel) -> OpenTaskRequest:
     with trio.move_on_after(OPEN_TASK_TIMEOUT_S):
         message = await channel.receive()
         if not isinstance(message, OpenTaskRequest):

@@ -39,7 +39,7 @@ class UploadSlots(Generic[T]):
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         """The number of slots. It may be lowered at any time without interrupting uploads."""
-        self.waiting = 0
+        self.waiting_count = 0
         """The number of uploads waiting for a slot."""
         self._waiting: dict[NodeId, deque[T]] = {}
         """The queued uploads of each child, with children in round-robin order."""
@@ -56,7 +56,7 @@ class UploadSlots(Generic[T]):
     def request(self, child: NodeId, upload: T) -> None:
         """Queue `upload` for a slot. Call `grant` afterwards."""
         self._waiting.setdefault(child, deque()).append(upload)
-        self.waiting += 1
+        self.waiting_count += 1
 
     def grant(self, now: float) -> list[T]:
         """Assign free slots, and return the uploads that may start."""
@@ -74,7 +74,7 @@ class UploadSlots(Generic[T]):
             active.append(child)
             queue = self._waiting.pop(child)
             upload = queue.popleft()
-            self.waiting -= 1
+            self.waiting_count -= 1
             if queue:
                 self._waiting[child] = queue
             self._running[child, upload] = now
@@ -115,7 +115,7 @@ class UploadSlots(Generic[T]):
             return
         queue = self._waiting[child]
         queue.remove(upload)
-        self.waiting -= 1
+        self.waiting_count -= 1
         if not queue:
             del self._waiting[child]
 

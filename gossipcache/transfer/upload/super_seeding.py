@@ -19,17 +19,17 @@ from gossipcache.model.ids import NodeId
 
 OFFER_BATCH_PIECES = 4
 """Pieces per offer. The next offer is sent when the child has requested all but one of them."""
-SOLE_CHILD_BATCH_PIECES = 16
+SOLE_CHILD_OFFER_PIECES = 16
 """Pieces per offer when there is only one child, enough to fill a high-latency link."""
 
-RECENT_REQUESTS_TRACKED = 8
+MAX_RECENT_REQUESTS = 8
 """How many of a child's most recent pieces are offered again when it disconnects."""
-SLOW_CHILD_ROUNDS = 12
+SLOW_REQUEST_THRESHOLD_PER_CHILD = 12
 """A request counts as slow once this many later requests per child have finished.
 
 This is three times the number of requests that a child keeps pending.
 """
-MAX_IDLE_POLLS = 5
+MAX_IGNORED_OFFER_POLLS = 5
 """A child that ignores its offer for this many polls is offered different pieces."""
 
 
@@ -42,11 +42,11 @@ class _ChildOffers:
     offered: int = 0
     last_offer: int = 0
     requested: int = 0
-    elsewhere: int = 0
+    fetched_elsewhere: int = 0
     """Pieces that the child has or is getting from other parents."""
     open_requests: int = 0
     recent_requests: deque[tuple[int, int]] = field(
-        default_factory=lambda: deque(maxlen=RECENT_REQUESTS_TRACKED)
+        default_factory=lambda: deque(maxlen=MAX_RECENT_REQUESTS)
     )
     """Pairs of (piece index, number of finished requests when the piece was requested)."""
     channels: int = 1
@@ -56,11 +56,11 @@ class _ChildOffers:
 
     @property
     def known_pieces(self) -> int:
-        return self.offered | self.elsewhere
+        return self.offered | self.fetched_elsewhere
 
     @property
     def needs_offer(self) -> bool:
-        return (self.offered & ~self.requested & ~self.elsewhere).bit_count() <= 1
+        return (self.offered & ~self.requested & ~self.fetched_elsewhere).bit_count() <= 1
 
 
 class SuperSeeder:
@@ -100,7 +100,7 @@ class SuperSeeder:
     def add_child(self, child: NodeId) -> None:
         """Subscribe a channel of `child`, and reset its offers."""
         previous = self._children.get(child)
-        self._reclaim_offers(child)
+        self._forget_child(child)
         self._children[child] = _ChildOffers(
             self._start, channels=1 if previous is None else previous.channels + 1
         )
@@ -114,9 +114,9 @@ class SuperSeeder:
         if state is not None and state.channels > 1:
             state.channels -= 1
         else:
-            self._reclaim_offers(child)
+            self._forget_child(child)
 
-    def _reclaim_offers(self, child: NodeId) -> None:
+    def _forget_child(self, child: NodeId) -> None:
         """Forget `child`, and make its unused offers available to others.
 
         Its most recent pieces are offered again too, since it may not have passed them on.
@@ -150,7 +150,7 @@ class SuperSeeder:
         state = self._children.get(child)
         if state is None:
             return False
-        state.elsewhere |= pieces & self._all_pieces
+        state.fetched_elsewhere |= pieces & self._all_pieces
         return state.needs_offer
 
     def finish_request(self, child: NodeId, lost: int | None = None) -> None:
@@ -176,19 +176,19 @@ class SuperSeeder:
         if state is None:
             return 0
         state.idle_polls = 0 if state.needs_offer or state.open_requests else state.idle_polls + 1
-        if not state.needs_offer and state.idle_polls < MAX_IDLE_POLLS:
+        if not state.needs_offer and state.idle_polls < MAX_IGNORED_OFFER_POLLS:
             return 0
         state.idle_polls = 0
         return self._build_offer(state)
 
     def _build_offer(self, state: _ChildOffers) -> int:
-        if state.last_offer and not state.last_offer & ~state.elsewhere:
+        if state.last_offer and not state.last_offer & ~state.fetched_elsewhere:
             # Another seed is offering the same pieces just ahead of us, so jump elsewhere.
             count = self._all_pieces.bit_length()
             state.start = (state.start + count * 2 // 5) % count
         pieces = 0
-        for _ in range(SOLE_CHILD_BATCH_PIECES if self.has_sole_child else OFFER_BATCH_PIECES):
-            candidates = self._find_candidates(state)
+        for _ in range(SOLE_CHILD_OFFER_PIECES if self.has_sole_child else OFFER_BATCH_PIECES):
+            candidates = self._find_offer_candidates(state)
             if not candidates:
                 break
             ahead = candidates >> state.start << state.start or candidates
@@ -199,7 +199,7 @@ class SuperSeeder:
         state.last_offer = pieces
         return pieces
 
-    def _find_candidates(self, state: _ChildOffers) -> int:
+    def _find_offer_candidates(self, state: _ChildOffers) -> int:
         """Return the pieces that may be offered to a child.
 
         Prefer pieces that were never offered, then those never requested, then those held up by a
@@ -218,7 +218,7 @@ class SuperSeeder:
 
         Each piece is returned at most once.
         """
-        threshold = SLOW_CHILD_ROUNDS * len(self._children)
+        threshold = SLOW_REQUEST_THRESHOLD_PER_CHILD * len(self._children)
         late = 0
         for state in self._children.values():
             waiting = (

@@ -19,7 +19,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
-from gossipcache.protocol.policy import MAX_POLICY_NUMBER, initial_policy, sign_policy
+from gossipcache.protocol.policy import MAX_POLICY_NUMBER, create_initial_policy, sign_policy
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from sim.cluster.client import SimNode
 from sim.cluster.machine import SimMachine
@@ -113,7 +113,7 @@ async def _inject_forged_policy(injection: Injection, fault: ForgedPolicy) -> Hi
         return no_hits
     attacker = cluster.machines[fault.node]
     forged = replace(
-        initial_policy(attacker.cluster.cluster_id, "anyone"), number=MAX_POLICY_NUMBER
+        create_initial_policy(attacker.cluster.cluster_id, "anyone"), number=MAX_POLICY_NUMBER
     )
     keys = cluster.node(fault.node).services.policy.trust.signed_keys
     assert keys is not None

@@ -15,9 +15,9 @@ def test_finished_download_releases_its_buffer_budget() -> None:
     pool = make_pool()
     for _ in range(3):
         with pool.track_download(), pool.track_download():
-            assert pool.budget_per_download(PIECE) == 4
+            assert pool.max_buffers_per_download(PIECE) == 4
     with pool.track_download():
-        assert pool.budget_per_download(PIECE) == 8
+        assert pool.max_buffers_per_download(PIECE) == 8
 
 
 def test_pool_retains_at_most_one_download_budget_of_buffers() -> None:

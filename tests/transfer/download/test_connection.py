@@ -20,11 +20,11 @@ from gossipcache.protocol.messages.transfer import (
 )
 from gossipcache.transfer.download.connection import ParentConnection, SharedDigestTree
 from gossipcache.transfer.download.events import (
+    ChannelOpened,
     Event,
     ParentHasPieces,
     ParentLost,
     ParentRefused,
-    SlotOpened,
 )
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import FANOUT, DigestTree
@@ -35,7 +35,7 @@ TREE = DigestTree(random.Random(1).randbytes(PAGES * FANOUT * 32))
 
 
 def page(level: int, index: int) -> DigestPageResponse:
-    return DigestPageResponse(level=level, index=index, data=TREE.page(level, index))
+    return DigestPageResponse(level=level, index=index, data=TREE.get_page(level, index))
 
 
 def test_digest_pages_are_split_across_parents() -> None:
@@ -48,9 +48,9 @@ def test_digest_pages_are_split_across_parents() -> None:
     pages.add_page(page(0, 2))
     assert pages.next_page_range(0) == (0, 0, 2)
     for index in range(PAGES):
-        assert not pages.complete.is_set()
+        assert not pages.completed.is_set()
         pages.add_page(page(0, index))
-    assert pages.complete.is_set()
+    assert pages.completed.is_set()
     assert pages.next_page_range(0) is None
     assert pages.tree.root == TREE.root
 
@@ -115,7 +115,7 @@ async def test_final_parent_message_takes_precedence_over_connection_error(
 async def test_connection_error_during_close_emits_no_event() -> None:
     """A late event could be mistaken for one from a new connection to the same parent."""
     events = await collect_events(BreakingChannel(trio.EndOfChannel()), closes=True)
-    assert [type(event) for event in events] == [SlotOpened, ParentHasPieces]
+    assert [type(event) for event in events] == [ChannelOpened, ParentHasPieces]
 
 
 async def collect_events(channel: BreakingChannel, *, closes: bool = False) -> list[Event]:
@@ -126,7 +126,7 @@ async def collect_events(channel: BreakingChannel, *, closes: bool = False) -> l
 
     def emit(event: Event) -> None:
         events.append(event)
-        if isinstance(event, SlotOpened):
+        if isinstance(event, ChannelOpened):
             connection.cancel_request(0, request_id=1)
 
     events: list[Event] = []

@@ -12,11 +12,11 @@ from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.system.rate_limit import RateLimiter, TokenBucket
 from gossipcache.transfer.download.core import (
-    OFFER_TIMEOUT_S,
     PARENT_OPEN_TIMEOUT_S,
     PARENT_QUEUE_TIMEOUT_S,
     PARENT_STALL_TIMEOUT_S,
     PIPELINE_DEPTH,
+    SEED_OFFER_TIMEOUT_S,
     DownloadCore,
     InFlightRequest,
     ParentState,
@@ -25,8 +25,10 @@ from gossipcache.transfer.download.core import (
 )
 from gossipcache.transfer.download.events import (
     BufferBudgetChanged,
-    CancelPiece,
-    CheckPiece,
+    BytesReceived,
+    CancelPieceRequest,
+    ChannelOpened,
+    ConnectToParent,
     DemandChanged,
     DiagnoseStall,
     DigestTreeReady,
@@ -35,10 +37,8 @@ from gossipcache.transfer.download.events import (
     Event,
     FetchPiece,
     FinishDownload,
-    OpenParent,
     ParentHasPieces,
     ParentLost,
-    ParentProgressed,
     ParentRefused,
     ParentsAssigned,
     PieceChecked,
@@ -46,9 +46,9 @@ from gossipcache.transfer.download.events import (
     RequestQueued,
     RequestRejected,
     SendHave,
-    SlotOpened,
     StoreReady,
     SuperSeedingAnnounced,
+    VerifyPiece,
 )
 from tests.fakes.manifests import PIECE
 from tests.transfer.swarms import BUDGET, FakeParent, SwarmSimulation
@@ -64,35 +64,35 @@ def test_single_parent_serves_each_piece_once() -> None:
 
 def test_parents_connect_early_but_requests_wait_for_store() -> None:
     core = SwarmSimulation(20, {}).core
-    assert core.handle(ParentsAssigned((A,)), 0.0) == [OpenParent(A, 2)]
-    assert core.handle(SlotOpened(A, 0, 0.001), 0.0) == []
-    assert core.handle(ParentHasPieces(A, 0b1), 0.0) == []
-    assert core.handle(StoreReady(0), 1.0) == [FetchPiece(A, 0, 0, request_id=1)]
+    assert core.handle_event(ParentsAssigned((A,)), 0.0) == [ConnectToParent(A, 2)]
+    assert core.handle_event(ChannelOpened(A, 0, 0.001), 0.0) == []
+    assert core.handle_event(ParentHasPieces(A, 0b1), 0.0) == []
+    assert core.handle_event(StoreReady(0), 1.0) == [FetchPiece(A, 0, 0, request_id=1)]
 
 
 def test_zone_relay_fetches_only_its_stripe_from_other_zone() -> None:
     core = SwarmSimulation(16, {}).core
-    core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A,), CrossZonePlan(parents=(A,), stripes=0b1)), 0.0)
-    core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    effects = core.handle(ParentHasPieces(A, (1 << 16) - 1), 0.0)
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(ParentsAssigned((A,), CrossZonePlan(parents=(A,), stripes=0b1)), 0.0)
+    core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+    effects = core.handle_event(ParentHasPieces(A, (1 << 16) - 1), 0.0)
     assert [item.index for item in effects if isinstance(item, FetchPiece)] == [0, 8]
 
 
 def test_requests_alternate_between_connections() -> None:
     core = SwarmSimulation(20, {}).core
-    core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A,)), 0.0)
-    core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    core.handle(SlotOpened(A, 1, 0.001), 0.0)
-    effects = core.handle(ParentHasPieces(A, (1 << 20) - 1), 0.0)
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(ParentsAssigned((A,)), 0.0)
+    core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+    core.handle_event(ChannelOpened(A, 1, 0.001), 0.0)
+    effects = core.handle_event(ParentHasPieces(A, (1 << 20) - 1), 0.0)
     slots = [effect.slot for effect in effects if isinstance(effect, FetchPiece)]
     assert slots == [0, 1] * (BUDGET // 2)
 
 
 def test_small_task_uses_one_connection() -> None:
     core = SwarmSimulation(2, {}).core
-    assert core.handle(ParentsAssigned((A,)), 0.0) == [OpenParent(A, 1)]
+    assert core.handle_event(ParentsAssigned((A,)), 0.0) == [ConnectToParent(A, 1)]
 
 
 def test_present_pieces_are_not_fetched() -> None:
@@ -102,7 +102,7 @@ def test_present_pieces_are_not_fetched() -> None:
 
 def test_complete_task_finishes_immediately() -> None:
     swarm = SwarmSimulation(3, {})
-    assert swarm.core.handle(StoreReady(0b111), 0.0) == [FinishDownload()]
+    assert swarm.core.handle_event(StoreReady(0b111), 0.0) == [FinishDownload()]
 
 
 def test_faster_parent_serves_more_pieces() -> None:
@@ -115,13 +115,13 @@ def test_faster_parent_serves_more_pieces() -> None:
 
 def test_equal_parents_are_used_round_robin_when_budget_is_small() -> None:
     core = connected_core(A, B, C)
-    core.handle(BufferBudgetChanged(1), 0.0)
-    requested = core.handle(ParentHasPieces(A, 0b1111), 0.0)
+    core.handle_event(BufferBudgetChanged(1), 0.0)
+    requested = core.handle_event(ParentHasPieces(A, 0b1111), 0.0)
     for node in (B, C):
-        requested += core.handle(ParentHasPieces(node, 0b1111), 0.0)
+        requested += core.handle_event(ParentHasPieces(node, 0b1111), 0.0)
     for request_id in (1, 2, 3):
-        requested += core.handle(PieceReceived(request_id), float(request_id))
-        requested += core.handle(PieceChecked(request_id, valid=True), float(request_id))
+        requested += core.handle_event(PieceReceived(request_id), float(request_id))
+        requested += core.handle_event(PieceChecked(request_id, valid=True), float(request_id))
     asked_of = [effect.parent for effect in requested if isinstance(effect, FetchPiece)]
     assert asked_of == [A, B, C, A]
 
@@ -194,10 +194,10 @@ def test_endgame_moves_last_pieces_to_idle_fast_parent() -> None:
 
 def test_unmeasured_parent_gets_equal_share_of_budget() -> None:
     core = SwarmSimulation(40, {}).core
-    core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A, B)), 0.0)
-    core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    assert len(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == BUDGET // 2
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(ParentsAssigned((A, B)), 0.0)
+    core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+    assert len(core.handle_event(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == BUDGET // 2
 
 
 def test_equally_fast_parents_get_few_duplicate_requests() -> None:
@@ -218,13 +218,13 @@ def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
     limiter = RateLimiter(TokenBucket(PIECE / 100, burst=0.0))
     manifest = SwarmSimulation(4, {}).manifest.manifest
     core = DownloadCore(TransferConfig(), manifest, BUDGET, random.Random(0), limiter)
-    core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A,)), 0.0)
-    core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    assert requested_pieces(core.handle(ParentHasPieces(A, 0b1111), 0.0)) == [0]
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(ParentsAssigned((A,)), 0.0)
+    core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+    assert requested_pieces(core.handle_event(ParentHasPieces(A, 0b1111), 0.0)) == [0]
     for index in (1, 2, 3):
-        core.handle(PieceReceived(index), 100.0 * index - 90.0)
-        core.handle(PieceChecked(index, valid=True), 100.0 * index - 90.0)
+        core.handle_event(PieceReceived(index), 100.0 * index - 90.0)
+        core.handle_event(PieceChecked(index, valid=True), 100.0 * index - 90.0)
         assert core.next_timeout() == 100.0 * index, "until then nothing is missed"
         assert requested_pieces(core.handle_timeout(100.0 * index)) == [index]
     due = core.next_timeout()
@@ -241,10 +241,10 @@ def test_throughput_estimate_is_in_bytes_per_second() -> None:
 
 def test_piece_duration_excludes_time_spent_on_previous_piece() -> None:
     core = connected_core(A)
-    core.handle(ParentHasPieces(A, 0b1111), 0.0)
+    core.handle_event(ParentHasPieces(A, 0b1111), 0.0)
     for request_id in (1, 2):
-        check, *_ = core.handle(PieceReceived(request_id), float(request_id))
-        assert isinstance(check, CheckPiece)
+        check, *_ = core.handle_event(PieceReceived(request_id), float(request_id))
+        assert isinstance(check, VerifyPiece)
         assert check.elapsed_s == 1.0
 
 
@@ -272,13 +272,13 @@ def test_refused_piece_is_fetched_from_other_parent() -> None:
 
 def test_parent_cannot_reject_request_sent_to_other_parent() -> None:
     core = SwarmSimulation(5, {}).core
-    core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A, B)), 0.0)
-    core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    core.handle(SlotOpened(B, 0, 0.001), 0.0)
-    assert core.handle(ParentHasPieces(A, 0b1), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
-    core.handle(ParentHasPieces(B, 0b1), 0.0)
-    assert core.handle(RequestRejected(B, 1), 0.0) == []
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(ParentsAssigned((A, B)), 0.0)
+    core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+    core.handle_event(ChannelOpened(B, 0, 0.001), 0.0)
+    assert core.handle_event(ParentHasPieces(A, 0b1), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
+    core.handle_event(ParentHasPieces(B, 0b1), 0.0)
+    assert core.handle_event(RequestRejected(B, 1), 0.0) == []
 
 
 def test_partial_parent_serves_pieces_as_it_announces_them() -> None:
@@ -313,9 +313,12 @@ def test_empty_assignment_keeps_current_parents() -> None:
 
 def test_pending_pieces_of_lost_parent_are_requested_first() -> None:
     core, everything = connected_core(A, B, total=40), (1 << 40) - 1
-    owed = requested_pieces(core.handle(ParentHasPieces(A, everything), 0.0))
-    core.handle(ParentLost(A), 0.0)
-    assert requested_pieces(core.handle(ParentHasPieces(B, everything), 0.0))[: len(owed)] == owed
+    owed = requested_pieces(core.handle_event(ParentHasPieces(A, everything), 0.0))
+    core.handle_event(ParentLost(A), 0.0)
+    assert (
+        requested_pieces(core.handle_event(ParentHasPieces(B, everything), 0.0))[: len(owed)]
+        == owed
+    )
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -376,27 +379,27 @@ def unreliable_parents(parents: dict[NodeId, FakeParent]) -> list[NodeId]:
 def test_parent_gets_two_connections_only_when_it_is_sole_parent() -> None:
     for parents, connections in (((A,), 2), ((A, B), 1)):
         core = SwarmSimulation(40, {}).core
-        opened = core.handle(ParentsAssigned(parents), 0.0)
-        assert opened == [OpenParent(node, connections) for node in parents]
+        opened = core.handle_event(ParentsAssigned(parents), 0.0)
+        assert opened == [ConnectToParent(node, connections) for node in parents]
 
 
 def test_partial_parent_gets_two_requests_until_first_piece_arrives() -> None:
     core = connected_core(A, total=40)
-    first = core.handle(ParentHasPieces(A, (1 << 20) - 1), 0.0)
+    first = core.handle_event(ParentHasPieces(A, (1 << 20) - 1), 0.0)
     assert len(requested_pieces(first)) == 2
-    check, *more = core.handle(PieceReceived(1), 0.1)
-    assert isinstance(check, CheckPiece)
+    check, *more = core.handle_event(PieceReceived(1), 0.1)
+    assert isinstance(check, VerifyPiece)
     assert more, "its speed is known now"
 
 
 def test_scarce_pieces_are_spread_across_partial_parents() -> None:
     core = SwarmSimulation(40, {}).core
-    core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A, B)), 0.0)
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(ParentsAssigned((A, B)), 0.0)
     for node in (A, B):
-        core.handle(SlotOpened(node, 0, 0.001), 0.0)
-    of_a = core.handle(ParentHasPieces(A, 0b11), 0.0)
-    of_b = core.handle(ParentHasPieces(B, 0b11), 0.0)
+        core.handle_event(ChannelOpened(node, 0, 0.001), 0.0)
+    of_a = core.handle_event(ParentHasPieces(A, 0b11), 0.0)
+    of_b = core.handle_event(ParentHasPieces(B, 0b11), 0.0)
     requested = [effect for effect in of_a + of_b if isinstance(effect, FetchPiece)]
     assert [fetch.parent for fetch in requested] == [A, B]
     assert {fetch.index for fetch in requested} == {0, 1}
@@ -418,18 +421,18 @@ def test_replaced_slow_parents_are_dropped_despite_pending_requests() -> None:
 def core_with_super_seeder(*others: NodeId) -> DownloadCore:
     """Return a core connected to `others` and to A, which is super-seeding."""
     core = SwarmSimulation(8, {}).core
-    core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A, *others)), 0.0)
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(ParentsAssigned((A, *others)), 0.0)
     for node in (A, *others):
-        core.handle(SlotOpened(node, 0, 0.001), 0.0)
-    core.handle(SuperSeedingAnnounced(A), 0.0)
+        core.handle_event(ChannelOpened(node, 0, 0.001), 0.0)
+    core.handle_event(SuperSeedingAnnounced(A), 0.0)
     return core
 
 
 def test_partial_parent_is_preferred_over_super_seeder() -> None:
     core = core_with_super_seeder(B)
-    core.handle(ParentHasPieces(B, 0b11), 0.0)
-    requested = core.handle(ParentHasPieces(A, 0b110), 0.0)
+    core.handle_event(ParentHasPieces(B, 0b11), 0.0)
+    requested = core.handle_event(ParentHasPieces(A, 0b110), 0.0)
     assert [
         (fetch.parent, fetch.index) for fetch in requested if isinstance(fetch, FetchPiece)
     ] == [(A, 2)]
@@ -437,50 +440,50 @@ def test_partial_parent_is_preferred_over_super_seeder() -> None:
 
 def test_super_seeder_is_notified_of_pieces_requested_elsewhere() -> None:
     core = core_with_super_seeder(B)
-    core.handle(SuperSeedingAnnounced(B), 0.0)
-    requested = core.handle(ParentHasPieces(B, 0b11), 0.0)
+    core.handle_event(SuperSeedingAnnounced(B), 0.0)
+    requested = core.handle_event(ParentHasPieces(B, 0b11), 0.0)
     assert requested == [FetchPiece(B, 0, 0, request_id=1), FetchPiece(B, 0, 1, request_id=2)]
-    assert core.handle(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
-    assert core.handle(ParentHasPieces(A, 0b100), 0.0) == [FetchPiece(A, 0, 2, request_id=3)]
+    assert core.handle_event(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
+    assert core.handle_event(ParentHasPieces(A, 0b100), 0.0) == [FetchPiece(A, 0, 2, request_id=3)]
 
 
 def test_super_seeder_is_dropped_when_it_rejects_request() -> None:
     core = core_with_super_seeder(B)
-    core.handle(ParentHasPieces(A, 0b1), 0.0)
-    dropped, *_ = core.handle(RequestRejected(A, 1), 0.0)
+    core.handle_event(ParentHasPieces(A, 0b1), 0.0)
+    dropped, *_ = core.handle_event(RequestRejected(A, 1), 0.0)
     assert isinstance(dropped, DropParent)
     assert dropped.fault is not None
 
 
 def test_unconnected_parent_does_not_delay_have_updates() -> None:
     core = core_with_super_seeder(B)
-    core.handle(ParentsAssigned((A, B, C)), 0.0)
-    core.handle(SuperSeedingAnnounced(B), 0.0)
-    core.handle(ParentHasPieces(B, 0b11), 0.0)
-    assert core.handle(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
+    core.handle_event(ParentsAssigned((A, B, C)), 0.0)
+    core.handle_event(SuperSeedingAnnounced(B), 0.0)
+    core.handle_event(ParentHasPieces(B, 0b11), 0.0)
+    assert core.handle_event(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
 
 
 def test_have_update_is_withheld_when_regular_parent_is_connected() -> None:
     core = core_with_super_seeder(B)
-    core.handle(ParentHasPieces(B, 0b11), 0.0)
-    assert core.handle(ParentHasPieces(A, 0b11), 0.0) == []
+    core.handle_event(ParentHasPieces(B, 0b11), 0.0)
+    assert core.handle_event(ParentHasPieces(A, 0b11), 0.0) == []
 
 
 def test_unoffered_pieces_are_requested_after_offer_timeout() -> None:
     core = core_with_super_seeder()
-    assert core.next_timeout() == OFFER_TIMEOUT_S
+    assert core.next_timeout() == SEED_OFFER_TIMEOUT_S
     assert core.handle_timeout(0.0) == []
-    assert {type(effect) for effect in core.handle_timeout(OFFER_TIMEOUT_S)} == {FetchPiece}
+    assert {type(effect) for effect in core.handle_timeout(SEED_OFFER_TIMEOUT_S)} == {FetchPiece}
     timeout = core.next_timeout()
     assert timeout is not None
-    assert timeout > OFFER_TIMEOUT_S
+    assert timeout > SEED_OFFER_TIMEOUT_S
 
 
 def test_unoffered_pieces_are_requested_when_other_parents_queue() -> None:
     core = core_with_super_seeder(B)
-    assert core.handle(ParentHasPieces(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
-    core.handle(RequestQueued(B, 1), 0.0)
-    assert len(requested_pieces(core.handle_timeout(OFFER_TIMEOUT_S))) == 2
+    assert core.handle_event(ParentHasPieces(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
+    core.handle_event(RequestQueued(B, 1), 0.0)
+    assert len(requested_pieces(core.handle_timeout(SEED_OFFER_TIMEOUT_S))) == 2
 
 
 @pytest.mark.parametrize("trickles", [False, True])
@@ -489,22 +492,23 @@ def test_super_seeder_takes_over_when_complete_parent_stalls(
 ) -> None:
     core = core_with_super_seeder(B)
     assert {
-        item.parent for item in fetch_effects(core.handle(ParentHasPieces(B, 0b11111111), 0.0))
+        item.parent
+        for item in fetch_effects(core.handle_event(ParentHasPieces(B, 0b11111111), 0.0))
     } == {B}
     late_s = PIECE_TIMEOUT_S if trickles else PARENT_STALL_TIMEOUT_S
     if trickles:
-        core.handle(ParentProgressed(B, 1), late_s - 1.0)
+        core.handle_event(BytesReceived(B, 1), late_s - 1.0)
     core.handle_timeout(late_s)
-    requested = fetch_effects(core.handle_timeout(late_s + OFFER_TIMEOUT_S))
+    requested = fetch_effects(core.handle_timeout(late_s + SEED_OFFER_TIMEOUT_S))
     assert {item.parent for item in requested} == {A}
 
 
 def test_unoffered_requests_stop_when_other_parent_has_pieces() -> None:
     core = core_with_super_seeder(B)
     core.handle_timeout(0.0)
-    assert requested_pieces(core.handle_timeout(OFFER_TIMEOUT_S)) == [0, 1]
-    assert core.handle(ParentHasPieces(B, 1 << 7), 1.0) == [FetchPiece(B, 0, 7, request_id=3)]
-    assert requested_pieces(core.handle(PieceReceived(1), 1.0)) == []
+    assert requested_pieces(core.handle_timeout(SEED_OFFER_TIMEOUT_S)) == [0, 1]
+    assert core.handle_event(ParentHasPieces(B, 1 << 7), 1.0) == [FetchPiece(B, 0, 7, request_id=3)]
+    assert requested_pieces(core.handle_event(PieceReceived(1), 1.0)) == []
 
 
 def connected_core(*parents: NodeId, total: int = 4, present: int = 0) -> DownloadCore:
@@ -513,10 +517,10 @@ def connected_core(*parents: NodeId, total: int = 4, present: int = 0) -> Downlo
     `present` is the bitmap of pieces that are already stored.
     """
     core = SwarmSimulation(total, {}).core
-    core.handle(StoreReady(present), 0.0)
-    core.handle(ParentsAssigned(parents), 0.0)
+    core.handle_event(StoreReady(present), 0.0)
+    core.handle_event(ParentsAssigned(parents), 0.0)
     for node in parents:
-        core.handle(SlotOpened(node, 0, 0.001), 0.0)
+        core.handle_event(ChannelOpened(node, 0, 0.001), 0.0)
     return core
 
 
@@ -526,93 +530,97 @@ def core_with_queued_requests(*others: NodeId) -> DownloadCore:
     The parents in `others` are connected but have no pieces yet.
     """
     core = connected_core(A, *others, present=0b1100)
-    requested = core.handle(ParentHasPieces(A, 0b1111), 0.0)
+    requested = core.handle_event(ParentHasPieces(A, 0b1111), 0.0)
     assert requested == [FetchPiece(A, 0, 0, request_id=1), FetchPiece(A, 0, 1, request_id=2)]
-    assert core.handle(RequestQueued(A, 1), 0.0) == []
+    assert core.handle_event(RequestQueued(A, 1), 0.0) == []
     return core
 
 
 def test_queued_request_is_duplicated_and_cancelled_on_arrival() -> None:
     core = core_with_queued_requests(B)
-    requested = core.handle(ParentHasPieces(B, 0b1111), 1.0)
+    requested = core.handle_event(ParentHasPieces(B, 0b1111), 1.0)
     assert requested == [FetchPiece(B, 0, 0, request_id=3), FetchPiece(B, 0, 1, request_id=4)]
-    check, *others = core.handle(PieceReceived(3), 2.0)
-    assert check == CheckPiece(B, 0, 3, elapsed_s=1.0)
-    assert others == [CancelPiece(A, 0, 1)]
+    check, *others = core.handle_event(PieceReceived(3), 2.0)
+    assert check == VerifyPiece(B, 0, 3, elapsed_s=1.0)
+    assert others == [CancelPieceRequest(A, 0, 1)]
 
 
 def test_queue_position_is_kept_by_requesting_another_piece() -> None:
     core = connected_core(A, B)
-    assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
-    core.handle(RequestQueued(A, 1), 0.0)
-    assert core.handle(ParentHasPieces(A, 0b0010), 1.0) == [], "one request holds the place"
-    assert core.handle(ParentHasPieces(B, 0b0001), 1.0) == [FetchPiece(B, 0, 0, request_id=2)]
-    _, *effects = core.handle(PieceReceived(2), 2.0)
-    assert effects == [CancelPiece(A, 0, 1), FetchPiece(A, 0, 1, request_id=3)]
+    assert core.handle_event(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
+    core.handle_event(RequestQueued(A, 1), 0.0)
+    assert core.handle_event(ParentHasPieces(A, 0b0010), 1.0) == [], "one request holds the place"
+    assert core.handle_event(ParentHasPieces(B, 0b0001), 1.0) == [FetchPiece(B, 0, 0, request_id=2)]
+    _, *effects = core.handle_event(PieceReceived(2), 2.0)
+    assert effects == [CancelPieceRequest(A, 0, 1), FetchPiece(A, 0, 1, request_id=3)]
 
 
 def test_queue_timeout_restarts_after_idle_period() -> None:
     core, later = connected_core(A, B), PARENT_QUEUE_TIMEOUT_S + 100.0
-    core.handle(ParentHasPieces(A, 0b0001), 0.0)
-    core.handle(RequestQueued(A, 1), 0.0)
-    core.handle(ParentHasPieces(B, 0b0001), 1.0)
-    core.handle(PieceReceived(2), 2.0)
-    assert core.handle(ParentHasPieces(A, 0b0010), later) == [FetchPiece(A, 0, 1, request_id=3)]
+    core.handle_event(ParentHasPieces(A, 0b0001), 0.0)
+    core.handle_event(RequestQueued(A, 1), 0.0)
+    core.handle_event(ParentHasPieces(B, 0b0001), 1.0)
+    core.handle_event(PieceReceived(2), 2.0)
+    assert core.handle_event(ParentHasPieces(A, 0b0010), later) == [
+        FetchPiece(A, 0, 1, request_id=3)
+    ]
     assert drop_effects(core.handle_timeout(later + 1.0)) == []
 
 
 def test_dequeued_request_cancels_queued_duplicates() -> None:
     core = core_with_queued_requests(B)
-    core.handle(ParentHasPieces(B, 0b1111), 1.0)
-    core.handle(RequestQueued(B, 3), 1.0)
-    assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == [CancelPiece(B, 0, 3)]
+    core.handle_event(ParentHasPieces(B, 0b1111), 1.0)
+    core.handle_event(RequestQueued(B, 3), 1.0)
+    assert core.handle_event(RequestQueued(A, 1, is_dequeued=True), 2.0) == [
+        CancelPieceRequest(B, 0, 3)
+    ]
 
 
 def test_dequeued_request_keeps_duplicate_that_is_in_transit() -> None:
     core = core_with_queued_requests(B)
-    core.handle(ParentHasPieces(B, 0b1111), 1.0)
-    assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == []
+    core.handle_event(ParentHasPieces(B, 0b1111), 1.0)
+    assert core.handle_event(RequestQueued(A, 1, is_dequeued=True), 2.0) == []
 
 
 def test_dequeued_request_is_duplicated_only_after_piece_timeout() -> None:
     core = connected_core(A, B)
-    assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
-    core.handle(RequestQueued(A, 1), 0.0)
-    core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0)
+    assert core.handle_event(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
+    core.handle_event(RequestQueued(A, 1), 0.0)
+    core.handle_event(RequestQueued(A, 1, is_dequeued=True), 2.0)
     late_at = 2.0 + PIECE_TIMEOUT_S
-    assert core.handle(ParentHasPieces(B, 0b0001), 3.0) == []
-    assert core.handle(RequestQueued(A, 1), 4.0) == [], "it does not wait a second time"
-    assert core.handle(ParentProgressed(A), late_at - 1.0) == []
+    assert core.handle_event(ParentHasPieces(B, 0b0001), 3.0) == []
+    assert core.handle_event(RequestQueued(A, 1), 4.0) == [], "it does not wait a second time"
+    assert core.handle_event(BytesReceived(A), late_at - 1.0) == []
     assert core.next_timeout() == late_at
     assert core.handle_timeout(late_at) == [FetchPiece(B, 0, 0, request_id=2)]
 
 
 def test_parent_with_overdue_pieces_gets_no_new_requests() -> None:
     core, late_at = connected_core(A, total=40), PIECE_TIMEOUT_S
-    core.handle(BufferBudgetChanged(2), 0.0)
-    assert requested_pieces(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
-    core.handle(ParentProgressed(A), late_at - 1.0)
+    core.handle_event(BufferBudgetChanged(2), 0.0)
+    assert requested_pieces(core.handle_event(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
+    core.handle_event(BytesReceived(A), late_at - 1.0)
     core.handle_timeout(late_at)
-    assert core.handle(BufferBudgetChanged(BUDGET), late_at) == []
-    assert requested_pieces(core.handle(PieceReceived(1), late_at)) == [2], "until one comes"
+    assert core.handle_event(BufferBudgetChanged(BUDGET), late_at) == []
+    assert requested_pieces(core.handle_event(PieceReceived(1), late_at)) == [2], "until one comes"
 
 
 def test_parent_is_dropped_when_queue_notices_stop() -> None:
     core = core_with_queued_requests()
-    core.handle(RequestQueued(A, 1), 8.0)
+    core.handle_event(RequestQueued(A, 1), 8.0)
     assert core.next_timeout() == 8.0 + PARENT_STALL_TIMEOUT_S
     assert drop_effects(core.handle_timeout(8.0 + PARENT_STALL_TIMEOUT_S)) == []
     dropped = core.handle_timeout(8.0 + PIECE_TIMEOUT_S)
     assert drop_effects(dropped) == [DropParent(A, "stopped sending data")]
-    assert not any(isinstance(effect, OpenParent) for effect in dropped), "there is a pause"
+    assert not any(isinstance(effect, ConnectToParent) for effect in dropped), "there is a pause"
     assert [fault.cause for fault in core.collect_faults(8.0 + PIECE_TIMEOUT_S)] == ["silent"]
 
 
 def test_parent_activity_does_not_clear_queued_state() -> None:
     core, stall_s = core_with_queued_requests(B), PARENT_STALL_TIMEOUT_S
     core.handle_timeout(stall_s)
-    core.handle(ParentProgressed(A), stall_s + 1.0)
-    assert requested_pieces(core.handle(ParentHasPieces(B, 0b1111), stall_s + 1.0)) == [0, 1]
+    core.handle_event(BytesReceived(A), stall_s + 1.0)
+    assert requested_pieces(core.handle_event(ParentHasPieces(B, 0b1111), stall_s + 1.0)) == [0, 1]
 
 
 def test_download_waits_in_queue_without_duplicate_requests() -> None:
@@ -652,20 +660,20 @@ def test_endlessly_queueing_parents_do_not_delay_download() -> None:
 @pytest.mark.parametrize("answer", [PieceReceived(1), RequestRejected(A, 1)])
 def test_stalled_parent_is_used_again_after_it_responds(answer: Event) -> None:
     core, stall_s = connected_core(A, total=40), PARENT_STALL_TIMEOUT_S
-    core.handle(BufferBudgetChanged(2), 0.0)
-    assert requested_pieces(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
+    core.handle_event(BufferBudgetChanged(2), 0.0)
+    assert requested_pieces(core.handle_event(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle_timeout(stall_s)
-    requested = core.handle(answer, stall_s + 1.0)
-    requested += core.handle(PieceChecked(1, valid=True), stall_s + 1.0)
+    requested = core.handle_event(answer, stall_s + 1.0)
+    requested += core.handle_event(PieceChecked(1, valid=True), stall_s + 1.0)
     assert len(requested_pieces(requested)) == 1
 
 
 def test_idle_time_does_not_count_toward_piece_timeout() -> None:
     core = connected_core(A)
-    core.handle(ParentHasPieces(A, 0b0001), 0.0)
-    core.handle(PieceReceived(1), 1.0)
-    core.handle(PieceChecked(1, valid=True), 1.0)
-    assert requested_pieces(core.handle(ParentHasPieces(A, 0b0010), 30.0)) == [1]
+    core.handle_event(ParentHasPieces(A, 0b0001), 0.0)
+    core.handle_event(PieceReceived(1), 1.0)
+    core.handle_event(PieceChecked(1, valid=True), 1.0)
+    assert requested_pieces(core.handle_event(ParentHasPieces(A, 0b0010), 30.0)) == [1]
     assert drop_effects(core.handle_timeout(29.0 + PIECE_TIMEOUT_S)) == []
 
 
@@ -734,11 +742,11 @@ def test_refused_piece_is_retried_after_ten_seconds_without_progress() -> None:
 
 def test_locally_copied_pieces_count_as_progress() -> None:
     core = SwarmSimulation(40, {}).core
-    core.handle(StoreReady(0), 0.0)
-    core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)
+    core.handle_event(StoreReady(0), 0.0)
+    core.handle_event(DemandChanged(1 << 39, fetch_all=False), 0.0)
     for index in range(20):
         now = 10.0 * index
-        core.handle(StoreReady(1 << index), now)
+        core.handle_event(StoreReady(1 << index), now)
         assert DiagnoseStall(timed_out=True) not in core.handle_timeout(now + 5.0)
 
 
@@ -746,14 +754,14 @@ def test_stall_detector_resets_only_after_minimum_bytes() -> None:
     detector, most_bytes = StallDetector(45.0, now=0.0), StallDetector.MIN_PROGRESS_BYTES - 1
     for now, size_bytes, since in ((10, most_bytes, 0), (20, 1, 20), (30, most_bytes, 20)):
         detector.record_bytes(size_bytes, now)
-        assert detector.since == since
+        assert detector.stalled_since == since
 
 
 def test_queue_notice_does_not_shorten_rate_limit_postponement() -> None:
     detector = StallDetector(45.0, now=0.0)
     detector.postpone(100.0)
-    detector.record_queued(50.0)
-    assert detector.since == 100.0
+    detector.postpone_while_queued(50.0)
+    assert detector.stalled_since == 100.0
 
 
 def test_stall_checks_back_off_exponentially() -> None:
@@ -767,17 +775,17 @@ def test_stall_checks_back_off_exponentially() -> None:
 
 def test_stall_does_not_drop_parent_that_is_still_connecting() -> None:
     core = connected_core(A)
-    core.handle(ParentsAssigned((A, B)), 8.0)
+    core.handle_event(ParentsAssigned((A, B)), 8.0)
     assert drop_effects(core.handle_timeout(15.0)) == [DropParent(A, None)]
 
 
 def test_valid_piece_does_not_clear_earlier_corruption_fault() -> None:
     core = connected_core(A)
-    core.handle(ParentHasPieces(A, 0b11), 0.0)
+    core.handle_event(ParentHasPieces(A, 0b11), 0.0)
     for request_id in (1, 2):
-        core.handle(PieceReceived(request_id), 0.1)
-    core.handle(PieceChecked(1, valid=False), 0.2)
-    core.handle(PieceChecked(2, valid=True), 0.2)
+        core.handle_event(PieceReceived(request_id), 0.1)
+    core.handle_event(PieceChecked(1, valid=False), 0.2)
+    core.handle_event(PieceChecked(2, valid=True), 0.2)
     assert [fault.cause for fault in core.collect_faults(0.3)] == ["damaged"]
 
 
@@ -792,7 +800,7 @@ def test_queueing_and_opening_store_do_not_count_as_stall() -> None:
     swarm = SwarmSimulation(3, {A: FakeParent(queue_s=3 * LIMIT_S)}).start().run(until=1000.0)
     assert swarm.finished_at is not None
     core = DownloadCore(TransferConfig(), swarm.manifest.manifest, BUDGET, random.Random(0))
-    core.handle(DigestTreeReady(), 0.0)
+    core.handle_event(DigestTreeReady(), 0.0)
     assert core.next_timeout() is None, "the store is being opened, however long that takes"
 
 
@@ -800,19 +808,19 @@ def test_busy_parent_retry_is_jittered() -> None:
     opened_at: set[float | None] = set()
     for seed in range(5):
         core = SwarmSimulation(4, {}, seed).core
-        core.handle(ParentsAssigned((A,)), 0.0)
-        core.handle(ParentRefused(A, "busy"), 0.0)
+        core.handle_event(ParentsAssigned((A,)), 0.0)
+        core.handle_event(ParentRefused(A, "busy"), 0.0)
         opened_at.add(due := core.next_timeout())
         assert due is not None
         assert 1.0 <= due <= 1.5
-        assert core.handle_timeout(due) == [OpenParent(A, 1)]
+        assert core.handle_timeout(due) == [ConnectToParent(A, 1)]
     assert len(opened_at) == 5
 
 
 def run_until_reconnect(core: DownloadCore) -> float:
     """Advance the core until it reconnects to A, and return that time."""
     while (due := core.next_timeout()) is not None:
-        if OpenParent(A, 1) in core.handle_timeout(due):
+        if ConnectToParent(A, 1) in core.handle_timeout(due):
             return due
     raise AssertionError("A is not opened again")
 
@@ -820,15 +828,15 @@ def run_until_reconnect(core: DownloadCore) -> float:
 def test_reconnect_backoff_grows_and_resets_after_valid_piece() -> None:
     core, now = connected_core(A), 0.0
     for pause_s in (1.0, 2.0, 4.0):
-        core.handle(ParentLost(A), now)
+        core.handle_event(ParentLost(A), now)
         opened_at = run_until_reconnect(core)
         assert now + pause_s <= opened_at <= now + 1.5 * pause_s
         now = opened_at
-    core.handle(SlotOpened(A, 0, 0.001), now)
-    assert core.handle(ParentHasPieces(A, 0b1), now) == [FetchPiece(A, 0, 0, request_id=1)]
-    core.handle(PieceReceived(1), now)
-    core.handle(PieceChecked(1, valid=True), now)
-    core.handle(ParentLost(A), now)
+    core.handle_event(ChannelOpened(A, 0, 0.001), now)
+    assert core.handle_event(ParentHasPieces(A, 0b1), now) == [FetchPiece(A, 0, 0, request_id=1)]
+    core.handle_event(PieceReceived(1), now)
+    core.handle_event(PieceChecked(1, valid=True), now)
+    core.handle_event(ParentLost(A), now)
     assert run_until_reconnect(core) <= now + 1.5
 
 
@@ -836,11 +844,11 @@ def test_graceful_close_does_not_increase_reconnect_backoff() -> None:
     """Parents close idle connections, and a reader may resume after an hour."""
     core, now = connected_core(A), 0.0
     for _ in range(10):
-        core.handle(ParentLost(A, graceful=True), now)
+        core.handle_event(ParentLost(A, graceful=True), now)
         assert core.collect_faults(now) == ()
         opened_at = run_until_reconnect(core)
         assert now + 1.0 <= opened_at <= now + 1.5
-        core.handle(SlotOpened(A, 0, 0.001), opened_at)
+        core.handle_event(ChannelOpened(A, 0, 0.001), opened_at)
         now = opened_at + 300.0
 
 
@@ -886,8 +894,8 @@ def test_priority_piece_is_requested_first() -> None:
 
 def test_priority_piece_is_requested_from_super_seeder_without_offer() -> None:
     core = core_with_super_seeder()
-    assert requested_pieces(core.handle(DemandChanged(1 << 7), 0.0)) == [7]
-    assert requested_pieces(core.handle(DemandChanged(0), 0.0)) == []
+    assert requested_pieces(core.handle_event(DemandChanged(1 << 7), 0.0)) == [7]
+    assert requested_pieces(core.handle_event(DemandChanged(0), 0.0)) == []
 
 
 def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:
@@ -905,32 +913,32 @@ def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:
 
 def test_priority_requests_respect_pipeline_depth() -> None:
     core, everything = connected_core(A, B, total=40), (1 << 40) - 1
-    core.handle(DemandChanged(everything, fetch_all=False), 0.0)
-    requested = requested_pieces(core.handle(ParentHasPieces(A, everything), 0.0))
+    core.handle_event(DemandChanged(everything, fetch_all=False), 0.0)
+    requested = requested_pieces(core.handle_event(ParentHasPieces(A, everything), 0.0))
     assert len(requested) == PIPELINE_DEPTH
 
 
 def test_priority_piece_bypasses_busy_parent() -> None:
     core = core_with_queued_requests(B)
-    core.handle(DemandChanged(0b0001), 0.0)
-    requested = core.handle(ParentHasPieces(B, 0b0011), 1.0)
+    core.handle_event(DemandChanged(0b0001), 0.0)
+    requested = core.handle_event(ParentHasPieces(B, 0b0011), 1.0)
     assert FetchPiece(B, 0, 0, request_id=3) in requested
 
 
 def test_priority_piece_bypasses_stalled_parent() -> None:
     core, stall_s = connected_core(A, B, total=40), PARENT_STALL_TIMEOUT_S
-    core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)
+    core.handle_event(ParentHasPieces(A, (1 << 40) - 1), 0.0)
     core.handle_timeout(stall_s)
-    assert requested_pieces(core.handle(DemandChanged(1 << 39), stall_s)) == []
-    assert requested_pieces(core.handle(ParentHasPieces(B, 1 << 39), stall_s)) == [39]
+    assert requested_pieces(core.handle_event(DemandChanged(1 << 39), stall_s)) == []
+    assert requested_pieces(core.handle_event(ParentHasPieces(B, 1 << 39), stall_s)) == [39]
 
 
 def test_priority_piece_is_requested_from_one_parent() -> None:
     core, everything = connected_core(A, B, total=40), (1 << 40) - 1
     for parent in (A, B):
-        core.handle(DemandChanged(0, fetch_all=False), 0.0)
-        core.handle(ParentHasPieces(parent, everything), 0.0)
-    assert requested_pieces(core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)) == [39]
+        core.handle_event(DemandChanged(0, fetch_all=False), 0.0)
+        core.handle_event(ParentHasPieces(parent, everything), 0.0)
+    assert requested_pieces(core.handle_event(DemandChanged(1 << 39, fetch_all=False), 0.0)) == [39]
 
 
 def test_only_priority_pieces_are_fetched_without_fetch_all() -> None:

@@ -39,7 +39,7 @@ def find_local_matches(
     local = LocalDedup(local_store.store, signed)
     if local.may_share_files:
         with closing(remote_store.store.open_data(signed)) as file:
-            local.find_files(file)
+            local.find_duplicate_files(file)
     return local
 
 
@@ -125,10 +125,10 @@ def test_dedup_finds_pieces_of_other_version(local_store: StoreHarness) -> None:
     local_store.import_bytes(old, cid="something else")
     local = LocalDedup(local_store.store, manifest_for(new, cid="model", tag="2"))
     assert read_copyable_pieces(local) == {}
-    local.find_pieces(build_digest_tree(new))
+    local.find_duplicate_pieces(build_digest_tree(new))
     assert read_copyable_pieces(local) == split_pieces(new, [0, 1, 3, 4, 5, 6, 7])
     unrelated = LocalDedup(local_store.store, manifest_for(new, cid="other"))
-    unrelated.find_pieces(build_digest_tree(new))
+    unrelated.find_duplicate_pieces(build_digest_tree(new))
     assert read_copyable_pieces(unrelated) == {}
 
 

@@ -159,9 +159,9 @@ async def test_join_rejects_other_generation_during_download(
         with pytest.raises(Conflict):
             async with bench.downloads.join(later):
                 pass
-        assert await bench.downloads.wait_for_conflicting(later)
+        assert await bench.downloads.wait_for_conflicting_download(later)
         await one.wait_durable()
-    assert not await bench.downloads.wait_for_conflicting(later)
+    assert not await bench.downloads.wait_for_conflicting_download(later)
 
 
 async def test_late_joiner_can_request_digest_check(
@@ -212,7 +212,7 @@ async def test_wait_written_returns_before_sync(
     assert found.complete
     assert not found.settled
     assert bench.child.harness.content() == CONTENT
-    assert bench.downloads.active_manifest(TASK) is None
+    assert bench.downloads.get_active_manifest(TASK) is None
     # A late joiner shares the same download and can wait for the sync.
     async with bench.downloads.join(SIGNED) as late:
         assert late.have.complete
@@ -360,7 +360,7 @@ async def test_uncached_download_waits_for_download_with_consumers(
             nursery.start_soon(output.export)
             await trio.sleep(2.5)
             nursery.start_soon(bench.downloads.download_uncached, SIGNED, file)
-            await bench.downloads.wait_for_conflicting(manifest_for(CONTENT, generation=2))
+            await bench.downloads.wait_for_conflicting_download(manifest_for(CONTENT, generation=2))
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert output.is_complete
@@ -374,7 +374,7 @@ async def test_prioritized_piece_arrives_early(
         nursery.start_soon(output.export)
         await trio.sleep(2.5)
         async with bench.downloads.join(SIGNED) as reader:
-            reader.prioritize(range(20, 21))
+            reader.prioritize_pieces(range(20, 21))
             await reader.wait_for_piece(20)
             assert reader.have.count < 15
     assert output.is_complete
@@ -423,10 +423,10 @@ async def test_deletion_cancels_lingering_download(
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
         await trio.sleep(2.5)
-    assert bench.downloads.active_manifest(TASK) == SIGNED
+    assert bench.downloads.get_active_manifest(TASK) == SIGNED
     bench.child.store.remove(TASK, "deleted")
     bench.downloads.cancel_if_deleted(TASK)
-    assert bench.downloads.active_manifest(TASK) is None
+    assert bench.downloads.get_active_manifest(TASK) is None
     await trio.sleep(1.0)
     before = bench.child.metrics.value("pieces_received")
     await trio.sleep(5.0)
@@ -446,8 +446,8 @@ async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, fetch_all=False, linger_s=100.0) as reader:
-        reader.prioritize(range(15, 18))
-        reader.prioritize(range(5, 7))
+        reader.prioritize_pieces(range(15, 18))
+        reader.prioritize_pieces(range(5, 7))
         await reader.wait_for_piece(6)
         await trio.sleep(20)
         assert sorted(reader.have) == [5, 6]

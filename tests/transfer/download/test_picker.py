@@ -92,24 +92,24 @@ def test_removed_parent_does_not_affect_rarity() -> None:
 def test_pieces_are_scarce_when_partial_parents_have_few_left() -> None:
     picker = make_picker(8)
     picker.add_parent_pieces(A, bitmap(0, 1, 2))
-    assert not picker.is_scarce(A)
+    assert not picker.has_few_useful_pieces(A)
     picker.pick(A)
-    assert picker.is_scarce(A)
+    assert picker.has_few_useful_pieces(A)
     picker.add_parent_pieces(A, bitmap(3, 4, 5))
-    assert not picker.is_scarce(A)
+    assert not picker.has_few_useful_pieces(A)
     picker.add_parent_pieces(B, bitmap(3))
-    assert picker.is_scarce(A), "two parents have five pieces to give"
+    assert picker.has_few_useful_pieces(A), "two parents have five pieces to give"
     picker.add_parent_pieces(B, picker.all_pieces)
-    assert not picker.is_scarce(B), "it has everything already"
+    assert not picker.has_few_useful_pieces(B), "it has everything already"
 
 
 def test_unrequested_piece_is_picked_before_in_flight_piece() -> None:
     picker = make_picker(3)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
-    picker.release(0, is_in_flight=True)
+    picker.release_piece(0, is_in_flight=True)
     assert picker.pick(A) == 1
-    picker.release(0)
+    picker.release_piece(0)
     assert picker.pick(A) == 0
 
 
@@ -138,11 +138,13 @@ def test_have_update_is_sent_when_offers_are_nearly_exhausted() -> None:
     picker.add_parent_pieces(A, bitmap(0, 1, 2, 3))
     picker.add_parent_pieces(B, bitmap(3, 4))
     assert [picker.pick(B), picker.pick(B)] == [3, 4]
-    assert [picker.pick(A), picker.take_have_update(A)] == [0, 0], "two more are to be asked for"
-    assert [picker.pick(A), picker.take_have_update(A)] == [1, bitmap(3, 4)]
-    assert [picker.pick(A), picker.take_have_update(A)] == [2, 0], "it knows"
-    assert picker.take_have_update(B) == 0, "nobody gave what it offered"
-    picker.release(4)
+    assert [picker.pick(A), picker.pop_unreported_pieces(A)] == [0, 0], (
+        "two more are to be asked for"
+    )
+    assert [picker.pick(A), picker.pop_unreported_pieces(A)] == [1, bitmap(3, 4)]
+    assert [picker.pick(A), picker.pop_unreported_pieces(A)] == [2, 0], "it knows"
+    assert picker.pop_unreported_pieces(B) == 0, "nobody gave what it offered"
+    picker.release_piece(4)
     assert picker.pick(A) == 4, "it was not to offer it, and gives it"
 
 
@@ -158,11 +160,11 @@ def test_released_piece_is_picked_again_unless_present() -> None:
     picker = make_picker(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
-    picker.release(0)
+    picker.release_piece(0)
     assert picker.pick(A, exclude=bitmap(0)) == 1
     assert picker.pick(A) == 0
     picker.mark_present(bitmap(0, 1))
-    picker.release(0)
+    picker.release_piece(0)
     assert picker.pick(A) is None
     assert picker.missing == 0
 
@@ -171,8 +173,8 @@ def test_reclaimed_piece_is_not_picked_again() -> None:
     picker = make_picker(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
-    picker.release(0)
-    assert [picker.reclaim(0), picker.reclaim(0)] == [True, False]
+    picker.release_piece(0)
+    assert [picker.reclaim_piece(0), picker.reclaim_piece(0)] == [True, False]
     assert [picker.pick(A), picker.pick(A)] == [1, None]
 
 
@@ -231,4 +233,4 @@ def test_priority_piece_crosses_zones_only_when_missing_from_zone() -> None:
     picker.mark_super_seeding(B)
     assert picker.find_priority_piece(A) is None, "B has all pieces"
     picker.priority = bitmap(8)
-    assert picker.find_priority_piece(A) == 8, "this piece is to cross the border in any case"
+    assert picker.find_priority_piece(A) == 8, "this piece is in our cross-zone stripe"

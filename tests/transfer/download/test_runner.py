@@ -78,7 +78,7 @@ async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
                 case DigestPageRequest():
                     await channel.send(
                         DigestPageResponse(
-                            level=0, index=0, data=build_digest_tree(CONTENT).page(0, 0)
+                            level=0, index=0, data=build_digest_tree(CONTENT).get_page(0, 0)
                         )
                     )
                 case PieceRequest(request_id=request_id):
@@ -595,7 +595,7 @@ def test_hasher_accepts_pieces_in_any_order(order: list[int], present: set[int],
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(writer, "_REORDER_BUFFER_BYTES", kept * PIECE)
         hasher = OutOfOrderHasher(manifest, harness.disk.open(path, "read"))
-    hasher.add_existing(sorted(present))
+    hasher.add_existing_pieces(sorted(present))
     for index in order:
         if index not in present:
             hasher.feed(index, memoryview(content)[index * PIECE : (index + 1) * PIECE])
@@ -605,11 +605,11 @@ def test_hasher_accepts_pieces_in_any_order(order: list[int], present: set[int],
 def test_buffers_are_shared_between_downloads() -> None:
     buffers = PieceBufferPool(limit_bytes=16 * 100)
     with buffers.track_download():
-        assert buffers.budget_per_download(100) == 16
-        assert buffers.budget_per_download(1000) == 1
-        assert buffers.budget_per_download(1) == 32
+        assert buffers.max_buffers_per_download(100) == 16
+        assert buffers.max_buffers_per_download(1000) == 1
+        assert buffers.max_buffers_per_download(1) == 32
         with buffers.track_download():
-            assert buffers.budget_per_download(100) == 8
+            assert buffers.max_buffers_per_download(100) == 8
         first = buffers.acquire(100)
         buffers.release(first)
         assert buffers.acquire(100) is first

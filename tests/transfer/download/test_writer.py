@@ -18,7 +18,7 @@ from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.download import writer as writer_module
-from gossipcache.transfer.download.events import CheckPiece
+from gossipcache.transfer.download.events import VerifyPiece
 from gossipcache.transfer.download.writer import (
     WRITER_THREADS,
     OutOfOrderHasher,
@@ -55,7 +55,7 @@ class RecordingWriter(PieceWriter):
 
 
 def enqueue_piece(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
-    check = CheckPiece(PARENT, index, request_id=index, elapsed_s=0.0)
+    check = VerifyPiece(PARENT, index, request_id=index, elapsed_s=0.0)
     writer.enqueue(check, memoryview(b"%04d rest" % index), 4, is_priority=is_awaited)
 
 

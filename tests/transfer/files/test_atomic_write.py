@@ -34,8 +34,8 @@ class OutputFile:
         check_not_directory(harness.disk, target)
         self._output = StagedOutput(harness.disk, target.parent, options, token="1234")
         try:
-            self._output.reserve([((target.name,), "file")])
-            self._file = self._output.create((target.name,))
+            self._output.reserve_paths([((target.name,), "file")])
+            self._file = self._output.create_file((target.name,))
         except BaseException:
             self._output.close()
             raise
@@ -220,9 +220,9 @@ def test_rollback_preserves_file_written_by_other_process(
 
     options = OutputOptions(overwrite=True)
     with closing(StagedOutput(os_harness.disk, os_harness.root, options, token="t")) as out:
-        out.reserve([(("first",), "file"), (("second",), "file")])
+        out.reserve_paths([(("first",), "file"), (("second",), "file")])
         for name in ("first", "second"):
-            out.create((name,)).close()
+            out.create_file((name,)).close()
         monkeypatch.setattr(OsDirHandle, "rename", racing)
         with pytest.raises(OSError, match="error"):
             out.commit()
@@ -237,9 +237,9 @@ def test_commit_replaces_files_in_many_directories(os_harness: StoreHarness) -> 
         os_harness.write_source("/".join(path), b"old")
     options = OutputOptions(overwrite=True)
     with closing(StagedOutput(os_harness.disk, os_harness.root, options, token="t")) as out:
-        out.reserve([(path, "file") for path in paths])
+        out.reserve_paths([(path, "file") for path in paths])
         for path in paths:
-            out.create(path).close()
+            out.create_file(path).close()
         out.apply_metadata()
         out.commit()
     assert {os_harness.read(os_harness.root.joinpath(*path)) for path in paths} == {b""}
@@ -279,10 +279,10 @@ def test_staging_directory_with_same_inode_but_other_owner_is_rejected(
         (root / name).mkdir()
     options = OutputOptions()
     with closing(StagedOutput(os_harness.disk, os_harness.root, options, token="t")) as out:
-        out.reserve([((name, "file"), "file") for name in directories])
+        out.reserve_paths([((name, "file"), "file") for name in directories])
         os.chown(root / directories[0] / ".gossipcache-t.part", 12345, 12345)
         with pytest.raises(Conflict, match="replaced"):
-            out.create((directories[0], "file"))
+            out.create_file((directories[0], "file"))
 
 
 @pytest.mark.parametrize(("depth", "umask"), [(300, 0o022), (5, 0o777)])
@@ -292,8 +292,8 @@ def test_close_removes_staged_tree_of_any_depth_and_mode(
     options = OutputOptions(umask=umask)
     deep = ("d",) * depth
     with closing(StagedOutput(os_harness.disk, os_harness.root, options, token="t")) as out:
-        out.reserve([((*deep, "file"), "file")])
-        out.create((*deep, "file")).close()
+        out.reserve_paths([((*deep, "file"), "file")])
+        out.create_file((*deep, "file")).close()
         out.apply_metadata()
         assert list_output_names(os_harness) == [".gossipcache-t.part"]
     assert list_output_names(os_harness) == []
@@ -352,8 +352,8 @@ def test_bind_mounted_file_is_overwritten_in_place(
     before = mounted.stat()
     options = OutputOptions(overwrite=True, sync=True)
     with closing(StagedOutput(os_harness.disk, os_harness.root, options, token="t")) as out:
-        out.reserve([(parts, "file")])
-        with closing(out.create(parts)) as file:
+        out.reserve_paths([(parts, "file")])
+        with closing(out.create_file(parts)) as file:
             file.write_at(0, b"abcd")
         out.apply_metadata()
         out.commit()
@@ -436,13 +436,13 @@ def test_large_directory_is_rarely_scanned_for_stale_staging(
     # Make the directory count as large. An empty one has a size of 4 KiB on ext4 and almost zero on
     # Btrfs.
     size = Path(os_harness.root).stat().st_size
-    monkeypatch.setattr(output_module, "_ALWAYS_SCAN_DIR_BYTES", max(1, size // 40))
+    monkeypatch.setattr(output_module, "_ALWAYS_SCAN_MAX_DIR_BYTES", max(1, size // 40))
     monkeypatch.setattr(OsDirHandle, "list_names", note)
     for number in range(100):
         with closing(
             StagedOutput(os_harness.disk, os_harness.root, OutputOptions(), token=f"{number}")
         ) as out:
-            out.reserve([(("new",), "file")])
+            out.reserve_paths([(("new",), "file")])
     assert 0 < len(listed) < 20
 
 

@@ -14,7 +14,7 @@ from gossipcache.errors import IntegrityError, NoSpace, SourceChanged
 from gossipcache.model.config import StoreConfig
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.real_env import ThreadWorkerPool
-from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, MIN_THREADED_BYTES
+from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, MULTITHREADING_THRESHOLD_BYTES
 from gossipcache.transfer.files.ingest import StreamIngester
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, TASK, build_digest_tree, random_content
@@ -46,7 +46,7 @@ def test_ingest_copies_and_hashes_file(harness: StoreHarness, size: int, want_sh
 def test_threaded_ingest_copies_and_hashes_large_file(
     os_harness: StoreHarness, want_sha256: bool
 ) -> None:
-    content = random_content(MIN_THREADED_BYTES + 12_345)
+    content = random_content(MULTITHREADING_THRESHOLD_BYTES + 12_345)
     path = os_harness.write_source("large", content)
     staging = os_harness.store.stage()
     ingested = ingest(
@@ -91,10 +91,13 @@ def test_stream_keeps_trailing_zeros(harness: StoreHarness) -> None:
 def test_threaded_ingest_fails_when_disk_fills_on_last_write(
     os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, write_at = os_harness.write_source("l", b"x" * (MIN_THREADED_BYTES + 1)), OsFile.write_at
+    path, write_at = (
+        os_harness.write_source("l", b"x" * (MULTITHREADING_THRESHOLD_BYTES + 1)),
+        OsFile.write_at,
+    )
 
     def write(file: OsFile, offset: int, data: bytes) -> None:
-        if offset == MIN_THREADED_BYTES:
+        if offset == MULTITHREADING_THRESHOLD_BYTES:
             raise NoSpace("the disk is full")
         write_at(file, offset, data)
 

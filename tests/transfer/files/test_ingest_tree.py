@@ -122,8 +122,8 @@ def test_sockets_and_fifos_are_skipped_and_reported(
 def test_leftover_staging_directory_is_skipped(os_harness: StoreHarness, directory: Path) -> None:
     before, data, _ = ingest_directory(os_harness, directory)
     output = StagedOutput(os_harness.disk, directory, OutputOptions(), token="interrupted")
-    output.reserve([(("model",), "file")])
-    output.create(("model",)).close()
+    output.reserve_paths([(("model",), "file")])
+    output.create_file(("model",)).close()
     after, same, skipped = ingest_directory(os_harness, directory)
     assert skipped == [str(directory / staging_dir_name("interrupted"))]
     assert (after.digest, same) == (before.digest, data)

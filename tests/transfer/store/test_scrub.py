@@ -17,7 +17,7 @@ from tests.transfer.samples import StoreHarness
 
 @pytest.fixture(autouse=True)
 def in_two_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrub, "MIN_THREADED_BYTES", 0)
+    monkeypatch.setattr(scrub, "MULTITHREADING_THRESHOLD_BYTES", 0)
 
 
 def check(harness: StoreHarness, told: list[int]) -> None:

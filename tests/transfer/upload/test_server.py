@@ -130,7 +130,7 @@ async def test_server_sends_digest_pages(parent: SwarmNode) -> None:
     async with open_channel(parent) as channel:
         await send_open_task(channel)
         await channel.send(DigestPageRequest(level=0, first=0, count=1))
-        page = build_digest_tree(CONTENT).page(0, 0)
+        page = build_digest_tree(CONTENT).get_page(0, 0)
         assert await channel.receive() == DigestPageResponse(level=0, index=0, data=page)
 
 
@@ -147,7 +147,7 @@ async def test_server_allows_sixteen_outstanding_digest_pages(
         await channel.send(request)
         for index in range(MAX_PAGES_PER_REQUEST):
             assert await channel.receive() == DigestPageResponse(
-                level=0, index=index, data=tree.page(0, index)
+                level=0, index=index, data=tree.get_page(0, index)
             )
         await channel.send(request)
         await channel.send(request)

@@ -23,7 +23,7 @@ def test_waiting_upload_starts_when_slot_is_released() -> None:
     for upload, child in (("a1", A), ("b1", B), ("c1", C)):
         slots.request(child, upload)
     assert slots.grant(0.0) == ["a1", "b1"]
-    assert (slots.running_count, slots.waiting) == (2, 1)
+    assert (slots.running_count, slots.waiting_count) == (2, 1)
     slots.release(A, "a1")
     assert slots.grant(0.0) == ["c1"]
 
@@ -34,7 +34,7 @@ def test_slots_rotate_among_children_regardless_of_channel_count() -> None:
         slots.request(A, f"a{number}")
     slots.request(B, "b0")
     slots.request(B, "b1")
-    while slots.waiting:
+    while slots.waiting_count:
         (upload,) = slots.grant(0.0)
         served += upload[0]
         slots.release(A if upload[0] == "a" else B, upload)
@@ -82,7 +82,7 @@ def test_cancelled_request_leaves_queue() -> None:
     slots.request(B, "b1")
     slots.release(B, "b1")
     slots.release(A, "a1")
-    assert (slots.grant(0.0), slots.running_count, slots.waiting) == ([], 0, 0)
+    assert (slots.grant(0.0), slots.running_count, slots.waiting_count) == ([], 0, 0)
 
 
 def test_lowering_capacity_keeps_running_uploads_and_starts_none() -> None:
@@ -181,7 +181,7 @@ def test_first_request_is_overtaken_at_most_once_per_child(
     while model.running:
         model.release(model.running, 0)
         model.grant()
-    assert (model.waiting, model.slots.waiting) == ([], 0), "nobody starves"
+    assert (model.waiting, model.slots.waiting_count) == ([], 0), "nobody starves"
 
 
 def test_slow_threshold_is_multiple_of_typical_duration() -> None:

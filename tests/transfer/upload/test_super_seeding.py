@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from gossipcache.model.ids import NodeId
 from gossipcache.transfer.upload.super_seeding import (
-    MAX_IDLE_POLLS,
+    MAX_IGNORED_OFFER_POLLS,
+    MAX_RECENT_REQUESTS,
     OFFER_BATCH_PIECES,
-    RECENT_REQUESTS_TRACKED,
-    SLOW_CHILD_ROUNDS,
+    SLOW_REQUEST_THRESHOLD_PER_CHILD,
     SuperSeeder,
 )
 
@@ -71,7 +71,7 @@ def test_reconnected_child_keeps_getting_offers_after_old_channel_closes() -> No
     seeder.remove_child(ANNE)
     assert seeder.has_child(ANNE)
     assert seeder.next_offer(ANNE)
-    assert any(seeder.next_offer(ANNE) for _ in range(MAX_IDLE_POLLS)), (
+    assert any(seeder.next_offer(ANNE) for _ in range(MAX_IGNORED_OFFER_POLLS)), (
         "no request of the new channel is open"
     )
     seeder.remove_child(ANNE)
@@ -98,8 +98,8 @@ def test_child_gets_new_offer_after_requesting_previous_one() -> None:
 def test_idle_child_gets_new_offer_only_after_several_polls() -> None:
     seeder = make_seeder(ANNE, BERT)
     first = seeder.next_offer(ANNE)
-    offered = [seeder.next_offer(ANNE) for _ in range(2 * MAX_IDLE_POLLS)]
-    silence = [0] * (MAX_IDLE_POLLS - 1)
+    offered = [seeder.next_offer(ANNE) for _ in range(2 * MAX_IGNORED_OFFER_POLLS)]
+    silence = [0] * (MAX_IGNORED_OFFER_POLLS - 1)
     assert offered == [
         *silence,
         first << OFFER_BATCH_PIECES,
@@ -137,8 +137,8 @@ def test_child_with_pending_request_gets_no_offers() -> None:
     seeder = make_seeder(ANNE, BERT)
     seeder.next_offer(ANNE)
     seeder.record_request(ANNE, 0)
-    assert [seeder.next_offer(ANNE) for _ in range(2 * MAX_IDLE_POLLS)] == [0] * (
-        2 * MAX_IDLE_POLLS
+    assert [seeder.next_offer(ANNE) for _ in range(2 * MAX_IGNORED_OFFER_POLLS)] == [0] * (
+        2 * MAX_IGNORED_OFFER_POLLS
     )
 
 
@@ -166,7 +166,7 @@ def test_recent_pieces_of_departed_child_are_offered_again() -> None:
     serve_pieces(seeder, ANNE, EVERYTHING)
     assert seeder.next_offer(BERT) == 0
     seeder.remove_child(ANNE)
-    assert seeder.next_offer(BERT) == 0b1111 << PIECES - RECENT_REQUESTS_TRACKED
+    assert seeder.next_offer(BERT) == 0b1111 << PIECES - MAX_RECENT_REQUESTS
 
 
 def test_lost_piece_is_offered_again() -> None:
@@ -215,7 +215,7 @@ def test_pieces_pending_at_slow_child_are_offered_again_once() -> None:
     request_pieces(seeder, ANNE, slow)
     serve_pieces(seeder, BERT, EVERYTHING & ~slow)
     assert seeder.next_offer(BERT) == 0
-    for _ in range(3 * SLOW_CHILD_ROUNDS):
+    for _ in range(3 * SLOW_REQUEST_THRESHOLD_PER_CHILD):
         seeder.finish_request(BERT)
     assert seeder.next_offer(BERT) == slow
     seeder.add_child(CARL)
