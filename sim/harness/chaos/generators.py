@@ -190,16 +190,16 @@ FAULT_GENERATORS: dict[type[Fault], FaultGenerator] = {
     faults.AddressChange: lambda pick: faults.AddressChange(node=pick.pick_killable_node()),
     # Clock faults
     faults.ClockSkew: _make_node_fault_generator(
-        faults.ClockSkew, 10, 20, by_s=lambda pick: pick.seconds(-200, 200)
+        faults.ClockSkew, 10, 20, by_s=lambda pick: pick.random_duration(-200, 200)
     ),
     faults.ClockDrift: _make_node_fault_generator(
         faults.ClockDrift, 10, 20, rate=lambda pick: pick.random_fraction(-0.5, 1)
     ),
     faults.ClockStepBack: _make_node_fault_generator(
-        faults.ClockStepBack, 10, 20, by_s=lambda pick: pick.seconds(1, 7200)
+        faults.ClockStepBack, 10, 20, by_s=lambda pick: pick.random_duration(1, 7200)
     ),
     faults.ClockStepForward: _make_node_fault_generator(
-        faults.ClockStepForward, 10, 20, by_s=lambda pick: pick.seconds(3700, 7200)
+        faults.ClockStepForward, 10, 20, by_s=lambda pick: pick.random_duration(3700, 7200)
     ),
     # Disk faults
     faults.DiskFull: _make_node_fault_generator(faults.DiskFull, 10, 20),

@@ -503,7 +503,7 @@ def main() -> None:
         print(*result.world.log, result.failure, sep="\n")
         return
     bad, answered, forgotten = [], 0.0, 0
-    for seed in range(options.first, options.first + options.seed_count):
+    for seed in range(options.first, options.first + options.seeds):
         result = simulate(seed, options.faults, alone=options.alone, deletes=options.deletes)
         answered += result.response_rate
         forgotten += result.world.purged_count
@@ -511,9 +511,7 @@ def main() -> None:
             bad.append((seed, result.failure))
     if options.deletes:
         print(f"{forgotten} deletions were forgotten")
-    print(
-        f"{len(bad)} of {options.seed_count} histories wrong; {answered / options.seed_count:.1%} answered"
-    )
+    print(f"{len(bad)} of {options.seeds} histories wrong; {answered / options.seeds:.1%} answered")
     for seed, failure in bad[:5]:
         print(f"  seed {seed}: {failure}")
 
