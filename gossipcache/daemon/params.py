@@ -262,17 +262,17 @@ def parse_params(
 
 
 def validate_field_parsers(request_type: type, parsers: FieldParsers) -> None:
-    """Check that `limits` is consistent with the fields of `request_type`.
+    """Check that `parsers` matches the fields of `request_type`.
 
     Raises `TypeError` if it names a field that does not exist, or if an int, float or bytes field
-    has no limit.
+    has no parser.
     """
     types = {field.name: field.type for field in _iter_leaf_fields(request_type)}
     if unknown := sorted(parsers.keys() - types.keys()):
         raise TypeError(f"{request_type.__name__} has no field {unknown[0]!r}")
     for name, field_type in types.items():
         if field_type in (int, float, bytes) and name not in parsers:
-            raise TypeError(f"no limit declared for {request_type.__name__}.{name}")
+            raise TypeError(f"no parser declared for {request_type.__name__}.{name}")
 
 
 @dataclass(frozen=True, slots=True)

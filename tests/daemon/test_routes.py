@@ -1,4 +1,4 @@
-"""Tests for the roles and parameter limits declared in the route table."""
+"""Tests for the roles and parameter parsers declared in the route table."""
 
 from __future__ import annotations
 
@@ -85,11 +85,11 @@ def test_admin_routes_reject_ordinary_user(
                 client.call(route.method, route.path.format(cid="x"))
 
 
-def test_route_requires_limit_for_numeric_field() -> None:
+def test_route_requires_parser_for_numeric_field() -> None:
     with pytest.raises(TypeError, match=r"MembersParams\.expect"):
         ApiRoute("GET", "/x", handlers.list_members, MembersParams, {"timeout_s": parse_seconds})
 
 
-def test_route_rejects_limit_for_unknown_field() -> None:
+def test_route_rejects_parser_for_unknown_field() -> None:
     with pytest.raises(TypeError, match="'timeout_s'"):
         ApiRoute("GET", "/x", handlers.get_health, parsers={"timeout_s": parse_seconds})
