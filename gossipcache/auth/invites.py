@@ -108,7 +108,8 @@ def parse_invite_token(text: str) -> InviteToken:
     except ValueError as error:
         raise UsageError(
             "invalid invite token: mistyped or incomplete",
-            "copy the entire token, which starts with 'gc1-'; if you passed a file, check its path",
+            "pass the entire 'gc1-...' token from 'gossipcache cluster invite', or the path of a"
+            " file that contains it",
         ) from error
     return InviteToken(head[:ROOT_HASH_BYTES], head[ROOT_HASH_BYTES:], addresses)
 

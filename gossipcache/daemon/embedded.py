@@ -70,7 +70,7 @@ async def running_node(
         admission = decode_unverified_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
             raise NotPermitted(
-                f"the credentials in {home.credentials_path} do not match the key in {home.key_path}",
+                f"credentials in {home.credentials_path} do not match the key in {home.key_path}",
                 "run 'gossipcache cluster invite' on a member, then run the printed command here",
             )
     config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
