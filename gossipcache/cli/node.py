@@ -353,7 +353,7 @@ def drain_command(options: GlobalOptions) -> None:
     every live node has one. If some files cannot be copied, the command lists them and exits with
     code 9. The node keeps running if the command fails or is interrupted.
 
-    The last scheduler cannot be drained while the cluster has other members (exit code 10).
+    The last scheduler cannot be drained while other members remain (exit code 10).
     """
     home = options.home
     home.check_node_can_be_stopped()

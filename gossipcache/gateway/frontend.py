@@ -49,9 +49,7 @@ from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
 from gossipcache.node.node import Node
 
 READ_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
-UNKNOWN_PATH_HINT = (
-    "files are served under /cache/; see docs/how-to/gateways.md for the other endpoints"
-)
+UNKNOWN_PATH_HINT = "files are served under /cache/, and container images under /v2/"
 AUTH_CHALLENGE_HEADER = ("www-authenticate", 'Basic realm="gossipcache"')
 
 

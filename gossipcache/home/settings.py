@@ -197,7 +197,7 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
     remote = [seed for seed in seeds if not seed.is_loopback]
     if remote and own.is_loopback:
         raise UsageError(
-            f"cannot join {remote[0]}: other machines cannot reach this node at {own.host}",
+            f"cannot join {remote[0]}: this node's address {own.host} is a loopback address",
             f"add --listen with this machine's address, such as --listen 0.0.0.0:{remote[0].port}",
         )
     http: Address | None = settings["http"]

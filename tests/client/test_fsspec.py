@@ -56,7 +56,7 @@ def test_write_replaces_content_unless_exclusive(files: Any) -> None:
 def test_open_and_info_succeed_when_entry_is_replaced_concurrently(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    find = files._resolve
+    find = files._resolve_path
 
     def write(text: str) -> None:
         (tmp_path / "a").write_text(text)
@@ -68,7 +68,7 @@ def test_open_and_info_succeed_when_entry_is_replaced_concurrently(
         return found
 
     write("old")
-    monkeypatch.setattr(files, "_resolve", resolve_then_replace)
+    monkeypatch.setattr(files, "_resolve_path", resolve_then_replace)
     assert files.open("set/a").read() == b"newest"
     write("old")
     assert files.info("set/a")["size"] == 6
