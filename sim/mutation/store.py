@@ -50,7 +50,8 @@ STORE_MUTANTS = (
         name="rot-served",
         breaks="a corrupt copy is exported without being detected",
         module="gossipcache.transfer.store.scrub",
-        old="            if _digest(file, manifest, index, buffer) != tree.get_piece_digest(index):",
+        old="            if _digest(file, manifest, index, buffer) "
+        "!= tree.get_piece_digest(index):",
         new="            if False:",
         scenarios=("bit-rot",),
     ),

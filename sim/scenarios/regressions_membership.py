@@ -97,8 +97,8 @@ async def rejoin_after_leave(ctx: ScenarioContext) -> None:
     """Restart two nodes after a graceful leave, one of which had a fast clock earlier.
 
     In memberlist (issues 140, 217), a node that had left could not rejoin until the others forgot
-    it. Here a new boot has a higher incarnation than the leave record (`compute_boot_incarnation`). If the
-    clock went backwards, the node refutes that record (`MembershipState.refute`).
+    it. Here a new boot has a higher incarnation than the leave record (`compute_boot_incarnation`).
+    If the clock went backwards, the node refutes that record (`MembershipState.refute`).
     """
     cluster = ctx.cluster
     await cluster.add_converged_nodes(ctx.nodes)

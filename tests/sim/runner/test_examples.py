@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from html import escape
 from pathlib import Path
 
 import pytest
@@ -21,4 +22,4 @@ def test_recorded_failure_stays_fixed(file: Path) -> None:
 @pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.stem)
 def test_recorded_failure_has_html_report(file: Path) -> None:
     page = file.with_suffix(".html").read_text()
-    assert all(violation in page for violation in read_recording(file).violations)
+    assert all(escape(violation) in page for violation in read_recording(file).violations)
