@@ -416,8 +416,8 @@ def _print_import_warnings(
             options.notify(f"note: keeping the later expiry time, {format_utc(expires_at)}")
     if skipped := result.get("skipped"):
         options.warn(
-            f"skipped {format_truncated_list(skipped, MAX_PATHS_IN_WARNING)}: special files, partial"
-            " downloads and node home directories cannot be imported"
+            f"skipped {format_truncated_list(skipped, MAX_PATHS_IN_WARNING)}: special files,"
+            " partial downloads and node home directories cannot be imported"
         )
     for warning in result["warnings"]:
         options.warn(warning)
