@@ -1,8 +1,8 @@
 """Assign task records to schedulers by consistent hashing (Karger et al., 1997).
 
-Each scheduler has 320 virtual nodes ("points"), ordered by 64-bit hash and then node ID. A task's
+Each scheduler has 320 virtual nodes (vnodes), ordered by 64-bit hash and then node ID. A task's
 replicas are the first distinct schedulers clockwise from the leading 64 bits of its ID, like
-Dynamo's preference list. With this many points, the busiest of ten schedulers carries less than
+Dynamo's preference list. With this many vnodes, the busiest of ten schedulers carries less than
 1.10 times the mean load, as measured by `python -m sim ring`.
 """
 
@@ -59,7 +59,7 @@ class Ring:
         position = int.from_bytes(node[:_HASH_BYTES], "big")
 
         def distance(member: NodeId) -> int:
-            # Searching each member's points is cheaper than building the full ring.
+            # Searching each member's vnodes is cheaper than building the full ring.
             points = _compute_vnode_hashes(member)
             return (points[bisect_left(points, position) % len(points)] - position) % _HASH_SPACE
 
@@ -93,7 +93,7 @@ class Ring:
 
 @lru_cache(maxsize=8)
 def _build_vnode_table(members: tuple[NodeId, ...]) -> tuple[array[int], array[int]]:
-    """Return the sorted point hashes, and for each the index of its owner in `members`.
+    """Return the sorted vnode hashes, and a parallel array of their owners' indexes in `members`.
 
     `members` must be sorted, so that hash collisions are ordered by node ID. This takes about 10 ms
     for 50 nodes.
@@ -111,7 +111,6 @@ def _build_vnode_table(members: tuple[NodeId, ...]) -> tuple[array[int], array[i
 
 @lru_cache(maxsize=1024)
 def _compute_vnode_hashes(node: NodeId) -> array[int]:
-    """Return the sorted hashes of a node's points."""
     hashes: list[int] = []
     for block in range(VNODES_PER_NODE * _HASH_BYTES // _DIGEST_LAYOUT.size):
         digest = hashlib.blake2b(

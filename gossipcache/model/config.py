@@ -45,7 +45,7 @@ class SwimConfig:
     """The minimum time, in probe intervals, before a suspect member is declared dead in a cluster
     with ten schedulers. It grows by half for each tenfold increase in their number."""
     dead_member_ttl_s: Duration = 24 * 3600.0
-    """How long dead members are remembered, and reconnection to them is attempted."""
+    """How long to remember a dead member and keep trying to reconnect to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class RecordConfig:
     """Settings for accessing task records, each of which is replicated on three schedulers."""
 
     request_timeout_s: Duration = 2.0
-    """How long to wait for one scheduler to respond to a request for a record."""
+    """How long to wait for a scheduler to respond to a record read or write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,8 @@ class TransferConfig:
     piece_size_bytes: Size = 4 * 2**20
     """The piece size for imports below 2 GiB. Larger imports use larger pieces."""
     max_uploads: PositiveCount = 64
-    """The maximum number of concurrent piece uploads. More than four run only if some are slow."""
+    """The maximum number of concurrent piece uploads. Normally four run at a time, and more are
+    started only when some are slow."""
     upload_rate: Rate = None
     """The node's total upload limit, in bytes per second. Unlimited by default."""
     download_rate: Rate = None
@@ -73,8 +74,8 @@ class TransferConfig:
     task_download_rate: Rate = None
     """The download limit for each file, in bytes per second. Unlimited by default."""
     no_progress_timeout_s: Duration = 45.0
-    """A download fails after receiving nothing for this long. With the default, which leaves time
-    for the lookup and the diagnosis, a command fails within a minute."""
+    """How long a download may receive no data before it fails. With the default, a stalled command
+    fails within a minute, including the lookup and diagnosis."""
     checkpoint_interval_s: Interval = 30.0
     """How often a download pauses its writes to flush its progress to disk. After a crash, the
     pieces received since the last checkpoint are downloaded again."""
@@ -85,16 +86,16 @@ class StoreConfig:
     """Settings for the capacity and maintenance of the local store."""
 
     quota_bytes: Size | None = None
-    """The maximum size of the store. Defaults to 80% of the free space when it was created."""
+    """The maximum size of the store. Defaults to 80% of the free disk space at its creation."""
     min_free: SizeOrPercentage = "5%"
-    """Spare copies are evicted to keep this much of the file system free: a size or a percentage.
-    Last copies stay, and content that fits on the disk is still accepted."""
+    """How much disk space to keep free by evicting redundant copies, as a size or a percentage.
+    The last copy of a file is never evicted, and new files are still accepted if they fit."""
     idle_ttl_s: Duration | None = None
     """Files that have not been used for this long may be evicted. Disabled by default."""
     gc_interval_s: Interval = 60.0
     """How often garbage collection runs."""
     scrub_age_s: Duration = 30 * 24 * 3600.0
-    """Content that has not been verified for this long is verified again in the background."""
+    """How long after its last verification content is checked again in the background."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,9 +103,9 @@ class GatewayConfig:
     """Settings for the HTTP gateway, which serves S3, OCI, Hugging Face and WebDAV clients."""
 
     listen: Address | None = None
-    """The address of the gateway. It is disabled if this is unset."""
+    """The address on which the gateway listens. The gateway is disabled if this is unset."""
     tokens: AbsolutePath | None = None
-    """The file of access tokens. Without it, the gateway may listen on loopback only."""
+    """The path of the access token file. Required unless the gateway listens only on loopback."""
     cert: AbsolutePath | None = None
     """The TLS certificate, as a PEM file. Without it, the gateway serves plain HTTP."""
     key: AbsolutePath | None = None

@@ -31,9 +31,9 @@ class ImportResult(Struct, frozen=True):
     """Paths that were not imported: sockets, FIFOs, devices, partial exports and node homes."""
     warnings: tuple[str, ...] = ()
     expires_at: int | None = None
-    """Unix timestamp. May be later than requested if another import keeps the entry alive."""
+    """The expiry time, as a Unix timestamp. Another import may have set a later one."""
     copies: int = 1
-    """Nodes known to have a complete copy. If fewer than requested, `warnings` explains why."""
+    """The number of complete copies. If it is lower than requested, `warnings` explains why."""
     method: str = "copy"
     """How the file was added to the store: `link`, `reflink` or `copy`."""
 
@@ -52,7 +52,7 @@ class TaskVersion(Struct, frozen=True):
 
 
 class WatchResult(Struct, frozen=True):
-    """The result of `watch`: a version newer than the one the caller knows."""
+    """The result of `watch`, which waits for a newer version of an entry."""
 
     cid: str
     tag: str
@@ -160,7 +160,7 @@ class DownloadSource(Struct, frozen=True):
 
 
 class FetchResult(Struct, frozen=True):
-    """Metadata that accompanies the open file that a node returns for an export."""
+    """The metadata that a node returns along with the open file for an export."""
 
     size: int
     resumed_bytes: int
@@ -178,8 +178,10 @@ class FetchResult(Struct, frozen=True):
     If so, the store has recorded the link and made the file read-only.
     """
     verified_mtime_ns: int | None = None
-    """The modification time of the open file when the node verified it. A user can write to the
-    file through a hard link, so the caller compares this after copying. None for a private file."""
+    """The file's modification time when the node verified it, or None if the file is private.
+
+    A user can modify the file through a hard link, so the caller checks this again after copying.
+    """
 
     def to_export_result(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
         """Build the result of exporting this content to `path`."""
@@ -351,7 +353,7 @@ class StoreLookup(Struct, frozen=True):
     """The digest of each task with a complete local copy, keyed by hex task id."""
     quota_bytes: int
     deleted: tuple[str, ...] = ()
-    """Ids of the remaining tasks that are known to have been deleted."""
+    """The ids of the other requested tasks that are known to have been deleted."""
 
 
 class VerifyResult(Struct, frozen=True):
@@ -460,7 +462,7 @@ class ProbedNode(Struct, frozen=True):
 
 
 class FailedExport(Struct, frozen=True):
-    """The error from a failed export, and its Unix timestamp."""
+    """The error from a failed export, and when it occurred."""
 
     at: int
     code: str
@@ -533,7 +535,7 @@ class NodeStatus(Struct, frozen=True):
 
 
 class DrainResult(Struct, frozen=True):
-    """The result of `node drain`: the number of local entries, and how much had to be copied."""
+    """The result of `node drain`: how many entries the node held and how many were copied."""
 
     tasks: int
     copied: int
@@ -552,7 +554,7 @@ class PushedCopy(Struct, frozen=True):
 
 
 class PushResult(Struct, frozen=True):
-    """The result of `push`, with one item in `copies` per target node, sorted by name."""
+    """The result of `push`. `copies` has one item per target node, sorted by name."""
 
     cid: str
     tag: str
@@ -603,7 +605,7 @@ class Progress(Struct, frozen=True):
     total_bytes: int
     sources: dict[str, int] = field(default_factory=dict)
     waits_for: str = ""
-    """The nodes that the transfer is stalled on, and why. Empty while data is arriving."""
+    """Which nodes the transfer is waiting for, and why. Empty while data is arriving."""
 
 
 BatchItemResult = ImportResult | ExportResult | GossipcacheError

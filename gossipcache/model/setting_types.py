@@ -1,8 +1,8 @@
-"""The types that settings are declared with, and their parsers.
+"""Types for declaring settings, and their parsers.
 
 Each type is an `Annotated` alias whose metadata is its parser. A parser accepts a string, from a
-flag or an environment variable, or a value from TOML. It raises `UsageError`, or `TypeError` or
-`ValueError` if there is nothing to say except that the value is invalid.
+flag or an environment variable, or a value from TOML. It raises `UsageError` with a specific
+message, or a bare `TypeError` or `ValueError` to get a generic one.
 """
 
 import math
@@ -74,14 +74,14 @@ def _parse_boolean(value: object) -> bool:
 def _parse_node_name(value: object) -> str:
     name = _parse_string(value)
     if not name or len(name.encode()) > MAX_NAME_BYTES or not name.isprintable():
-        raise UsageError(f"a node name must be 1 to {MAX_NAME_BYTES} bytes of printable text")
+        raise UsageError(f"node name must be 1 to {MAX_NAME_BYTES} bytes of printable text")
     return name
 
 
 def _parse_zone(value: object) -> str:
     zone = _parse_string(value)
     if len(zone.encode()) > MAX_ZONE_BYTES or not zone.isprintable():
-        raise UsageError(f"a zone must be at most {MAX_ZONE_BYTES} bytes of printable text")
+        raise UsageError(f"zone name must be at most {MAX_ZONE_BYTES} bytes of printable text")
     return zone
 
 
@@ -200,7 +200,7 @@ PositiveCount = Annotated[int, _make_bounded_parser(1, _parse_integer)]
 Multiplier = Annotated[float, _make_bounded_parser(1, _parse_float)]
 Duration = Annotated[float, _make_bounded_parser(0, _parse_seconds)]
 Interval = Annotated[float, _make_bounded_parser(0.01, _parse_seconds)]
-"""The period of a loop, which would spin if it were zero."""
+"""A duration between loop iterations. It must be positive, or the loop would spin."""
 Size = Annotated[int, _make_bounded_parser(1, _parse_bytes)]
 SizeOrPercentage = Annotated[str, _parse_size_or_percentage]
 Rate = Annotated[int | None, _parse_rate]

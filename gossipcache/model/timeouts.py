@@ -4,10 +4,10 @@ A value that is tuned for a single use belongs in the module that uses it.
 """
 
 RPC_TIMEOUT_S = 2.0
-"""How long to wait for a request that the remote node can serve without waiting on anything."""
+"""The timeout for a request that the remote node can handle without blocking."""
 
 RPC_RETRY_INTERVAL_S = 0.2
-"""The delay before a command repeats a request that did not produce a usable response."""
+"""The delay before a command retries a failed request."""
 
 LOOKUP_TIMEOUT_S = 30.0
 """How long a command may spend resolving a name, including retries and failover."""
@@ -16,4 +16,4 @@ LONG_POLL_TIMEOUT_S = 30.0
 """How long a watch request is held open if nothing changes."""
 
 PIECE_TIMEOUT_S = 30.0
-"""The time allowed for one piece, on top of the time that its bytes take."""
+"""The base timeout for downloading one piece, to which its expected transfer time is added."""

@@ -94,7 +94,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_duration_with_unit(text: str) -> float:
-    """Parse a duration that must have a unit, because a bare `24` could be meant as hours."""
+    """Parse a duration, rejecting bare numbers because their unit would be ambiguous."""
     if text.strip().isdigit():
         number = text.strip()
         raise UsageError(

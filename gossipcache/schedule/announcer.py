@@ -1,8 +1,8 @@
 """Announce this node's tasks to their record replicas (sans-I/O).
 
 Each replica has an `AnnounceQueue` with at most one request in flight. When the ring changes, we
-wait for a short random delay and then *sweep* all tasks in batches to recompute their replicas, so
-that neither this node nor a new replica is overloaded.
+wait for a short random delay and then *rebalance*: we recompute the replicas of all tasks in
+batches, so that neither this node nor a new replica is overloaded.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PROGRESS_INTERVAL_S = 1.0
 HEARTBEAT_GRACE_S = 1.0
 """How long a heartbeat may be overdue before the replica's last response counts as stale."""
 REBALANCE_BATCH_SIZE = 2000
-"""Tasks to process at a time after a ring change."""
+"""How many tasks to reassign to new replicas at a time after a ring change."""
 REBALANCE_INTERVAL_S = 0.02
 INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 30.0
@@ -132,7 +132,7 @@ class Announcer:
                 queue.retry_at = min(queue.retry_at, now + delay)
 
     def on_ring_changed(self, now: float) -> None:
-        """Schedule a sweep that recomputes the replicas of every task."""
+        """Schedule the replicas of every task to be recomputed."""
         self.on_members_changed(now)
         self._rebalance_queue = deque(dict.fromkeys([*self._rebalance_queue, *self._local_tasks]))
         delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
@@ -244,7 +244,7 @@ class Announcer:
         return earliest if earliest < float("inf") else None
 
     def handle_timeout(self, now: float) -> list[AnnouncerEffect]:
-        """Advance the sweep and return the requests that are due."""
+        """Continue any rebalancing, and return the requests that are due."""
         if self._rebalance_at <= now:
             self._rebalance_next_batch(now)
         effects: list[AnnouncerEffect] = []

@@ -1,8 +1,8 @@
 """Assign parents to children and track the load on each parent (sans-I/O).
 
 A candidate's *coverage* is the fraction of the child's missing pieces that it can serve. Each
-review considers a random sample of about `MAX_CANDIDATES` nodes, so that the cost of scoring does
-not grow with the swarm.
+assignment considers a random sample of about `MAX_CANDIDATES` nodes, so that the cost of scoring
+does not grow with the swarm.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwa
 from gossipcache.schedule.zone_stripes import ZoneStripes
 
 MAX_PARENTS_PER_CHILD = 5
-"""Parents per child within its own zone."""
+"""The maximum number of parents within the child's own zone."""
 MAX_CANDIDATES = 64
-"""Sample size for candidate parents in one review."""
+"""How many candidate parents to sample for one assignment."""
 MAX_CHILDREN_PER_PARENT = 8
 """Soft limit on the children of one parent, across all tasks."""
 FREE_SLOT_TIMEOUT_S = 2.0
@@ -37,7 +37,7 @@ STRAGGLER_EXTRA_PARENTS = 3
 PUBLISHER_FALLBACK_DELAY_S = 10.0
 """How long a child may go without progress before the publisher is added as a parent."""
 MAX_CROSS_ZONE_PARENTS = 3
-"""Parents in other zones that a zone relay may use."""
+"""The maximum number of parents that a zone relay may have in other zones."""
 CROSS_ZONE_PARTIAL_WEIGHT = 0.5
 """Discount for partial parents in other zones, relative to complete ones.
 
@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class AssignmentResult:
-    """The outcome of reviewing one child."""
+    """The outcome of recomputing one child's parents."""
 
     changed: bool
     """Whether the child's assignment changed."""
@@ -178,8 +178,8 @@ class ParentAssigner:
     ) -> tuple[NodeId, ...]:
         """Choose the parents in other zones from which a zone relay fetches `stripes`.
 
-        A complete parent is kept as long as it delivers, because it offers its pieces to this child
-        exclusively.
+        A current parent with a complete copy is kept as long as it delivers, because it serves this
+        child pieces that it offers to no other.
         """
         kept = tuple(
             parent

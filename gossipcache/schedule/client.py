@@ -50,7 +50,7 @@ SLOW_REPLICA_WAIT_S = 0.3
 SLOW_REPLICA_FLUSH_WAIT_S = 0.1
 """How long a flush waits for the remaining replicas once one has accepted the announcement."""
 SLOW_REPLICA_QUORUM_WAIT_S = 0.05
-"""The shorter wait that applies once a majority has responded and every piece has a holder."""
+"""How long a lookup keeps waiting once a majority has responded and every piece has a holder."""
 MAX_REPLICAS_PER_LOOKUP = 9
 MAX_CONCURRENT_RESTORES = 4
 MAX_CONCURRENT_DELETIONS = 16
@@ -278,7 +278,7 @@ class SchedulerClient:
         If the task turns out to be deleted, its local pieces are removed on exit.
         """
         if self._nursery is None:
-            raise RuntimeError("cannot open session: the scheduler client is not running")
+            raise RuntimeError("the scheduler client is not running")
         self._last_session_id = session_id = max(
             self._last_session_id + 1, int(self._env.wall_time() * 1e6)
         )
@@ -355,7 +355,6 @@ class SchedulerClient:
 
 
 def make_announce_timeout_error() -> TimedOut:
-    """Build the error raised when no replica accepts a task's announcement in time."""
     return TimedOut(
         "no scheduler has acknowledged the file yet",
         "the node keeps retrying; run 'gossipcache members' to check the schedulers",
@@ -449,7 +448,7 @@ class SchedulerSession:
         try:
             await self._transport.notify(*notification)
         except GossipcacheError:
-            pass  # the replica drops the session when its lease expires
+            pass  # The replica drops the session when its lease expires.
 
     async def _send_request(self, request: SendSessionRequest) -> None:
         try:

@@ -28,11 +28,10 @@ MAX_TOTAL_ENTRIES = 4_000_000
 EVICTION_GRANT_TTL_S = 30.0
 """How long a holder's permission to evict its copy remains valid."""
 MAX_TASKS_WITH_OFFLINE_HOLDERS = 100_000
-"""Number of tasks for which we remember the holders that went offline."""
 MAX_OFFLINE_HOLDERS_PER_TASK = 8
-"""Offline holders to remember per task, so that a member with many keys cannot exhaust memory."""
+"""Prevents a member with many keys from exhausting our memory."""
 MAX_DELETION_PROOFS_BYTES = 24 * 1024
-"""Total size of the tombstones in one response, leaving space for its lists of task IDs."""
+"""The size limit for the tombstones in one response, which leaves space for its task IDs."""
 
 
 @dataclass(slots=True)

@@ -33,7 +33,7 @@ MAX_RATE_TO_MEDIAN_RATIO = 8.0
 RATE_EWMA_WEIGHT = 0.3
 """Weight of the newest sample in the exponentially weighted moving average."""
 PARENT_BOTTLENECK_FRACTION = 0.5
-"""Below this fraction of a child's usual rate, we treat the parent as the bottleneck."""
+"""A parent is the bottleneck if it delivers less than this fraction of the child's usual rate."""
 FAILURE_REPORT_TTL_S = 60.0
 MAX_FAILURE_REPORTS = 16
 MAX_TRACKED_NODES = 20_000

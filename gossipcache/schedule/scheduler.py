@@ -1,9 +1,9 @@
 """The scheduler state machine, which assigns parents to downloading nodes (sans-I/O).
 
 Candidate parents are the holders in the `HolderIndex` and other children that already have pieces.
-A *review* recomputes a child's parents and pushes the new assignment if it has changed. A child is
-reviewed when it registers, when it loses a parent, shortly after a new uploader appears, and
-otherwise every `REVIEW_INTERVAL_S`.
+A *reassignment* recomputes a child's parents and pushes the result if it has changed. This happens
+when the child registers, when it loses a parent, shortly after a new uploader appears, and
+otherwise every `REASSIGN_INTERVAL_S`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ REASSIGN_INTERVAL_S = 1.0
 INITIAL_PARENT_BAN_S = 5.0
 MAX_PARENT_BAN_S = 300.0
 STALL_TIMEOUT_S = 300.0
-"""The longest that a piece should take, even on the slowest supported link."""
+"""An upper bound on the time to download one piece, even on the slowest supported link."""
 PARENTS_KEPT_ON_STALL = 2
 STALLED_PARENT_BAN_S = 3600.0
 """How long a parent that delivered nothing to a stalled child is banned for that child."""
@@ -55,7 +55,7 @@ M = TypeVar("M", AssignParents, SessionResponse)
 
 MAX_SESSIONS_PER_PEER = 1024
 SESSION_OVERHEAD_PIECES = 2**15
-"""Fixed cost of a session, in pieces. This caps a scheduler at 16,384 sessions."""
+"""The fixed cost of a session, counted in pieces. It limits a scheduler to 16,384 sessions."""
 MAX_PIECES_PER_PEER = 2**26
 """Limit on the pieces in one peer's sessions, which bounds their bitmaps to 8 MiB."""
 MAX_TOTAL_PIECES = 2**29
@@ -95,10 +95,10 @@ class Scheduler:
         self._assigner = ParentAssigner(cluster, self._holder_index, rng)
         self._sessions = SessionTable()
         self._reassignments: list[tuple[float, NodeId, TaskId]] = []
-        """A heap of scheduled reviews. Entries that disagree with `review_at` are stale."""
+        """A heap of scheduled reassignments. Entries that disagree with `reassign_at` are stale."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
-        """Apply a batch of announcements, and schedule reviews of children that could benefit."""
+        """Apply a batch of announcements, and reschedule children that could use the sender."""
         response = self._holder_index.on_announce(batch, sender, now)
         deleted = (proof.task_id for proof in response.deleted)
         rejected = {*response.refused, *response.mismatched, *deleted}
@@ -285,8 +285,8 @@ class Scheduler:
     def on_leave(self, message: LeaveTask, sender: NodeId, now: float) -> None:
         """Close a child's session.
 
-        A child that completed stays listed as a holder for one more lease, which covers the time
-        until its announcement arrives.
+        A child that finished its download stays listed as a holder for one more lease period, to
+        give its announcement time to arrive.
         """
         child = self._find_session(TaskId(message.task_id), sender, message.session)
         if child is None:
@@ -340,12 +340,12 @@ class Scheduler:
         """Return the monotonic time at which to call `handle_timeout`, if any."""
         while self._reassignments and self._get_scheduled_child(self._reassignments[0]) is None:
             heapq.heappop(self._reassignments)
-        review = self._reassignments[0][0] if self._reassignments else None
+        reassignment = self._reassignments[0][0] if self._reassignments else None
         lease = self._holder_index.next_timeout()
-        return min((at for at in (review, lease) if at is not None), default=None)
+        return min((at for at in (reassignment, lease) if at is not None), default=None)
 
     def handle_timeout(self, now: float) -> list[SchedulerEffect]:
-        """Expire leases and run the reviews that are due."""
+        """Expire leases and run the reassignments that are due."""
         effects: list[SchedulerEffect] = []
         for node_id in self._holder_index.list_expired(now):
             self._holder_index.mark_offline(node_id)
@@ -410,10 +410,10 @@ class Scheduler:
             child.ban(parent, now, STALLED_PARENT_BAN_S)
 
     def _on_new_uploader(self, task_id: TaskId, uploader: NodeId, now: float) -> None:
-        """Schedule earlier reviews for the children that could use `uploader` as a parent.
+        """Bring forward the reassignment of children that could use `uploader` as a parent.
 
-        Children in its zone that have no parent are reviewed immediately, up to its number of free
-        slots. Others with too few parents are reviewed within a report interval.
+        Children in its zone that have no parent are reassigned immediately, up to its number of
+        free slots. Others with too few parents are reassigned within a report interval.
         """
         free_slots, zone = (
             self._assigner.count_free_slots(uploader),
@@ -507,7 +507,7 @@ class SessionTable:
         return self._by_peer.get(node_id, {}).get(task_id)
 
     def choose_session_to_evict(self, node_id: NodeId, piece_count: int) -> ChildSession | None:
-        """Choose a session to evict to make room for a new one, or return None if there is room.
+        """Return the session to evict before adding a new one, or None if there is capacity.
 
         The victim is the oldest session of the peer with the most pieces. Raises `Busy` if the
         requesting peer has exceeded its own limits, or is itself the peer with the most pieces.

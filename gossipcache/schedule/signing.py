@@ -39,5 +39,5 @@ def verify_announcement(
         raise IntegrityError("invalid announcement: the signer is not the sender")
     announcement = decode(verify(request.signed, ANNOUNCEMENT_DOMAIN), Announcement)
     if (announcement.cluster_id, announcement.replica) != (cluster_id, replica):
-        raise IntegrityError("cannot accept announcement: it is for another cluster or replica")
+        raise IntegrityError("invalid announcement: addressed to another cluster or replica")
     return announcement.batch

@@ -63,7 +63,7 @@ class ClusterState:
         secret can create any number of keys.
         """
         if not self.is_alive(node_id):
-            raise NotReady("the scheduler has not seen this node join the cluster yet")
+            raise NotReady("the scheduler does not know this node yet")
 
     def get_manifest_hash_and_piece_count(self, task_id: TaskId) -> tuple[bytes, int] | None:
         """Return the current manifest's hash and piece count, if we have the task's record."""

@@ -5,8 +5,8 @@ fetches it from other zones and serves it locally. Each piece therefore enters t
 and the traffic is spread over all relays.
 
 A relay that finishes, stalls or falls far behind the others loses its stripes to the next child
-that is reviewed. A child that receives nothing from a stripe takes it over, regardless of the
-progress that its relay reports.
+whose parents are recomputed. A child that receives nothing from a stripe takes it over, regardless
+of the progress that its relay reports.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class ZoneStripes:
         return sum(1 << stripe for stripe in self._list_stripes(child))
 
     def remove(self, child: ChildSession) -> None:
-        """Release the stripes of a child that has left or no longer needs other zones."""
+        """Release the stripes of a child that has left or can now download within its zone."""
         self._progress.pop(child, None)
         for stripe in self._list_stripes(child):
             self._relays[stripe] = None

@@ -30,7 +30,7 @@ _RESYNC_COOLDOWN_INTERVALS = 1
 _RECONNECT_FANOUT = 4
 """The expected number of members that retry a given dead member per reconnect interval."""
 _CATCH_UP_THRESHOLD_RECORDS = 4
-"""Pulling more records than this suggests that we are still behind, so we sync again soon."""
+"""If a sync returns more records than this, we are probably still behind and sync again soon."""
 
 
 class AntiEntropy:
@@ -78,7 +78,7 @@ class AntiEntropy:
         timers.set("reconnect-tick", now)
 
     def record_seed_node(self, address: Address, node: NodeId) -> None:
-        """Remember which node is behind a seed address, so we skip that seed while it is live."""
+        """Remember the node ID at a seed address, so that the seed is skipped while it is alive."""
         self._seed_nodes[address] = node
         if not self._is_authenticated and node != self._table.me.node_id:
             # Loopback clusters are unauthenticated, and this seed may belong to a different one

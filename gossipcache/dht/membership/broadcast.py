@@ -27,11 +27,11 @@ ACCUSATION_BYTES = 1 + 17 + 9 + 8 + 17 + 66
 _MAX_OVERSIZED_UPDATES_SKIPPED = 8
 _RETRANSMIT_FACTOR = 4
 _MIN_TRANSMITS_PER_DUPLICATE = 2
-"""We send an update at least this often per echo counted, so echoes cannot suppress it."""
+"""Limits how far received duplicates can reduce the number of times that we send an update."""
 
 
 def retransmit_limit(live_count: int) -> int:
-    """Return how often to send an update to reach `live_count` members (SWIM, section 4.1)."""
+    """Return how many times to send an update in a cluster of this size (SWIM, section 4.1)."""
     return math.ceil(_RETRANSMIT_FACTOR * math.log10(live_count + 1))
 
 
@@ -63,8 +63,8 @@ class BroadcastQueue:
 
     As in memberlist's TransmitLimitedQueue, the least transmitted update goes first and ties go to
     the newest. An update is dropped after `retransmit_limit` transmissions or when superseded.
-    Echoes from other nodes can replace up to a third of the transmissions (rumor mongering with
-    feedback, Demers et al., 1987).
+    Duplicates received from other nodes can replace up to a third of the transmissions (rumor
+    mongering with feedback, Demers et al., 1987).
     """
 
     def __init__(self) -> None:
@@ -107,7 +107,7 @@ class BroadcastQueue:
                 self._remove_entry(entry)
 
     def record_duplicate(self, item: Signed | Accusation) -> bool:
-        """Record that another node sent us `item`, and return whether it is already queued."""
+        """Return whether a received update is already queued, and if so, credit a transmission."""
         entry = self._entries.get(item)
         if entry is None:
             return False

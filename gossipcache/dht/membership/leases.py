@@ -17,7 +17,7 @@ LEASE_DURATION_INTERVALS = 4
 CHANGE_RETENTION_INTERVALS = 12
 """How long a change is included in lease responses, in probe intervals."""
 MAX_DIGEST_MISMATCHES = 3
-"""A peer falls back to a full push/pull after this many consecutive mismatched renewals."""
+"""After this many consecutive digest mismatches, a peer falls back to a full push/pull."""
 
 
 class LeaseTable:
@@ -27,7 +27,7 @@ class LeaseTable:
         self._table = table
         self._interval_s = interval_s
         self._renewed_at: dict[NodeId, float] = {}
-        """The last renewal time of each peer that we are a lease scheduler for."""
+        """When each peer assigned to this scheduler last renewed its lease."""
         self._table_version = -1
         self._changed_at: OrderedDict[NodeId, float] = OrderedDict()
         """The time of each member's last change, oldest first."""

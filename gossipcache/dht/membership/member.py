@@ -122,7 +122,7 @@ class SavedMember:
     node_id: NodeId
     address: Address
     was_alive: bool
-    """Whether the member was live when saved. A restarted node waits only for those."""
+    """Whether the member was alive when saved. After a restart, we wait only for such members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +237,7 @@ class GossipVerifier:
         return member if roles == member.roles else replace(member, roles=roles)
 
     def authorize_self(self, me: Member) -> Member:
-        """Authorize this node. A revoked node gets no roles, and no error is raised."""
+        """Return this node with its granted roles, which are empty if it has been revoked."""
         try:
             return self.authorize(me)
         except NotPermitted:

@@ -23,7 +23,7 @@ INDIRECT_PROBE_COUNT = 3
 """How many members are asked to probe a target that missed a direct probe."""
 MAX_RELAYED_PINGS = 256
 _NACK_TIMEOUT_FRACTION = 0.8
-"""A relay waits this fraction of the probe timeout, so that its nack arrives in time."""
+"""The fraction of the probe timeout that a relay waits, so that its nack still arrives in time."""
 
 
 class LocalHealth:
@@ -174,7 +174,7 @@ class Prober:
         self._send_reply(Nack, relay.origin_address, relay.origin, relay.origin_sequence)
 
     def handle_ack(self, sequence: int, sender: NodeId) -> NodeId | None:
-        """Handle an ack from a target or relay, and return the target if it completes our probe."""
+        """Handle an ack, and return the probed node if the ack completes one of our own probes."""
         relay = self._relayed_pings.get(sequence)
         if relay is not None and relay.target == sender:
             del self._relayed_pings[sequence]

@@ -44,7 +44,7 @@ MAX_CONCURRENT_SYNCS = 8
 """The limit on outgoing push/pulls. Joins are exempt."""
 SYNC_REQUEST_TIMEOUT_S = 5.0
 SYNC_TOTAL_TIMEOUT_S = 60.0
-"""Bounds the whole exchange, so that a member cannot hold a slot by sending tiny ranges."""
+"""The timeout for the whole exchange, so that a slow member cannot occupy a slot indefinitely."""
 JOIN_GRACE_PERIOD_S = 3.0
 """How long a starting node retries before it reports a join failure. Nodes are often started
 together, and one of them has to come up first."""
@@ -53,7 +53,7 @@ DUPLICATE_KEY_CHECK_TIMEOUT_S = 1.5
 KEY_CONFLICT_TTL_S = 60.0
 """How long a duplicate key is reported after it was last observed."""
 FAILED_KEY_CHECKS_PER_S, FAILED_KEY_CHECKS_BURST = 10.0, 100.0
-"""Limits failed dials, because a malicious member could advertise a third party's address."""
+"""The rate limit on failed checks, because a malicious member could make us dial a third party."""
 MAX_KEY_CONFLICTS = 16
 _MAX_REPORTED_ADDRESSES = 3
 _PERMANENT_JOIN_ERRORS = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
@@ -63,7 +63,7 @@ _log = logging.getLogger(__name__)
 
 
 class PushPull:
-    """The client and server sides of push/pull, and the join status derived from them.
+    """Both sides of the push/pull protocol. Also tracks whether this node has joined.
 
     The constructor registers RPC handlers, so call it before the transport starts serving.
     """
@@ -109,7 +109,7 @@ class PushPull:
         seeds: tuple[Address, ...],
         saved_members: tuple[SavedMember, ...] = (),
     ) -> None:
-        """Attach the core and record which nodes we expect to join."""
+        """Attach the SWIM state machine, and record the seeds and saved members to join."""
         self._core = core
         self._seeds = seeds
         # Operators often give every node the same seed list, so it may include us.
@@ -123,7 +123,7 @@ class PushPull:
             self._mark_joined()
 
     async def sync_with_member(self, node: NodeId) -> None:
-        """Run a push/pull with a member. A failure is left for a later sync to repair."""
+        """Run a push/pull with a member. Failures are not retried, because a later sync follows."""
         if len(self._in_flight) < MAX_CONCURRENT_SYNCS:
             await self._run_push_pull(node)
 
@@ -301,7 +301,7 @@ class PushPull:
                 _log.warning("%s; hint: %s", problem.message, problem.hint)
 
     def _build_join_error(self) -> GossipcacheError:
-        """Build an error that explains why joining failed, based on the seeds if possible."""
+        """Build an error that explains why joining failed, preferring errors from the seeds."""
         seeds = [seed for seed in self._seeds if seed in self._join_targets]
         targets: list[NodeId | Address] = [*(seeds or self._join_targets)]
         errors = [self._join_errors.get(target) for target in targets]
@@ -337,7 +337,7 @@ class PushPull:
         self._key_conflicts[conflict.message] = now + KEY_CONFLICT_TTL_S
 
     def _handle_key_conflict_report(self, peer: Peer, record: Signed) -> None:
-        """Record a key conflict if the record that `peer` forwarded proves that there is one.
+        """Record a key conflict if the member record forwarded by `peer` proves it.
 
         The record must have a different address and a higher incarnation than the one we know.
         Older records prove nothing, because the node may simply have moved.
@@ -394,7 +394,10 @@ class PushPull:
     def merge_remote_state(
         self, sender: NodeId, records: Iterable[Signed], accusations: Iterable[Accusation]
     ) -> SwimCore:
-        """Apply updates from `sender` and return the core, or raise `NotReady` during startup."""
+        """Apply updates from `sender`, and return the state machine.
+
+        Raises `NotReady` during startup.
+        """
         core = self._running_core
         self._apply_effects(
             core.merge_remote_state(records, accusations, trio.current_time(), sender=sender)

@@ -98,7 +98,7 @@ def build_range_request(membership: MembershipState, start: bytes) -> SyncRangeR
 def build_range_response(
     membership: MembershipState, request: SyncRangeRequest
 ) -> SyncRangeResponse:
-    """Return the updates that the initiator is missing, and the IDs that we want from it."""
+    """Return the updates that the initiator is missing, and the IDs of those that we lack."""
     remote_entries = {NodeId(entry.node_id): entry for entry in request.entries}
     batch = _RecordBatch(membership)
     wanted: list[NodeId] = []
@@ -152,7 +152,7 @@ def iter_push_messages(membership: MembershipState, wanted: Iterable[bytes]) -> 
 class _RecordBatch:
     """The records and accusations for one message.
 
-    The thresholds of `is_full` leave enough headroom for the member that crosses them.
+    `is_full` becomes true early enough that the last member added still fits in the message.
     """
 
     def __init__(self, membership: MembershipState) -> None:

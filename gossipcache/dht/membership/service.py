@@ -231,7 +231,7 @@ class MembershipService:
     ) -> None:
         """Run the membership protocol until cancelled.
 
-        The task reports itself started once the member list exists, which is before it has joined.
+        `task_status.started()` is called once the member list exists, before the node has joined.
 
         Args:
             datagrams: The UDP socket, or None for a standalone node.

@@ -43,9 +43,9 @@ MAX_MEMBERS = 20_000
 _DUPLICATE_KEY_CHECK_INTERVAL_S = 10.0
 _MAX_REFUTATIONS_PER_REPLY = 2
 _MAX_MEMBER_FRACTION_PER_INVITE = 0.75
-"""Caps the share of the table that one invite can fill, because it can admit unlimited keys."""
+"""The largest fraction of members that may share one invite, since an invite is reusable."""
 _PARTITION_HEAL_FANOUT = 12
-"""The expected number of members that push/pull with a dead member when it comes back."""
+"""The expected number of members that sync with a dead member after it recovers."""
 
 
 class MembershipState:
@@ -81,8 +81,7 @@ class MembershipState:
         self._next_key_check_at = float("-inf")
         self._next_refutation_at = float("-inf")
         self._max_foreign_incarnation = 0
-        """The highest incarnation signed with our key by another process, such as an earlier
-        run."""
+        """The highest incarnation seen in a record that another process signed with our key."""
         self._last_accused_incarnation = 0
         """Ensures that local health is penalized once per incarnation, not once per accuser."""
         self.on_remote_suspicion: Callable[[Member, float], None] = lambda _member, _now: None
@@ -134,7 +133,7 @@ class MembershipState:
             self._update_member(current, member, now, rebroadcast)
 
     def _probe_for_duplicate_key(self, member: Member, now: float) -> None:
-        """Dial the address in a record that another process signed with our key.
+        """Connect to the address in a record that another process signed with our key.
 
         If a node responds, the key was copied. Otherwise the record is from an earlier run.
         """
@@ -213,7 +212,7 @@ class MembershipState:
     def mark_suspect(self, node: NodeId, now: float, *, refused: bool = False) -> None:
         """Mark `node` as suspect because our probe failed.
 
-        `refused` means that the node refused our connection instead.
+        Pass `refused=True` if the evidence is a refused connection rather than a failed probe.
         """
         current = self.table.get(node)
         if current is None or not current.is_live or node == self.me.node_id:
@@ -349,7 +348,7 @@ class MembershipState:
             self._sync_with_revived_member(current, now)
 
     def _sync_with_revived_member(self, current: Member, now: float) -> None:
-        """Push/pull with a member that has come back from the dead, as a partition may have healed.
+        """Occasionally sync with a member that was declared dead, in case a partition has healed.
 
         The probability grows with the number of dead members. After a single failure a few syncs
         suffice, because gossip spreads the new record.

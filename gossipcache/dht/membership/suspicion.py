@@ -10,10 +10,13 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.membership import Accusation
 
 UNCONFIRMED_SUSPICION_FACTOR = 4.0
-"""How many times longer than the minimum a suspicion lasts if nobody confirms it."""
+"""The ratio of the maximum suspicion timeout, used without confirmations, to the minimum."""
 DEATH_QUORUM = 2
-"""The number of accusers that ends a suspicion early. At least one must say "dead", and no single
-member can get another declared dead."""
+"""The number of accusers needed to declare a member dead before the timeout.
+
+At least one of them must have issued a "dead" verdict. A quorum above one keeps a single malicious
+member from evicting others.
+"""
 MAX_REFUSAL_CONFIRMATIONS = 3
 """After a refused connection, at most this many confirmations shorten the timeout further."""
 

@@ -47,11 +47,11 @@ from gossipcache.system.rate_limit import (
 )
 
 MAX_TIMER_LAG_S = 0.1
-"""A timer that fires later than this means that we are slow, so deadlines are extended."""
+"""If a timer fires later than this, we assume that this node is slow and postpone all timers."""
 GOSSIP_FANOUT = 3
 """How many members receive updates in each gossip round."""
 MAX_LOCAL_HEALTH_SCORE = 8
-"""Lifeguard's saturation limit: a slow node multiplies its timeouts by at most this plus one."""
+"""The cap on Lifeguard's local health score. Timeouts are multiplied by the score plus one."""
 T = TypeVar("T", bound=Signed | Accusation)
 
 _SUSPICION_PROBE_FANOUT = 4
@@ -61,7 +61,7 @@ PEER_ISOLATION_INTERVALS = 10
 _SCHEDULER_ISOLATION_INTERVALS = 60
 """A scheduler is isolated after this many probe intervals without any message."""
 _ISOLATION_PROBE_DIVISOR = 4
-"""An isolated scheduler probes one in this many members per tick, to detect the outage faster."""
+"""On each tick, an isolated scheduler probes 1/N of the members, to detect the outage sooner."""
 
 
 class SwimCore:
@@ -347,7 +347,7 @@ class SwimCore:
         return self._anti_entropy.get_saved_address(node)
 
     def record_seed_node(self, address: Address, node: NodeId) -> None:
-        """Remember which node is behind a seed address, so we skip that seed while it is live."""
+        """Remember the node ID at a seed address, so that the seed is skipped while it is alive."""
         self._anti_entropy.record_seed_node(address, node)
 
     def set_phase(self, phase: MemberPhase, now: float) -> list[SwimEffect]:
@@ -379,7 +379,7 @@ class SwimCore:
 
     @property
     def is_own_record_disseminated(self) -> bool:
-        """Whether our latest record has been fully gossiped, or has no possible recipients."""
+        """Whether our latest record has been gossiped, or there is nobody to gossip it to."""
         is_alone = self.table.live_count == 1
         return is_alone or not self._queue.has_record(self.me.node_id)
 

@@ -55,7 +55,7 @@ from gossipcache.protocol.messages.paxos import (
 from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordValue
 
 MAX_SCANNED_PER_PAGE = 5000
-"""Bounds the time for which one state transfer request blocks the event loop."""
+"""Limits how long one state transfer request can block the event loop."""
 ROW_OVERHEAD_BYTES = 128
 """An upper bound on the encoded size of a response row, excluding its value."""
 NEXT_RING_KEY = TaskId(b"")
@@ -120,17 +120,18 @@ class AcceptorState(CompactRecord, frozen=True):
 
     ring: VersionedRing = NO_RING
     first_ring_number: Count = 0
-    """The first ring stored on this disk. We hold no data from earlier rings, even if listed."""
+    """The number of the first ring stored on this disk. We have no data from earlier rings."""
     is_ready: bool = True
     """Whether we hold every record that `ring` assigns to us."""
     rings_since_ready: tuple[RingMembers, ...] | None = ()
-    """While not ready, the rings since the last one on which we were, excluding `ring`.
+    """The rings adopted since we were last ready, excluding `ring`.
 
-    We still hold the records that all of them assigned to us. None means that we hold none.
+    We still hold every record that all of these rings assigned to us. None means that we hold no
+    usable records.
     """
     next_ring: Register = Register()
     ballot_floor: Ballot = NO_BALLOT
-    """The highest ballot of any purge. It serves as the promise for every absent record."""
+    """The highest ballot of any purge. It is the promised ballot of every absent record."""
     max_purged_version: Count = 0
     """The highest version of any purged record."""
 
@@ -251,7 +252,7 @@ class Acceptor:
         return ring.ring_id == self.ring.ring_id
 
     def get_register(self, key: bytes) -> Register:
-        """Return the stored register, or an empty one initialized with the minimum ballot."""
+        """Return the stored register, or an empty one whose promised ballot is `ballot_floor`."""
         if key == NEXT_RING_KEY:
             return self.state.next_ring
         return self.registers.get(TaskId(key)) or Register(promised=self.state.ballot_floor)
@@ -402,7 +403,7 @@ class Acceptor:
         )
 
     def install_transferred_records(self, pages: Iterable[StateTransferResponse]) -> None:
-        """Install the transferred copies of records that are not ready yet, and mark them ready."""
+        """Store the records received in a state transfer, and mark this acceptor as ready."""
         candidates: dict[TaskId, list[Register]] = {}
         floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
         for page in pages:
@@ -445,7 +446,7 @@ def has_remained_replica(
 
 
 def _merge_registers(registers: Sequence[Register]) -> Register:
-    """Choose the winning register, and add writes that were overridden to its history.
+    """Choose the winning register, and add any conflicting writes that lost to its history.
 
     Such writes occur when both sides of a partition change the same record.
     """

@@ -70,7 +70,7 @@ READ_HEDGE_DELAY_S = 0.2
 WRITE_HEDGE_DELAY_S = 0.5
 """How long a write waits for one replica before it also tries the next."""
 INITIAL_SYNC_TIMEOUT_S = 8.0
-"""How long a starting scheduler waits for other members before it creates a new ring."""
+"""How long a listing waits for a starting scheduler to join the ring and load its records."""
 BATCH_TIMEOUT_S = 10.0
 RESTORE_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 0.1
@@ -83,7 +83,7 @@ LIST_PAGE_TIMEOUT_S = 2.0
 """How long one page of a listing waits for unresponsive schedulers."""
 
 MAX_WATCHES = 128
-"""The limit on concurrent long polls, which use half of a scheduler's 256 requests per node."""
+"""The limit on concurrent long polls: half of the 256 requests that a scheduler allows per node."""
 WATCH_POLL_INTERVAL_S = 5.0
 """The polling interval for watches beyond `MAX_WATCHES`."""
 
@@ -114,7 +114,7 @@ class TaskListPage:
     until: TaskName | None
     """The cursor for the next page, or None if this is the last."""
     unresponsive: tuple[NodeId, ...]
-    """The schedulers that did not respond, if there were enough for tasks to be missing."""
+    """The schedulers that did not respond. Empty unless the listing may be incomplete."""
 
 
 class RecordClient:
@@ -194,7 +194,7 @@ class RecordClient:
         return decode_record(self._server.acceptor.get_register(task_id).value)
 
     def list_local_tags(self, cid: str) -> tuple[str, ...]:
-        """Return the tags of `cid` that the local replica knows."""
+        """Return the tags of `cid` found in the local replica."""
         return () if self._server is None else self._server.list_tags(cid)
 
     @property
@@ -469,7 +469,10 @@ class RecordClient:
     async def publish_many(
         self, manifests: Sequence[SignedManifest]
     ) -> dict[TaskId, PublishResult]:
-        """Publish new tasks in batches; the caller must `publish` any that the result omits."""
+        """Publish new tasks in batches.
+
+        Tasks missing from the result must be retried individually with `publish`.
+        """
         changes = [
             self._build_change(manifest.task_id, manifest=manifest.signed) for manifest in manifests
         ]
@@ -553,7 +556,7 @@ class RecordClient:
         return not result.value or (current is not None and current.hash == manifest.hash)
 
     async def _write_with_retries(self, change: RecordChange, deadline: float) -> WriteResult:
-        """Commit one change, retrying transient errors and raising any others."""
+        """Commit one change, retrying transient errors until `deadline`."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
         while True:
@@ -642,7 +645,6 @@ class RecordClient:
 
 
 def _decode_record_unless_expired(value: bytes, now_s: float) -> TaskRecord | None:
-    """Decode a register value, treating an expired record as absent."""
     record = decode_record(value)
     task = None if record is None else record.manifest
     return None if task is not None and task.manifest.is_expired(now_s) else record

@@ -6,8 +6,11 @@ from collections.abc import Callable
 from math import inf
 
 CLOCK_CONFIRMATION_TIMEOUT_S = 24 * 3600.0
-"""How long before we trust a lone scheduler's clock. Without this limit, nothing would ever
-expire in a cluster that has permanently lost its other schedulers."""
+"""How long to wait before trusting the clock of an isolated scheduler.
+
+Without this limit, nothing would expire in a cluster that has permanently lost its other
+schedulers.
+"""
 
 
 class ClusterClock:
@@ -25,7 +28,7 @@ class ClusterClock:
         self._confirmed_at = monotonic()
 
     def update(self, earliest_s: float, latest_s: float, *, is_confirmed: bool) -> None:
-        """Record that the schedulers' time now lies between `earliest_s` and `latest_s`."""
+        """Record that the current cluster time is between `earliest_s` and `latest_s`."""
         now = self._monotonic()
         self._offset_s, self._latest_offset_s = earliest_s - now, latest_s - now
         if is_confirmed:

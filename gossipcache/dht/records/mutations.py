@@ -42,9 +42,9 @@ MAX_CLOCK_SKEW_MS = 300_000
 higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
 _NO_EXPIRY_MARKER = b"expires_at" + encode_builtins(None)
-"""The bytes that appear in the encoded manifest of a task without a TTL."""
+"""A byte string found in the encoded manifest of every task that has no TTL."""
 MAX_COPIES_BY_NON_PUBLISHER = 3
-"""The most copies that a node may request of a task that it did not publish."""
+"""The maximum copy count that a node other than the publisher may request."""
 
 
 def decode_manifest(value: RecordValue) -> SignedManifest | None:
@@ -108,10 +108,10 @@ class RecordMutation:
     sender: NodeId
     cluster_id: bytes
     get_cluster_time: Callable[[], float]
-    """Returns the cluster time. It is read late, because the prepare phase samples the clocks."""
+    """Returns the cluster time. Called after the prepare phase, which samples the clocks."""
     max_purged_version: int
     may_write: Callable[[NodeId, NodeId], bool]
-    """Returns whether the first node may replace or delete what the second one published."""
+    """Called as `may_write(node, publisher)` to authorize a replacement or deletion."""
     is_trusted: bool = False
     """Whether the sender is a scheduler."""
     now_s: float = 0.0
@@ -140,7 +140,7 @@ class RecordMutation:
         if change.seen is None:
             change = self.change = replace(change, seen=register.version)
         elif len(history) == MAX_HISTORY_ENTRIES and change.seen < history[0].version:
-            raise TimedOut("outcome of the write is unknown: the record changed too often")
+            raise TimedOut("the write may or may not have succeeded: too many concurrent updates")
         changed = self._compute_new_value(value)
         self.is_redundant = changed is None
         if changed is None:
@@ -249,11 +249,11 @@ class RecordMutation:
                 f"only the publisher may request more than {MAX_COPIES_BY_NON_PUBLISHER} copies"
             )
         if renewed.manifest.needed_by != renewal.needed_by:
-            raise Conflict("cannot renew the entry: it has gained new referrers")
+            raise Conflict("the entry has gained new referrers")
         # A record holds a single renewal, so the new one must subsume the old.
         merged = renewed.manifest
         if (renewal.expires_at, renewal.copies) != (merged.expires_at, merged.copies):
-            raise Conflict("cannot renew the entry: it already has a longer TTL or more copies")
+            raise Conflict("the entry already has a longer TTL or more copies")
         return replace(value, version=version, renewal=renewed.renewal)
 
     def _apply_tombstone(self, value: RecordValue | None, version: int) -> RecordValue | None:
@@ -275,7 +275,7 @@ class RecordMutation:
 
 
 def get_required_policy_number(change: RecordChange) -> int:
-    """Return the policy number that a deletion was signed under, or 0 for other changes."""
+    """Return the policy version that a deletion was signed under, or 0 for other changes."""
     if change.tombstone is None:
         return 0
     return decode(change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES).policy_number

@@ -24,9 +24,9 @@ from gossipcache.protocol.messages.records import (
 )
 
 INDEX_BATCH_SIZE = 200
-"""The records indexed per checkpoint (about 3 ms). Larger backlogs are merged by a full sort."""
+"""How many records to index between Trio checkpoints (about 3 ms of work)."""
 MAX_SCANNED_PER_PAGE = 2000
-"""Bounds the work per page, since most of the scanned entries may be deleted tasks."""
+"""Limits the work per page, because most of the scanned entries may be deleted tasks."""
 _ROW_OVERHEAD_BYTES = 80
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 

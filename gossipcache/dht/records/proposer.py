@@ -41,14 +41,15 @@ RegisterResults = dict[TaskId, Register | GossipcacheError]
 
 
 class PaxosTransport(Protocol):
-    """The messaging between schedulers, including from a scheduler to itself."""
+    """The interface through which a proposer sends requests to schedulers, including itself."""
 
     async def multicast(
         self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[ResponsesByNode], bool]
     ) -> ResponsesByNode:
         """Send each node its message, and return the responses received.
 
-        Returns as soon as `is_sufficient` is satisfied, every node has responded, or time is up.
+        Returns as soon as `is_sufficient` returns true, every node has responded, or the timeout
+        expires.
         """
 
     async def sleep(self, seconds: float) -> None:
@@ -77,7 +78,7 @@ class PurgeRecord:
 
 
 ChangeBatch = Mapping[TaskId, ChangeFunction | None]
-"""The change for each record. None is the identity, which commits the newest accepted value."""
+"""The change function for each record. None commits the newest accepted value unchanged."""
 
 
 class Proposer:
@@ -88,7 +89,7 @@ class Proposer:
         self.transport = transport
         self.rng = rng
         self._proposer_id = rng.randbytes(8)
-        """Random on every start, which keeps ballots unique although the counter resets."""
+        """Randomized on every start, so that ballots stay unique when the counter resets."""
         self._counter = 0
 
     async def read(self, keys: Iterable[TaskId]) -> RegisterResults:
@@ -176,7 +177,7 @@ class Proposer:
             except GossipcacheError as error:
                 results[key], chosen = error, register
             if changed is not None or committed is None or require_all:
-                # Even an unchanged value must be committed first, or a later read could go back.
+                # Commit even an unchanged value, or a later read could return an older one.
                 proposals[key] = Proposal(key, chosen.version, chosen.value)
         stored = await self._run_phase(
             ring,
@@ -248,7 +249,6 @@ def _find_committed(
 
 
 def make_quorum_timeout_error() -> TimedOut:
-    """Create the error for a read or write that did not reach a quorum."""
     return TimedOut(
         "timed out waiting for a quorum of schedulers",
         "run 'gossipcache members' to check for offline schedulers",

@@ -34,11 +34,11 @@ from gossipcache.protocol.messages.paxos import (
 )
 
 RING_FORK_TIMEOUT_S = 6.0
-"""How long to try for a majority before forking a new lineage."""
+"""How long to wait for a majority before forking a new lineage."""
 TRANSFER_QUORUM_TIMEOUT_S = 3.0
 """How long a new replica waits for a majority of the previous replicas."""
 SMALL_RING_QUORUM_TIMEOUT_S = 1.0
-"""Replaces both timeouts on rings of one or two, where any failure rules out a majority."""
+"""The timeout for rings of one or two members, where any failure makes a majority impossible."""
 
 
 @dataclass
@@ -48,7 +48,7 @@ class ProposeRing:
     ring: VersionedRing
 
     def apply(self, register: Register) -> Register | None:
-        """Return a register that holds `ring`, or None if the register is taken."""
+        """Return a register that holds `ring`, or None if a ring has already been proposed."""
         return None if register.value else Register(version=1, value=encode(self.ring))
 
 
@@ -78,7 +78,7 @@ class Reconfigurer:
 
     @property
     def is_stable(self) -> bool:
-        """Whether the ring appears to match the live schedulers and all records are handed off."""
+        """Whether the ring matches the live schedulers and every record has been transferred."""
         acceptor = self._acceptor
         return (
             acceptor.ring.members == tuple(sorted(self._get_live_schedulers()))
@@ -275,12 +275,12 @@ class Reconfigurer:
 
 
 def _is_handoff_complete(ring: VersionedRing) -> bool:
-    """Return whether every ring that we still copy from has the same members as `ring`."""
+    """Return whether all the previous rings of `ring` have the same members as `ring` itself."""
     return all(earlier.members == ring.members for earlier in ring.earlier)
 
 
 def _has_transfer_quorum(done: dict[NodeId, int], ring: PreviousRing) -> bool:
-    """Return whether the finished sources include a majority of every replica set of `ring`.
+    """Return whether a majority of every replica set in `ring` has finished sending its records.
 
     `done` maps each source to its first ring number. A source whose disk is newer than `ring` has
     none of its data, and counts as missing.

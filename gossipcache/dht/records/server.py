@@ -97,16 +97,16 @@ MAX_RECORDS = 4_000_000
 """Above this many records, only nodes that have used less than a fair share may create more."""
 MAX_RECORDS_PER_PEER = 1_000_000
 MAX_RECORDS_PER_INVITE = 3_000_000
-"""Shared by all peers of one invite, so that minting new keys does not yield more quota."""
+"""The quota shared by all peers that joined with one invite, so new keys cannot bypass it."""
 GUARANTEED_RECORDS_PER_PEER = 300
-"""The allowance of each peer even when its invite's quota is exhausted."""
+"""The number of records that a peer may create even if its invite's quota is exhausted."""
 PURGE_INTERVAL_S = 3600.0
 CLOCK_SAMPLE_TTL_S = 2.0
 CLOCK_TOLERANCE_S = 5.0
-"""If the low and high median clocks differ by more, we wait for the remaining replicas."""
+"""The clock skew above which a Paxos phase waits for the remaining replicas' clock samples."""
 RECENT_CHANGES_TTL_S = 1.0
 SCAN_BATCH_SIZE = 10_000
-"""The records scanned per checkpoint (about 3 ms)."""
+"""How many records to scan between Trio checkpoints (about 3 ms of work)."""
 
 _RESPONSE_TYPES: dict[type[Message], type[Message]] = {
     PaxosReadRequest: PaxosResponse,
@@ -129,11 +129,11 @@ class RecordDependencies:
     is_sole_scheduler: Callable[[], bool]
     """Returns whether the cluster has no other scheduler, not even an unreachable one."""
     may_write: Callable[[NodeId, NodeId], bool]
-    """Returns whether the first node may replace or delete what the second one published."""
+    """Called as `may_write(node, publisher)` to authorize a replacement or deletion."""
     get_quota_invite: Callable[[NodeId], bytes | None]
-    """Returns the invite whose quota a peer uses, or None for a scheduler."""
+    """Returns the invite that a peer's records are charged to, or None for a scheduler."""
     ensure_policy: Callable[[int], Awaitable[None]]
-    """Fetches the policy with the given number, to authorize deletions. 0 is a no-op."""
+    """Fetches the given policy version, which is needed to authorize deletions. 0 is a no-op."""
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
     get_holders: Callable[[TaskId, bytes], Sequence[NodeId]]
@@ -166,7 +166,7 @@ class RecordServer:
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
         """Keyed by task ID, and by (sender, task ID). See `_lock_records`."""
         self._created_by_node: Counter[NodeId] = Counter()
-        """The records that each node has tried to create in the current quota window."""
+        """How many records each node has tried to create in the current quota window."""
         self._created_by_invite: Counter[bytes] = Counter()
         self._quota_window_start = 0.0
         self._repair_queue: dict[TaskId, None] = {}
@@ -181,7 +181,7 @@ class RecordServer:
         self._recent_changes_expire_at = -inf
         self._scan_lock = trio.Lock()
         self.synced = trio.Event()
-        """Set once we are on the ring and hold our records, or all ring members are dead."""
+        """Set once we have joined the ring and copied our records, or all its members are dead."""
         self._reset_paxos_state()
         for message_type in _RESPONSE_TYPES:
             rpc.register_handler(message_type, self._handle_paxos_request)
@@ -227,7 +227,10 @@ class RecordServer:
     async def multicast(
         self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[ResponsesByNode], bool]
     ) -> ResponsesByNode:
-        """Implement `PaxosTransport.multicast`. Slow requests finish in the background."""
+        """Send each node its message, and return the responses received.
+
+        Requests that are still outstanding on return finish in the background.
+        """
         if self._nursery is None:
             raise NotReady("scheduler is starting or stopping")
         responses: ResponsesByNode = {}
@@ -264,7 +267,6 @@ class RecordServer:
         return dict(responses)
 
     async def sleep(self, seconds: float) -> None:
-        """Implement `PaxosTransport.sleep`."""
         await trio.sleep(seconds)
 
     async def _handle_paxos_request(self, peer: Peer, message: Message) -> Message:
@@ -506,7 +508,7 @@ class RecordServer:
                 self._created_by_invite[invite] += new
         if not new or sender == self._me:
             return True
-        # Coordination is spread evenly, so for each write we coordinate we store about three.
+        # Writes are spread evenly, so we store about three records for each one that we coordinate.
         replicas = min(RECORD_REPLICAS, len(self.acceptor.ring.members))
         node_total = self._created_by_node[sender] * replicas
         if invite is not None and node_total > GUARANTEED_RECORDS_PER_PEER:
@@ -515,7 +517,7 @@ class RecordServer:
                 return False
         if len(known) + new <= MAX_RECORDS:
             return True
-        # Only members get a fair share, because their number is bounded and that of keys is not.
+        # Only members get a fair share, because a non-member could create any number of keys.
         return is_member and node_total <= MAX_RECORDS // len(self._created_by_node)
 
     def _verify_manifests(
@@ -617,7 +619,7 @@ def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None)
 
 def _make_record_quota_error() -> NoSpace:
     return NoSpace(
-        "cannot create the entry: this node has reached its record quota",
+        "this node has reached its limit on the number of entries",
         "import the files together as a directory, which needs only one record",
     )
 
