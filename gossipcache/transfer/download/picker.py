@@ -178,7 +178,7 @@ class PiecePicker:
         return new_pieces
 
     def reclaim_piece(self, index: int) -> bool:
-        """Undo `release` for piece `index`, and return whether it was still unrequested."""
+        """Undo `release_piece` for piece `index`, and return whether it was still unrequested."""
         was_unrequested = bool(self.unrequested >> index & 1)
         self.unrequested &= ~(1 << index)
         return was_unrequested
