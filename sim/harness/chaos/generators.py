@@ -13,24 +13,24 @@ FaultGenerator = Callable[[FaultPicker], AnyFault]
 
 
 def generate_fault(
-    kind: type[Fault], fallbacks: Sequence[type[Fault]], pick: FaultPicker
+    kind: type[Fault], fallbacks: Sequence[type[Fault]], picker: FaultPicker
 ) -> AnyFault:
     """Generate a random fault of type `kind`.
 
     If `kind` has no eligible target, tries `fallbacks` in random order and finally falls back to
     mild packet loss.
     """
-    for candidate in (kind, *pick.shuffled(fallbacks)):
+    for candidate in (kind, *picker.shuffled(fallbacks)):
         try:
-            return FAULT_GENERATORS[candidate](pick)
+            return FAULT_GENERATORS[candidate](picker)
         except NoEligibleTarget:
             continue
     return Loss(probability=0.05, for_s=5.0)
 
 
-def _resolve_fields(fields: dict[str, Any], pick: FaultPicker) -> dict[str, Any]:
-    """Replace each callable in `fields` with a value drawn using `pick`."""
-    return {name: value(pick) if callable(value) else value for name, value in fields.items()}
+def _resolve_fields(fields: dict[str, Any], picker: FaultPicker) -> dict[str, Any]:
+    """Replace each callable in `fields` with a value drawn using `picker`."""
+    return {name: value(picker) if callable(value) else value for name, value in fields.items()}
 
 
 def _make_node_fault_generator(
@@ -38,10 +38,10 @@ def _make_node_fault_generator(
 ) -> FaultGenerator:
     """Return a generator of timed single-node faults. `fields` may be values or callables."""
 
-    def generate(pick: FaultPicker) -> AnyFault:
-        for_s = pick.random_duration(min_s, max_s)
-        values = _resolve_fields(fields, pick)
-        fault: AnyFault = kind(node=pick.pick_node(), for_s=for_s, **values)
+    def generate(picker: FaultPicker) -> AnyFault:
+        for_s = picker.random_duration(min_s, max_s)
+        values = _resolve_fields(fields, picker)
+        fault: AnyFault = kind(node=picker.pick_node(), for_s=for_s, **values)
         return fault
 
     return generate
@@ -50,9 +50,9 @@ def _make_node_fault_generator(
 def _make_network_fault_generator(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     """Return a generator of faults that affect every link."""
 
-    def generate(pick: FaultPicker) -> AnyFault:
-        values = _resolve_fields(fields, pick)
-        fault: AnyFault = kind(for_s=pick.random_duration(5, 20), **values)
+    def generate(picker: FaultPicker) -> AnyFault:
+        values = _resolve_fields(fields, picker)
+        fault: AnyFault = kind(for_s=picker.random_duration(5, 20), **values)
         return fault
 
     return generate
@@ -61,8 +61,8 @@ def _make_network_fault_generator(kind: Callable[..., Any], **fields: Any) -> Fa
 def _make_disk_fault_generator(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     """Return a generator of one-shot faults on the run's designated bad disk."""
 
-    def generate(pick: FaultPicker) -> AnyFault:
-        fault: AnyFault = kind(node=pick.bad_disk_node(), for_s=20.0, **fields)
+    def generate(picker: FaultPicker) -> AnyFault:
+        fault: AnyFault = kind(node=picker.bad_disk_node(), for_s=20.0, **fields)
         return fault
 
     return generate
@@ -71,8 +71,8 @@ def _make_disk_fault_generator(kind: Callable[..., Any], **fields: Any) -> Fault
 def _make_byzantine_fault_generator(kind: Callable[..., Any]) -> FaultGenerator:
     """Return a generator of timed misbehavior by the run's Byzantine node."""
 
-    def generate(pick: FaultPicker) -> AnyFault:
-        fault: AnyFault = kind(node=pick.byzantine_node(), for_s=pick.random_duration(8, 15))
+    def generate(picker: FaultPicker) -> AnyFault:
+        fault: AnyFault = kind(node=picker.byzantine_node(), for_s=picker.random_duration(8, 15))
         return fault
 
     return generate
@@ -81,100 +81,102 @@ def _make_byzantine_fault_generator(kind: Callable[..., Any]) -> FaultGenerator:
 def _make_attack_generator(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
     """Return a generator of attacks by the Byzantine node on another node."""
 
-    def generate(pick: FaultPicker) -> AnyFault:
-        attacker = pick.byzantine_node()
-        values = _resolve_fields(fields, pick)
-        fault: AnyFault = kind(node=attacker, victim=pick.pick_other_node(attacker), **values)
+    def generate(picker: FaultPicker) -> AnyFault:
+        attacker = picker.byzantine_node()
+        values = _resolve_fields(fields, picker)
+        fault: AnyFault = kind(node=attacker, victim=picker.pick_other_node(attacker), **values)
         return fault
 
     return generate
 
 
-def _generate_bit_rot(pick: FaultPicker) -> AnyFault:
-    name = pick.bad_disk_node()
+def _generate_bit_rot(picker: FaultPicker) -> AnyFault:
+    name = picker.bad_disk_node()
     return faults.BitRot(
-        node=name, path=pick.pick_data_file(name), offset=pick.random_file_offset()
+        node=name, path=picker.pick_data_file(name), offset=picker.random_file_offset()
     )
 
 
-def _generate_vanished_file(pick: FaultPicker) -> AnyFault:
-    name = pick.bad_disk_node()
-    return faults.VanishedFile(node=name, path=pick.pick_data_file(name))
+def _generate_vanished_file(picker: FaultPicker) -> AnyFault:
+    name = picker.bad_disk_node()
+    return faults.VanishedFile(node=name, path=picker.pick_data_file(name))
 
 
-def _generate_partial_partition(pick: FaultPicker) -> AnyFault:
-    one = pick.pick_node()
+def _generate_partial_partition(picker: FaultPicker) -> AnyFault:
+    one = picker.pick_node()
     return faults.PartialPartition(
-        one=one, other=pick.pick_other_node(one), for_s=pick.random_duration(5, 30)
+        one=one, other=picker.pick_other_node(one), for_s=picker.random_duration(5, 30)
     )
 
 
-def _generate_old_snapshot(pick: FaultPicker) -> AnyFault:
-    return faults.OldSnapshot(node=pick.bad_disk_node(), after_s=pick.random_duration(5, 15))
+def _generate_old_snapshot(picker: FaultPicker) -> AnyFault:
+    return faults.OldSnapshot(node=picker.bad_disk_node(), after_s=picker.random_duration(5, 15))
 
 
 FAULT_GENERATORS: dict[type[Fault], FaultGenerator] = {
     # Process faults
-    faults.Kill: lambda pick: faults.Kill(node=pick.pick_killable_node()),
-    faults.PowerLoss: lambda pick: faults.PowerLoss(
-        node=pick.pick_killable_node(), lost="all" if pick.random_int(0, 1) else "some"
+    faults.Kill: lambda picker: faults.Kill(node=picker.pick_killable_node()),
+    faults.PowerLoss: lambda picker: faults.PowerLoss(
+        node=picker.pick_killable_node(), lost="all" if picker.random_int(0, 1) else "some"
     ),
-    faults.Restart: lambda pick: faults.Restart(node=pick.pick_dead_node()),
+    faults.Restart: lambda picker: faults.Restart(node=picker.pick_dead_node()),
     faults.OldSnapshot: _generate_old_snapshot,
-    faults.Leave: lambda pick: faults.Leave(node=pick.pick_killable_node()),
+    faults.Leave: lambda picker: faults.Leave(node=picker.pick_killable_node()),
     faults.Pause: _make_node_fault_generator(faults.Pause, 1, 20),
     faults.Stall: _make_node_fault_generator(faults.Stall, 8, 20, stall_s=1.0, every_s=2.0),
     faults.SlowCpu: _make_node_fault_generator(
-        faults.SlowCpu, 5, 15, step_s=lambda pick: pick.random_fraction(0.001, 0.02)
+        faults.SlowCpu, 5, 15, step_s=lambda picker: picker.random_fraction(0.001, 0.02)
     ),
-    faults.RollingRestart: lambda pick: faults.RollingRestart(
-        nodes=pick.all_nodes(), down_s=0.5, interval_s=pick.random_duration(0.5, 3)
+    faults.RollingRestart: lambda picker: faults.RollingRestart(
+        nodes=picker.all_nodes(), down_s=0.5, interval_s=picker.random_duration(0.5, 3)
     ),
-    faults.SchedulerDeath: lambda pick: faults.SchedulerDeath(down_s=pick.random_duration(0.1, 5)),
-    faults.CrashLoop: lambda pick: faults.CrashLoop(
-        node=pick.pick_killable_node(),
-        times=pick.random_int(2, 4),
-        up_s=pick.random_duration(0.1, 2),
+    faults.SchedulerDeath: lambda picker: faults.SchedulerDeath(
+        down_s=picker.random_duration(0.1, 5)
+    ),
+    faults.CrashLoop: lambda picker: faults.CrashLoop(
+        node=picker.pick_killable_node(),
+        times=picker.random_int(2, 4),
+        up_s=picker.random_duration(0.1, 2),
         down_s=0.5,
     ),
-    faults.FlashJoin: lambda pick: faults.FlashJoin(
-        count=pick.random_int(1, 4), for_s=pick.random_duration(2, 10)
+    faults.FlashJoin: lambda picker: faults.FlashJoin(
+        count=picker.random_int(1, 4), for_s=picker.random_duration(2, 10)
     ),
-    faults.ClonedKey: lambda pick: faults.ClonedKey(node=pick.pick_node(), for_s=10.0),
+    faults.ClonedKey: lambda picker: faults.ClonedKey(node=picker.pick_node(), for_s=10.0),
     # Network faults
-    faults.Partition: lambda pick: faults.Partition(
-        island=pick.pick_minority(),
-        for_s=pick.random_duration(2, 30),
-        one_way=bool(pick.random_int(0, 1)),
+    faults.Partition: lambda picker: faults.Partition(
+        island=picker.pick_minority(),
+        for_s=picker.random_duration(2, 30),
+        one_way=bool(picker.random_int(0, 1)),
     ),
     faults.PartialPartition: _generate_partial_partition,
-    faults.FlappingPartition: lambda pick: faults.FlappingPartition(
-        island=pick.pick_minority(), every_s=pick.random_duration(1, 6), for_s=20.0
+    faults.FlappingPartition: lambda picker: faults.FlappingPartition(
+        island=picker.pick_minority(), every_s=picker.random_duration(1, 6), for_s=20.0
     ),
     faults.Isolation: _make_node_fault_generator(faults.Isolation, 2, 30),
     faults.DatagramsBlocked: _make_node_fault_generator(faults.DatagramsBlocked, 5, 20),
     faults.StreamsBlocked: _make_node_fault_generator(faults.StreamsBlocked, 5, 20),
     faults.Loss: _make_network_fault_generator(
-        faults.Loss, probability=lambda pick: pick.random_fraction(0.02, 0.25)
+        faults.Loss, probability=lambda picker: picker.random_fraction(0.02, 0.25)
     ),
     faults.BurstyLoss: _make_network_fault_generator(
         faults.BurstyLoss, enter=0.02, exit=0.2, loss=0.8
     ),
     faults.Duplication: _make_network_fault_generator(
-        faults.Duplication, probability=lambda pick: pick.random_fraction(0.05, 0.5)
+        faults.Duplication, probability=lambda picker: picker.random_fraction(0.05, 0.5)
     ),
     faults.Reordering: _make_network_fault_generator(
         faults.Reordering, probability=0.3, seconds=0.5
     ),
     faults.Replay: _make_node_fault_generator(faults.Replay, 5, 15, probability=0.3, after_s=20.0),
     faults.Corruption: _make_network_fault_generator(
-        faults.Corruption, probability=lambda pick: pick.random_fraction(0.02, 0.2)
+        faults.Corruption, probability=lambda picker: picker.random_fraction(0.02, 0.2)
     ),
     faults.Delay: _make_node_fault_generator(
-        faults.Delay, 3, 20, seconds=lambda pick: pick.random_fraction(0.05, 2.0)
+        faults.Delay, 3, 20, seconds=lambda picker: picker.random_fraction(0.05, 2.0)
     ),
     faults.Jitter: _make_node_fault_generator(
-        faults.Jitter, 3, 20, seconds=lambda pick: pick.random_fraction(0.05, 1.0)
+        faults.Jitter, 3, 20, seconds=lambda picker: picker.random_fraction(0.05, 1.0)
     ),
     faults.BandwidthCap: _make_node_fault_generator(
         faults.BandwidthCap, 5, 15, bytes_per_s=200_000.0
@@ -183,31 +185,33 @@ FAULT_GENERATORS: dict[type[Fault], FaultGenerator] = {
         faults.Bufferbloat, 5, 15, bytes_per_s=500_000.0
     ),
     faults.MtuBlackHole: _make_node_fault_generator(faults.MtuBlackHole, 5, 20, mtu_bytes=1_000),
-    faults.HalfOpen: lambda pick: faults.HalfOpen(node=pick.pick_node()),
-    faults.Reset: lambda pick: faults.Reset(node=pick.pick_node(), count=pick.random_int(1, 4)),
+    faults.HalfOpen: lambda picker: faults.HalfOpen(node=picker.pick_node()),
+    faults.Reset: lambda picker: faults.Reset(
+        node=picker.pick_node(), count=picker.random_int(1, 4)
+    ),
     faults.SlowLoris: _make_node_fault_generator(faults.SlowLoris, 15, 20, connections=40),
     faults.FullBacklog: _make_node_fault_generator(faults.FullBacklog, 10, 20),
-    faults.AddressChange: lambda pick: faults.AddressChange(node=pick.pick_killable_node()),
+    faults.AddressChange: lambda picker: faults.AddressChange(node=picker.pick_killable_node()),
     # Clock faults
     faults.ClockSkew: _make_node_fault_generator(
-        faults.ClockSkew, 10, 20, by_s=lambda pick: pick.random_duration(-200, 200)
+        faults.ClockSkew, 10, 20, by_s=lambda picker: picker.random_duration(-200, 200)
     ),
     faults.ClockDrift: _make_node_fault_generator(
-        faults.ClockDrift, 10, 20, rate=lambda pick: pick.random_fraction(-0.5, 1)
+        faults.ClockDrift, 10, 20, rate=lambda picker: picker.random_fraction(-0.5, 1)
     ),
     faults.ClockStepBack: _make_node_fault_generator(
-        faults.ClockStepBack, 10, 20, by_s=lambda pick: pick.random_duration(1, 7200)
+        faults.ClockStepBack, 10, 20, by_s=lambda picker: picker.random_duration(1, 7200)
     ),
     faults.ClockStepForward: _make_node_fault_generator(
-        faults.ClockStepForward, 10, 20, by_s=lambda pick: pick.random_duration(3700, 7200)
+        faults.ClockStepForward, 10, 20, by_s=lambda picker: picker.random_duration(3700, 7200)
     ),
     # Disk faults
     faults.DiskFull: _make_node_fault_generator(faults.DiskFull, 10, 20),
     faults.ReadError: _make_node_fault_generator(
-        faults.ReadError, 10, 20, count=lambda pick: pick.random_int(1, 3)
+        faults.ReadError, 10, 20, count=lambda picker: picker.random_int(1, 3)
     ),
     faults.WriteError: _make_node_fault_generator(
-        faults.WriteError, 10, 20, count=lambda pick: pick.random_int(1, 3)
+        faults.WriteError, 10, 20, count=lambda picker: picker.random_int(1, 3)
     ),
     faults.SyncError: _make_disk_fault_generator(faults.SyncError),
     faults.TornWrite: _make_disk_fault_generator(faults.TornWrite),
@@ -215,7 +219,7 @@ FAULT_GENERATORS: dict[type[Fault], FaultGenerator] = {
     faults.MisdirectedWrite: _make_disk_fault_generator(faults.MisdirectedWrite, min_bytes=512),
     faults.BitRot: _generate_bit_rot,
     faults.SlowSync: _make_node_fault_generator(
-        faults.SlowSync, 10, 20, seconds=lambda pick: pick.random_fraction(0.05, 1)
+        faults.SlowSync, 10, 20, seconds=lambda picker: picker.random_fraction(0.05, 1)
     ),
     faults.ReadOnlyDisk: _make_node_fault_generator(faults.ReadOnlyDisk, 10, 20),
     faults.VanishedFile: _generate_vanished_file,
@@ -233,9 +237,9 @@ FAULT_GENERATORS: dict[type[Fault], FaultGenerator] = {
     faults.ForgedSuspicion: _make_attack_generator(faults.ForgedSuspicion),
     faults.ForgedIncarnation: _make_attack_generator(faults.ForgedIncarnation),
     faults.FalseWitnesses: _make_attack_generator(faults.FalseWitnesses),
-    faults.ExtremeValues: lambda pick: faults.ExtremeValues(
-        keys=pick.random_int(1, 4),
-        share=pick.random_fraction(0.02, 0.3),
-        for_s=pick.random_duration(5, 15),
+    faults.ExtremeValues: lambda picker: faults.ExtremeValues(
+        keys=picker.random_int(1, 4),
+        share=picker.random_fraction(0.02, 0.3),
+        for_s=picker.random_duration(5, 15),
     ),
 }

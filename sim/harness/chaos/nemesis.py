@@ -34,7 +34,7 @@ async def run_chaos(
     """
     cluster = ctx.cluster
     rng = cluster.streams.get("chaos")
-    pick = FaultPicker(cluster, rng, repeat_probability)
+    picker = FaultPicker(cluster, rng, repeat_probability)
     await cluster.start_cluster(ctx.nodes)
     workload = Workload(cluster, cluster.streams.get("workload"))
     await workload.import_initial_tasks(cluster.running_names()[:3])
@@ -45,7 +45,7 @@ async def run_chaos(
                 await trio.sleep(max(0.1, rng.expovariate(1 / mean_interval_s)))
                 # Always inject exactly one fault per iteration, because a replayed plan substitutes
                 # faults by position.
-                injections.start_soon(ctx.faults.inject, generate_fault(kind, kinds, pick))
+                injections.start_soon(ctx.faults.inject, generate_fault(kind, kinds, picker))
             await workload.run_burst()
         await trio.sleep(cooldown_s)
         workload.stop()
