@@ -216,7 +216,7 @@ def test_restarted_holder_checks_record_before_exporting() -> None:
 def test_publisher_policy_rejects_delete_from_other_nodes() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(NotPermitted, match="publisher, n0"):
+        with pytest.raises(NotPermitted, match=r"publisher.*n0"):
             await world.delete("n1", "report")
         assert await world.stat("n1", "report")
         await world.delete("n0", "report")
@@ -279,7 +279,7 @@ def test_tombstone_is_ignored_unless_record_confirms_it(policy: WritePolicy) -> 
         )
         stone = sign_tombstone(made_up, liar.identity, policy_number=0, deleted_at=0)
         message = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
-        with pytest.raises(NotPermitted, match="no deletion"):
+        with pytest.raises(NotPermitted, match="tombstone rejected"):
             await liar.transport.request(world.node("n0").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n0").list_tasks() == (before,)
         # A node without a copy must not record the tombstone either.
