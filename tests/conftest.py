@@ -11,6 +11,12 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
+GC_THRESHOLDS = (50_000, 20, 20)
+"""Higher than Python's defaults, because simulations and syntax trees hold many live objects."""
+
+# Collecting the tests creates little garbage, yet scanning for it took a third of that time.
+gc.disable()
+
 # Generate the same examples on every run, and do not fail on slow machines.
 settings.register_profile(
     "steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
@@ -49,5 +55,6 @@ def bugs() -> Iterator[list[str]]:
 
 def pytest_collection_finish() -> None:
     """Freeze the objects created at import time to speed up later garbage collections."""
-    gc.collect()
     gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+    gc.enable()
