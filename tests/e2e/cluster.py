@@ -23,6 +23,7 @@ from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 LIMIT_S = 60.0
 """Upper bound on any wait. No test depends on the exact value."""
 POLL_S = 0.005
+MAX_POLL_S = 0.1
 
 PIECE_BYTES = 16 * 1024
 MANY_SMALL_PIECES = {
@@ -257,11 +258,12 @@ def start_export(child: Node, cid: str, target: Path) -> BackgroundCall:
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Poll until `condition` is true."""
-    deadline = time.monotonic() + LIMIT_S
+    """Poll until `condition` is true, backing off because each poll costs the nodes CPU time."""
+    started = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline, f"it never came true that {what}"
-        time.sleep(POLL_S)
+        elapsed_s = time.monotonic() - started
+        assert elapsed_s < LIMIT_S, f"it never came true that {what}"
+        time.sleep(min(POLL_S + elapsed_s / 10, MAX_POLL_S))
 
 
 def list_open_files(pid: int) -> list[str]:
