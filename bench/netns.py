@@ -64,6 +64,8 @@ class Machine:
     name: str
     address: str
     directory: Path
+    holder_pid: int
+    """The process that keeps the machine's namespaces alive."""
     enter: list[str]
     """Command prefix that enters the machine's namespaces."""
     _processes: list[subprocess.Popen[str]] = field(default_factory=list)
@@ -73,7 +75,7 @@ class Machine:
     ) -> subprocess.CompletedProcess[str]:
         """Run a command to completion and assert its exit code, unless `exit_code` is None."""
         result = subprocess.run(
-            [*self.enter, *command], env=self._build_environment(), timeout=timeout_s,
+            [*self.enter, *command], env=self.build_environment(), timeout=timeout_s,
             stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
         )  # fmt: skip
         output = result.stdout + result.stderr
@@ -93,13 +95,13 @@ class Machine:
     def start_process(self, *command: str | Path) -> subprocess.Popen[str]:
         """Start a command in the background; it is killed when the network is torn down."""
         process = subprocess.Popen(
-            [*self.enter, *command], env=self._build_environment(),
+            [*self.enter, *command], env=self.build_environment(),
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         )  # fmt: skip
         self._processes.append(process)
         return process
 
-    def _build_environment(self) -> dict[str, str]:
+    def build_environment(self) -> dict[str, str]:
         """Return our environment with the user's home and gossipcache settings replaced."""
         own = ("GOSSIPCACHE_", "XDG_", "HOME")
         kept = {key: text for key, text in os.environ.items() if not key.startswith(own)}
@@ -199,6 +201,7 @@ class Network:
             name,
             address,
             directory,
+            holder.pid,
             [*_build_nsenter_prefix(holder), "env", f"--chdir={directory}"],
         )
         peer = ("peer", "name", "eth0", "netns", str(holder.pid))

@@ -19,6 +19,7 @@ from gossipcache.client.exports import export
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
+from tests.forkserver import ForkedProcess
 
 LIMIT_S = 60.0
 """Upper bound on any wait. No test depends on the exact value."""
@@ -45,7 +46,9 @@ class Node:
         self.id = ""
         self.address = ""
         self.environment = environment
-        self._process: subprocess.Popen[bytes] | None = None
+        self.use_fork_server = True
+        """Turn this off to change PYTHONPATH, or to inspect the command line or memory."""
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
 
     @property
     def pid(self) -> int:
@@ -68,8 +71,9 @@ class Node:
         command += ["--home", str(self.home.path)]
         command += ["node", "run", "--name", self.name, "--listen", "127.0.0.1:0", *options]
         command += ["--join", join] if join else []
+        start = ForkedProcess if self.use_fork_server and not prefix else subprocess.Popen
         with self.home.log_path.open("ab") as log:
-            self._process = subprocess.Popen(
+            self._process = start(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                 env=clean | dict(self.environment),
             )  # fmt: skip

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.home.directory import Home
-from tests.e2e.cluster import LIMIT_S
+from tests.forkserver import run_forked
 
 CONTENT = b"what the file says"
 TOKEN = "token-of-the-gateway"
@@ -27,9 +27,7 @@ class Machine:
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(self.home.path)]
-        return subprocess.run(
-            [*command, *arguments], capture_output=True, text=True, timeout=LIMIT_S, check=False
-        )
+        return run_forked([*command, *arguments])
 
 
 @pytest.fixture

@@ -21,6 +21,9 @@ from gossipcache.errors import TimedOut
 from gossipcache.home.directory import read_key_seed
 from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
+from tests.forkserver import run_forked
+
+pytestmark = pytest.mark.usefixtures("forked_commands")
 
 
 def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:
@@ -34,7 +37,7 @@ def run_on_loopback(node: Node, *arguments: str, exit_code: int = 0) -> Any:
     command = [*GOSSIPCACHE_COMMAND, "--home", str(node.home.path), "--format", "json", *arguments]
     # Avoid the default port, because tests running in parallel may be using it.
     environment = os.environ | {"GOSSIPCACHE_LISTEN": "127.0.0.1:0"}
-    done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+    done = run_forked(command, env=environment)
     assert done.returncode == exit_code, done.stderr
     return json.loads(done.stdout) if exit_code == 0 else done.stderr
 

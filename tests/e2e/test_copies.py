@@ -9,12 +9,13 @@ import sys
 from pathlib import Path
 
 from gossipcache import Cache
-from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
+from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
+from tests.forkserver import run_forked
 
 
 def run(node: Node, *words: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(node.home.path), *words]
-    return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    return run_forked(command)
 
 
 def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:

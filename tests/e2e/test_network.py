@@ -12,6 +12,8 @@ import pytest
 from bench.netns import GOSSIPCACHE_COMMAND, Machine, create_network
 from tests.e2e.cluster import random_file, wait_until
 
+pytestmark = pytest.mark.usefixtures("forked_commands")
+
 SERVER = """
 import socket, sys
 server = socket.create_server(("", 7000))

@@ -17,6 +17,7 @@ import pytest
 from gossipcache.client.api import ControlClient
 from gossipcache.home.directory import Home
 from tests.e2e.cluster import LIMIT_S
+from tests.forkserver import run_forked
 
 
 class Machine:
@@ -28,10 +29,7 @@ class Machine:
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(self.home.path)]
-        return subprocess.run(
-            [*command, "--format", "json", *arguments],
-            capture_output=True, text=True, timeout=LIMIT_S, check=False,
-        )  # fmt: skip
+        return run_forked([*command, "--format", "json", *arguments])
 
     def start(self, *flags: str) -> dict[str, Any]:
         started = self.run("node", "start", *flags)

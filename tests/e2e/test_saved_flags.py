@@ -21,6 +21,8 @@ from gossipcache.home.directory import Home, parse_ready_line
 from tests.e2e.test_restarts import Machine
 from tests.gateway.test_tls import create_certificate
 
+pytestmark = pytest.mark.usefixtures("forked_commands")
+
 FLAGS: dict[str, tuple[str, list[str]]] = {
     "--name": ("name", ["saved"]),
     "--listen": ("listen", ["127.0.0.2:0"]),

@@ -48,7 +48,7 @@ def test_exports_work_throughout_rolling_upgrade(tmp_path: Path) -> None:
         transfer(nodes[0], nodes[2], "before")
         for number, node in enumerate(nodes):
             node.kill()
-            node.environment = newer
+            node.environment, node.use_fork_server = newer, False
             others = [each for each in nodes if each is not node]
             transfer(others[0], others[1], f"during {number}")
             cluster.restart(node)

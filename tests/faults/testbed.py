@@ -19,6 +19,7 @@ from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
 from tests.e2e.cluster import Node, list_open_files
 from tests.faults.history import ResourceSample
+from tests.forkserver import run_forked
 
 MAX_SCHEDULERS = 5
 PORT = 7101
@@ -62,8 +63,11 @@ class Host:
     def run_command(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
         """Run `gossipcache --json`. Raise `subprocess.TimeoutExpired` if it hangs."""
         inherited = {key: text for key, text in os.environ.items() if "GOSSIPCACHE" not in key}
+        command = (*GOSSIPCACHE_COMMAND, "--home", self.home, "--json", *arguments)
+        if not self.prefix:
+            return run_forked(command, env=inherited, timeout_s=TIMEOUT_S)
         return subprocess.run(
-            [*self.prefix, *GOSSIPCACHE_COMMAND, "--home", self.home, "--json", *arguments],
+            [*self.prefix, *command],
             env=inherited,
             stdin=subprocess.DEVNULL,
             capture_output=True,

@@ -47,7 +47,10 @@ class Target:
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     folder = tmp_path_factory.mktemp("nodes")
     with create_cluster(folder) as cluster:
-        victim = cluster.add("--http", "127.0.0.1:0")
+        victim = cluster.create_node()
+        victim.use_fork_server = False
+        victim.spawn(None, "--http", "127.0.0.1:0")
+        victim.await_ready()
         friend = cluster.add()
         victim.expect_members(2)
         friend.expect_members(2)

@@ -64,6 +64,7 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RecordedClust
     with recording_proxy() as tap, create_cluster(folder) as cluster:
         one = create_admitted_node(cluster, "first-of-the-two", members)
         two = create_admitted_node(cluster, "second-of-the-two", members)
+        one.use_fork_server = False
         one.spawn()
         one.await_ready()
         two.spawn(one.address, "--advertise", f"127.0.0.1:{tap.port}")
