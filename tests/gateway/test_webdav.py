@@ -140,7 +140,7 @@ def test_invalid_paths_and_methods_are_rejected(gateways: Gateways) -> None:
     assert one("GET", "/nothing").status == 404
     for method, path in (("GET", "/"), ("PUT", "/file")):
         lost = one(method, path)
-        assert (lost.status, b"use /cache/PATH" in lost.body) == (404, True)
+        assert (lost.status, b"under /cache/" in lost.body) == (404, True)
     one.node.import_bytes(b"by hand", "cache/by-hand")
     refused = one("GET", "/cache/by-hand")
     assert refused.status == 409
