@@ -84,6 +84,10 @@ class Ring:
 
     def compute_ownership(self) -> dict[NodeId, float]:
         """Return the fraction of the key space that each member owns."""
+        return dict(self._ownership)
+
+    @cached_property
+    def _ownership(self) -> dict[NodeId, float]:
         hashes, owners = _build_vnode_table(self.members)
         arcs = Counter[NodeId]()
         for index, owner in enumerate(owners):
