@@ -7,6 +7,8 @@ import json
 import struct
 from typing import Protocol, TextIO
 
+from blake3 import blake3
+
 from sim.kernel.clock import SimClock
 
 
@@ -24,7 +26,7 @@ class Trace:
         self._clock = clock
         self._log = log
         self.tap: TrafficObserver | None = None
-        self._state = hashlib.blake2b(digest_size=16)
+        self._state = blake3()
         self._closed = False
         self.events = 0
 
@@ -41,7 +43,7 @@ class Trace:
         self.events += 1
         now = self._clock.now
         head = f"{kind}\0{where}\0{len(data)}\0".encode()
-        self._state.update(b"".join((struct.pack("<d", now), head, data)))
+        self._state.update(struct.pack("<d", now) + head).update(data)
         if self._log is not None:
             line = {
                 "t": now,
@@ -55,4 +57,4 @@ class Trace:
     def close(self) -> str:
         """Return the hex digest and stop recording, so that teardown does not affect it."""
         self._closed = True
-        return self._state.hexdigest()
+        return self._state.hexdigest(16)

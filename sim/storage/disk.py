@@ -137,7 +137,8 @@ class SimDisk(DiskFaultState):
         self._simulate_operation("read", count)
         if inode.is_corrupt(offset, count):
             self.record_hit("rot")
-        return bytes(inode.data[offset : offset + count])
+        with memoryview(inode.data) as view:  # Slicing the bytearray would copy the data twice.
+            return bytes(view[offset : offset + count])
 
     def write(self, inode: FileInode, path: PurePath, offset: int, data: bytes) -> None:
         """Write `data` at `offset`, unless a defect intercepts the write."""
