@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import islice
 from pathlib import Path
 
+import pytest
+
 from tests.faults.checker import check_history
 from tests.faults.injection import FAULT_KINDS, PlannedFault, plan_faults
 from tests.faults.runner import RunConfig, run_faults
@@ -27,6 +29,7 @@ SHORT_RUN = RunConfig(
 )
 
 
+@pytest.mark.soak
 def test_cluster_stays_consistent_when_nodes_crash(tmp_path: Path) -> None:
     history = run_faults(SHORT_RUN, tmp_path)
     violations = check_history(history)
