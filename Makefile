@@ -2,8 +2,8 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
-# Many tests wait on real processes, so one extra worker keeps the CPUs busy.
-JOBS ?= $(shell expr $$(nproc) + 1)
+# Many tests wait on real processes, so two extra workers keep the CPUs busy.
+JOBS ?= $(shell expr $$(nproc) + 2)
 # Without cached bytecode, every worker and subprocess would compile the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
