@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine, create_network
 from gossipcache.errors import HomeInUse
+
+pytestmark = pytest.mark.usefixtures("forked_commands")
 
 
 def read_node_id(machine: Machine) -> str:

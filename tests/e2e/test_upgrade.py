@@ -19,7 +19,8 @@ NEW_FIELDS = {
 
 def build_next_version(folder: Path) -> Path:
     """Create a copy of the package that sends and signs fields unknown to this version."""
-    shutil.copytree(PACKAGE, folder / "gossipcache", ignore=shutil.ignore_patterns("__pycache__"))
+    # Keep the bytecode, except for the temporary files that other processes are writing.
+    shutil.copytree(PACKAGE, folder / "gossipcache", ignore=shutil.ignore_patterns("*.pyc.*"))
     for name, line in NEW_FIELDS.items():
         path = folder / "gossipcache" / name
         text = path.read_text()

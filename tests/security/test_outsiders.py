@@ -30,6 +30,7 @@ from tests.e2e.cluster import (
 )
 from tests.e2e.cluster import Cluster as Nodes
 from tests.fakes.authority import FakeCluster
+from tests.forkserver import run_forked
 from tests.security.attacker import (
     connect_as,
     encode_gossip,
@@ -233,10 +234,9 @@ def test_logs_and_command_output_contain_no_keys(recorded: RecordedCluster) -> N
         Path(f"/proc/{recorded.one.pid}/environ").read_text(),
     ]
     for command in (["node", "status"], ["config", "show"], ["doctor"], ["members"], ["ring"]):
-        done = subprocess.run(
+        done = run_forked(
             [sys.executable, "-P", "-m", "gossipcache", "--home", str(recorded.one.home.path),
              "--format", "json", *command],
-            capture_output=True, text=True, timeout=LIMIT_S,
         )  # fmt: skip
         shown += [done.stdout, done.stderr]
     for text in shown:
