@@ -146,7 +146,7 @@ ROUTES = (
     ApiRoute("POST", "/v1/gc", handlers.collect_garbage, GcParams, action="remove unused files"),
     ApiRoute("POST", "/v1/verify", handlers.verify_store, OptionalTaskParams,
              action="verify the cache"),
-    ApiRoute("POST", "/v1/drain", handlers.drain_node, action="drain the node", raw_body=True),
+    ApiRoute("POST", "/v1/drain", handlers.drain_node, action="drain the node"),
     ApiRoute("POST", "/v1/stop", handlers.stop_node, StopParams, action="stop the node"),
 
     # The cluster

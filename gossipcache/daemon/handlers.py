@@ -145,7 +145,7 @@ async def verify_store(call: ApiCall, params: OptionalTaskParams) -> object:
     return await call.node.verify(params.task)
 
 
-async def drain_node(call: ApiCall, _parse: ParamsParser[NoParams]) -> None:
+async def drain_node(call: ApiCall, _params: NoParams) -> None:
     """Drain the node, then stop it."""
     is_drained = False
 

@@ -32,6 +32,7 @@ from gossipcache.home.directory import Home
 from gossipcache.httpd.body import BODY_BUFFER_BYTES
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
+from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.requests import (
     DeleteRequest,
     FetchRequest,
@@ -389,6 +390,27 @@ def test_client_disconnect_cancels_command(fake: FakeDaemon, client: ControlClie
     with pytest.raises(KeyboardInterrupt):
         client.fetch(FETCH, leave)
     fake.wait_for(fake.node.cancelled)
+
+
+def test_client_disconnect_cancels_drain(
+    fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def drain(progress: ProgressCallback) -> None:
+        progress(Progress("draining", 0, 1))
+        try:
+            await trio.sleep_forever()
+        finally:
+            fake.node.cancelled.set()
+
+    def interrupt(_event: dict[str, object]) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(fake.node, "drain", drain)
+    with pytest.raises(KeyboardInterrupt):
+        client.run_operation("/v1/drain", body={}, on_progress=interrupt)
+    fake.wait_for(fake.node.cancelled)
+    fake.wait_until_idle()
+    assert client.call("GET", "/health") == {"status": "ok"}
 
 
 def test_abort_cancels_running_call(fake: FakeDaemon, client: ControlClient) -> None:
