@@ -25,8 +25,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gossipcache.errors import NotPermitted, UsageError
-from gossipcache.model.ids import Address
-from gossipcache.protocol.policy import INVITE_ID_BYTES
+from gossipcache.model.ids import INVITE_ID_BYTES, Address
 from gossipcache.protocol.signing import Identity
 
 INVITE_PREFIX, TRANSFER_CODE_PREFIX = "gc1", "gs1"

@@ -25,10 +25,9 @@ from typing import TYPE_CHECKING, Any
 from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import IntegrityError, NotPermitted, ProtocolError
 from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
-from gossipcache.model.ids import NodeId, derive_node_id
+from gossipcache.model.ids import INVITE_ID_BYTES, NodeId, derive_node_id
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.policy import (
-    INVITE_ID_BYTES,
     Admission,
     Policy,
     SigningKeys,

@@ -51,7 +51,13 @@ from gossipcache.home.directory import (
     read_key_seed,
     write_private_file,
 )
-from gossipcache.model.ids import Address, parse_address, selector_matches_node
+from gossipcache.model.ids import (
+    Address,
+    is_invite_id,
+    parse_address,
+    parse_node_id,
+    selector_matches_node,
+)
 from gossipcache.model.units import format_count, parse_duration_with_unit
 from gossipcache.requests import TaskQuery
 
@@ -252,11 +258,14 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     """Revoke an invite, or permanently remove a node.
 
     Warns about files that would become unavailable and, on a terminal, prompts for confirmation.
+
+    The cluster keeps no list of invites or former members, so any well-formed ID is accepted, with
+    a warning if it matches no member.
     """
     client = ControlClient(options.home)
+    members = client.call("GET", "/v1/members")["members"]
     leaving = {name}
     if with_nodes:
-        members = client.call("GET", "/v1/members")["members"]
         leaving = {node["name"] for node in members if node["invite"] == name} or leaving
     should_prompt = (
         _warn_about_sole_copies(options, client, leaving) and not yes and sys.stdin.isatty()
@@ -268,6 +277,25 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     body = {"name": name, "with_nodes": with_nodes}
     result = client.call("POST", "/v1/revocations", body=body)
     options.print_result(result, lambda: [f"revoked {name}"])
+    _warn_if_unknown_id(options, name, members)
+
+
+def _warn_if_unknown_id(options: GlobalOptions, name: str, members: list[dict[str, Any]]) -> None:
+    """Warn if `name` is an invite or node ID that matches no member, because it may be a typo."""
+    if is_invite_id(name) and not any(node["invite"] == name for node in members):
+        options.warn(
+            f"cannot verify that invite {name} exists: no known member joined with it, and the"
+            " cluster keeps no list of invites",
+            "compare the ID with the one that 'gossipcache cluster invite' printed; if it is"
+            " mistyped, the token is still valid",
+        )
+    elif parse_node_id(name) and not any(
+        selector_matches_node(name, node["id"]) for node in members
+    ):
+        options.warn(
+            f"cannot verify that node {name} exists: no known member has this ID",
+            "check the ID for typos; 'gossipcache members' lists nodes seen in the last day",
+        )
 
 
 def _matches_any_selector(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:

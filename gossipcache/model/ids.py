@@ -17,6 +17,7 @@ TaskId = NewType("TaskId", bytes)
 """BLAKE2b-256 over the length-prefixed (domain, cid, tag), 32 bytes."""
 
 NODE_ID_BYTES = 16
+INVITE_ID_BYTES = 5
 TASK_ID_BYTES = 32
 MAX_CID_BYTES = 1280
 """Large enough for the longest S3 key (1,024 bytes) plus its bucket name."""
@@ -36,6 +37,11 @@ def parse_node_id(text: str) -> NodeId | None:
     """Parse a hex node id, or return None if `text` is not one."""
     is_id = re.fullmatch(f"[0-9a-fA-F]{{{2 * NODE_ID_BYTES}}}", text)
     return NodeId(bytes.fromhex(text)) if is_id else None
+
+
+def is_invite_id(text: str) -> bool:
+    """Return whether `text` has the form of an invite id."""
+    return re.fullmatch(f"[0-9a-f]{{{2 * INVITE_ID_BYTES}}}", text) is not None
 
 
 def selector_matches_node(selector: str, node_id_hex: str, *aliases: str) -> bool:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from gossipcache.errors import IntegrityError, ProtocolError, UsageError
 from gossipcache.model.config import Role, WritePolicy
-from gossipcache.model.ids import NodeId
+from gossipcache.model.ids import INVITE_ID_BYTES, NodeId
 from gossipcache.protocol.codec import CompactRecord, MapRecord, decode, encode
 from gossipcache.protocol.manifest import ClusterIdBytes, NodeIdBytes
 from gossipcache.protocol.signing import Identity, PublicKey, Signature, Signed, verify
@@ -24,7 +24,6 @@ from gossipcache.protocol.signing import Identity, PublicKey, Signature, Signed,
 ADMISSION_DOMAIN = b"gossipcache/admission/1"
 POLICY_DOMAIN = b"gossipcache/policy/1"
 SIGNING_KEYS_DOMAIN = b"gossipcache/signing-keys/1"
-INVITE_ID_BYTES = 5
 MAX_ADMISSION_BYTES = 176
 """The size limit of an admission, chosen so that two member records fit in a datagram."""
 MAX_POLICY_BYTES = 48 * 1024

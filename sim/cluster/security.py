@@ -18,14 +18,13 @@ from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import ClusterIdentity, TrustStore
 from gossipcache.errors import ClusterMismatch, IntegrityError, NotPermitted
 from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
-from gossipcache.model.ids import derive_node_id
+from gossipcache.model.ids import INVITE_ID_BYTES, derive_node_id
 from gossipcache.net.interface import SecureSession
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol import signing
 from gossipcache.protocol.codec import MapRecord, decode, encode
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.policy import (
-    INVITE_ID_BYTES,
     Admission,
     SigningKeys,
     create_initial_policy,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from gossipcache.auth.invites import (
@@ -16,11 +15,10 @@ from gossipcache.auth.invites import (
 from gossipcache.auth.trust import hash_root_certificate, rotate_signing_key
 from gossipcache.errors import NotFound, NotPermitted, UsageError
 from gossipcache.model.config import Role
-from gossipcache.model.ids import Address, NodeId, parse_node_id
+from gossipcache.model.ids import INVITE_ID_BYTES, Address, NodeId, is_invite_id, parse_node_id
 from gossipcache.model.results import ClusterInfo, InviteInfo, KeyRotationProgress
 from gossipcache.node.audit import log_event
 from gossipcache.node.context import NodeContext
-from gossipcache.protocol.policy import INVITE_ID_BYTES
 from gossipcache.protocol.signing import SEED_BYTES
 
 _ROLE_FLAGS: dict[Role | None, int] = {
@@ -145,14 +143,15 @@ def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
 async def revoke_invite_or_node(services: NodeContext, name: str, *, with_nodes: bool) -> None:
     """Revoke the invite with ID `name`, or the node with that name or ID.
 
-    With `with_nodes`, revoking an invite also revokes every node that joined with it.
+    With `with_nodes`, revoking an invite also revokes every node that joined with it. Any
+    well-formed ID is accepted, because invites are not recorded and offline members are reaped.
 
     Raises:
-        NotFound: `name` matches neither an invite nor a node.
+        NotFound: `name` is neither an ID nor the name of exactly one member.
         NotPermitted: A scheduler would be revoked.
     """
     policy_service, members = services.policy, services.membership.members()
-    if re.fullmatch(f"[0-9a-f]{{{2 * INVITE_ID_BYTES}}}", name):
+    if is_invite_id(name):
         field = "revoked_invites" if with_nodes else "closed_invites"
         # A node could be named like an invite ID to evade revocation, so revoke both.
         named = [member for member in members if member.name == name]
