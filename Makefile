@@ -34,7 +34,9 @@ $(LOWEST)/.installed: pyproject.toml
 
 # Test the gateways with real clients. micromamba, if present, installs those that are not Python
 # packages; missing clients are skipped. On Debian, also: apt install containerd curl docker.io gcc
+# conda-forge's buildah does not search its own prefix for netavark.
 clients: $(VENV)/.installed-clients
+	CONTAINERS_HELPER_BINARY_DIR="$(abspath $(VENV))/clients/lib/podman" \
 	PATH="$(abspath $(BIN)):$(abspath $(VENV))/clients/bin:$$PATH" \
 	$(BIN)/python -m pytest -r s tests/gateway/clients.py
 
