@@ -107,8 +107,8 @@ def parse_invite_token(text: str) -> InviteToken:
     except ValueError as error:
         raise UsageError(
             "invalid invite token: mistyped or incomplete",
-            "pass the entire 'gc1-...' token from 'gossipcache cluster invite', or the path of a"
-            " file that contains it",
+            "run 'gossipcache cluster invite' on a member, and pass the entire 'gc1-...' token or"
+            " the path of a file that contains it",
         ) from error
     return InviteToken(head[:ROOT_HASH_BYTES], head[ROOT_HASH_BYTES:], addresses)
 

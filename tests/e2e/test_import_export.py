@@ -375,7 +375,7 @@ def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path
             assert file.read() == part.read_bytes()
         assert cache.open(cid, path="empty").read() == b""
         for wrong in ("data", "part", "../part", "/data/part", ""):
-            with pytest.raises(TaskNotFound, match="in the directory"):
+            with pytest.raises(TaskNotFound, match="no such file in"):
                 cache.open(cid, path=wrong)
         with pytest.raises(UsageError, match="not a directory"):
             cache.open(a.import_file(big)["cid"], path="data/part")

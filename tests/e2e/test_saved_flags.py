@@ -138,7 +138,9 @@ def test_restart_reports_stopped_node_when_saved_setting_fails(
     with socket.create_server(("127.0.0.1", 0)) as taken:
         assert run(home, "config", "set", "metrics", f"127.0.0.1:{taken.getsockname()[1]}") == 0
         assert run(home, "node", "restart") != 0
-    assert "config unset" in capsys.readouterr().err
+    errors = capsys.readouterr().err
+    assert str(home.config_path) in errors
+    assert "node start'" in errors
 
 
 def test_start_warns_when_flag_cannot_be_saved(

@@ -23,7 +23,7 @@ def test_apply_fault_propagates_encode_error(monkeypatch: pytest.MonkeyPatch) ->
         with pytest.raises(EncodeError):
             await apply_fault(Injection(cluster), Kill(node="n0"))
 
-    monkeypatch.setitem(dispatch._HANDLERS, Kill, encode_invalid_message)
+    monkeypatch.setattr(dispatch, "_HANDLERS", {Kill: encode_invalid_message})
     run_in_cluster(test, nodes=2)
 
 
@@ -35,5 +35,5 @@ def test_apply_fault_has_no_hits_when_target_unreachable(monkeypatch: pytest.Mon
         count_hits = await apply_fault(Injection(cluster), Kill(node="n0"))
         assert count_hits() == 0
 
-    monkeypatch.setitem(dispatch._HANDLERS, Kill, fail_to_connect)
+    monkeypatch.setattr(dispatch, "_HANDLERS", {Kill: fail_to_connect})
     run_in_cluster(test, nodes=2)
