@@ -149,9 +149,9 @@ def start_command(options: GlobalOptions, /, **flags: object) -> None:
     Returns once the node is ready, or immediately if it is already running with these flags. The
     flags are saved in config.toml for later starts; remove one with 'gossipcache config unset KEY'.
 
-    If no member is reachable, the node runs alone and keeps retrying. On the first join this exits
-    with code 4; later starts only print a warning. The exit code is 10 if --join points to a
-    different cluster.
+    If no member is reachable, the node runs alone and keeps retrying. On the first join, the
+    command then exits with code 4; later starts only print a warning. The exit code is 10 if --join
+    points to a different cluster.
     """
     _start_node(options, _flags_to_settings(flags))
 

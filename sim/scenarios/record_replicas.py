@@ -232,7 +232,7 @@ async def replicas_power_loss(ctx: ScenarioContext) -> None:
     """Cut power to all replicas right after an import; the record must be durable."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    owner, replicas, (holder, *_) = await cluster.find_record_replicas("n0", CID)
+    owner, _, (holder, *_) = await cluster.find_record_replicas("n0", CID)
     imported = await cluster.import_content(holder, CID, FILE_BYTES)
     await ctx.faults.inject(Kill(node=holder))  # Otherwise it would restore the record.
     replicas = cluster.running_names()
@@ -245,7 +245,7 @@ async def replicas_power_loss(ctx: ScenarioContext) -> None:
     await cluster.expect_eventually(
         "all acknowledged record replicas are recovered",
         lambda: (
-            sum(_get_record_payload(cluster, name, CID) is not None for name in (owner, *replicas))
+            sum(_get_record_payload(cluster, name, CID) is not None for name in replicas)
             >= imported.record_copies
         ),
         within_s=5.0,

@@ -63,7 +63,7 @@ async def _inject_minted_keys(injection: Injection, fault: MintedKeys) -> HitCou
 
 @fault_handler(RivalManifest)
 async def _inject_rival_manifest(injection: Injection, fault: RivalManifest) -> HitCounter:
-    genuine = await _read_manifest(injection, fault.node, fault.cid)
+    genuine = await _look_up_published_manifest(injection, fault.node, fault.cid)
     if genuine is None:
         return no_hits
     attacker = injection.cluster.machines[fault.node]
@@ -85,7 +85,7 @@ async def _inject_rival_manifest(injection: Injection, fault: RivalManifest) -> 
 
 @fault_handler(ForgedDeletion)
 async def _inject_forged_deletion(injection: Injection, fault: ForgedDeletion) -> HitCounter:
-    genuine = await _read_manifest(injection, fault.node, fault.cid)
+    genuine = await _look_up_published_manifest(injection, fault.node, fault.cid)
     if genuine is None:
         return no_hits
     attacker = injection.cluster.machines[fault.node]
@@ -146,7 +146,9 @@ def _other_node_ids(injection: Injection, attacker: SimMachine) -> list[NodeId]:
     ]
 
 
-async def _read_manifest(injection: Injection, name: str, cid: str) -> SignedManifest | None:
+async def _look_up_published_manifest(
+    injection: Injection, name: str, cid: str
+) -> SignedManifest | None:
     if injection.running_instance(name) is None:
         return None
     task_id = derive_task_id(cid, "")
