@@ -59,13 +59,16 @@ DEFAULT_SIZES_MIB = {"one-to-twenty": 256}
 @click.argument("name", type=click.Choice(["list", *BENCHMARKS]), default="list")
 @click.option("--runs", default=3, show_default=True, help="Runs of each contender, interleaved.")
 @click.option("--size-mib", type=int, help="File size.  [default: 1024; 256 for one-to-twenty]")
+@click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(
     "--directory",
     type=click.Path(path_type=Path, exists=True),
     help="Working directory, such as /dev/shm or a slow disk.  [default: the temporary directory]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
-def main(name: str, runs: int, size_mib: int | None, directory: Path | None, as_json: bool) -> None:
+def main(
+    name: str, runs: int, size_mib: int | None, tasks: int, directory: Path | None, as_json: bool
+) -> None:
     """Run the benchmark NAME and print its results, or `list` the benchmarks."""
     if name == "list":
         for benchmark_name, benchmark in BENCHMARKS.items():
@@ -83,7 +86,8 @@ def main(name: str, runs: int, size_mib: int | None, directory: Path | None, as_
     compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
     with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work_dir:
         size_bytes = (size_mib or DEFAULT_SIZES_MIB.get(name, 1024)) * MIB
-        report = BENCHMARKS[name](BenchmarkParams(Path(work_dir).resolve(), size_bytes, runs, log))
+        params = BenchmarkParams(Path(work_dir).resolve(), size_bytes, runs, log, tasks)
+        report = BENCHMARKS[name](params)
     click.echo(
         json.dumps(report.as_json())
         if as_json

@@ -1,118 +1,257 @@
-"""Measure how the store scales with the number of tasks."""
+"""Measure how a cluster scales with the number of stored tasks."""
 
 from __future__ import annotations
 
-import json
 import os
-import resource
+import re
 import subprocess
-import sys
 import time
-from pathlib import Path, PurePath
-from statistics import median
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 
+from bench.measure import MIB
+from bench.nodes import NodeProcess, run_node, wait_for_members
 from bench.report import BenchmarkParams, Figure, Report
-from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import derive_task_id
-from gossipcache.protocol.manifest import Manifest, sign_manifest
-from gossipcache.protocol.signing import Identity
-from gossipcache.system.disk import OsDisk
-from gossipcache.transfer.merkle import DigestTree, hash_piece
-from gossipcache.transfer.store.recovery import open_store
-from gossipcache.transfer.store.store import Store
+from gossipcache import Cache
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import NoSpace
+from gossipcache.home.directory import Home
+from gossipcache.requests import ImportRequest
 
-LARGE_STORE_TASKS = 100_000
-SMALL_STORE_TASKS = 1_000
-BATCH_SIZE = 1_000
-PIECE_BYTES = 4 * 2**20
-LOOKUP_COUNT = 200_000
-OPEN_TIME_GOAL_S = 2.0
-MEMORY_GOAL_MIB = 200.0
+TASK_BYTES = 64
+BLOCK_BYTES = 4096
+IMPORT_BATCH_SIZE = 1000
+DOWNLOAD_COUNT = 200
+DOWNLOAD_BYTES = 256 * 1024
+SPARE_QUOTA_BYTES = 128 * MIB
+IDLE_S = 60.0
+"""Long enough to include a run of each periodic loop."""
+TRAFFIC_WINDOW_S = 12.0
+"""Long enough for a heartbeat to deliver a change notice, and for the announcement that follows."""
+SETTLE_S = 15.0
+STALL_TIMEOUT_S = 120.0
+POLL_INTERVAL_S = 0.5
 
 
 def measure_large_store(job: BenchmarkParams) -> Report:
-    """Measure open time, memory and lookup cost of a store with 100,000 tasks.
+    """Measure three nodes that hold 100,000 small tasks with two copies each.
 
-    Each run opens the store in a fresh process, without a node. A small store serves as the
-    control, to show whether lookups depend on the number of tasks.
+    The first node imports the tasks, so it holds all of them and the other two hold half each. A
+    fourth node, which stores no records, then takes over the copies of those two: one is killed and
+    the other is drained. CPU times are summed over the nodes, and exclude the client.
     """
-    samples: dict[str, list[float]] = {}
-    for count in (SMALL_STORE_TASKS, LARGE_STORE_TASKS):
-        root = job.directory / f"store-{count}"
+    figures: list[Figure] = []
+
+    def add(*new: Figure) -> None:
+        figures.extend(new)
+        for figure in new:
+            job.log(f"{figure.name}: {figure.value:.3g} {figure.unit}")
+
+    quota_bytes = job.task_count * BLOCK_BYTES + SPARE_QUOTA_BYTES
+    with ExitStack() as stack:
+
+        def start(name: str, *options: str, listen: str = "127.0.0.1:0") -> NodeProcess:
+            options = ("--name", name, "--quota", str(quota_bytes), *options)
+            return stack.enter_context(run_node(job.directory / name, listen, options))
+
+        first = start("first")
+        second, third = (start(name, "--join", first.address) for name in ("second", "third"))
+        nodes = [first, second, third]
+        wait_for_members(nodes)
+
+        empty_download_s = _measure_download_cpu_s(nodes)
+        add(Figure("empty: CPU for one download", 1e3 * empty_download_s, "ms"))
+        add(Figure("empty: CPU of an idle node", _measure_idle_percent(nodes), "%"))
+        empty_mib = third.process.memory_mib()
+
+        with closing(_Stopwatch(nodes)) as fill:
+            _import_tasks(first, job.directory / "source", job.task_count)
+        add(*fill.describe_rate("import", job.task_count))
+        add(Figure("first page of ls --all", _time_first_page(second), "s", at_most=1))
+        add(Figure("CPU of an idle node", _measure_idle_percent(nodes), "%", at_most=1))
+        download_s = _measure_download_cpu_s(nodes)
+        add(Figure("CPU for one download", download_s / empty_download_s, "times", at_most=1.2))
+        traffic_kb = _measure_replace_traffic(publisher=second, holder=third) / 1000
+        add(Figure("traffic of a holder for one replace", traffic_kb, "KB", at_most=10))
+        refusal_s = _measure_refusal_cpu_s(nodes, quota_bytes)
+        add(Figure("CPU for one refused import", refusal_s, "s", at_most=0.2))
+        add(Figure("memory of the first node", first.process.memory_mib(), "MiB"))
+        third_growth_mib, third_count = third.process.memory_mib() - empty_mib, _count_tasks(third)
+
+        (job.directory / "peer").mkdir(mode=0o700)
+        (job.directory / "peer" / "config.toml").write_text('roles = ["peer"]\n')
+        peer = start("peer", "--join", first.address)
+        wait_for_members([*nodes, peer])
+        empty_mib = peer.process.memory_mib()
+        add(*_measure_repair(third, [first, second, peer]))
+        add(*_measure_drain(second, [first, peer]))
+        task_mib = (peer.process.memory_mib() - empty_mib) / _count_tasks(peer)
+        record_mib = (third_growth_mib - third_count * task_mib) / job.task_count
+        add(Figure("memory per record", 1024 * record_mib, "KiB", at_most=1))
+        add(Figure("memory per held task", 1024 * task_mib, "KiB", at_most=1))
+
+        time.sleep(SETTLE_S)  # The last scheduler takes over the ring.
+        first.process.stop()
         started = time.perf_counter()
-        _fill_store(root, count)
-        job.log(f"created {count} tasks in {time.perf_counter() - started:.1f} s")
-        for _ in range(job.runs):
-            command = [sys.executable, "-m", "bench.large_store", str(root)]
-            result = subprocess.run(command, check=True, capture_output=True, text=True)
-            for name, value in json.loads(result.stdout).items():
-                samples.setdefault(f"{count} tasks: {name}", []).append(value)
-            job.log(f"{count} tasks: {result.stdout.strip()}")
-    goals = {
-        f"{LARGE_STORE_TASKS} tasks: open (CPU)": OPEN_TIME_GOAL_S,
-        f"{LARGE_STORE_TASKS} tasks: open": OPEN_TIME_GOAL_S,
-        f"{LARGE_STORE_TASKS} tasks: peak memory": MEMORY_GOAL_MIB,
-    }
-    units = {"open": "s", "open (CPU)": "s", "peak memory": "MiB", "lookup": "µs"}
-    figures = [
-        Figure(name, median(values), units[name.partition(": ")[2]], at_most=goals.get(name))
-        for name, values in samples.items()
-    ]
+        first = start("first", listen=first.address)
+        add(Figure("restart", time.perf_counter() - started, "s"))
+        add(Figure("restart: CPU", first.process.cpu_time_s(), "s"))
+        add(Figure("restart: first page of ls --all", _time_first_page(first), "s", at_most=1))
+        add(Figure("restart: peak memory", first.process.peak_memory_mib(), "MiB"))
     return Report(figures)
 
 
-def _open_bench_store(root: Path) -> Store:
-    return open_store(OsDisk(), PurePath(root), time.time, StoreConfig(quota_bytes=2**50))
+class _Stopwatch:
+    """The elapsed time, and the CPU time of some nodes, from its creation until `close`."""
+
+    def __init__(self, nodes: Sequence[NodeProcess]) -> None:
+        self._nodes = nodes
+        self.elapsed_s = -time.perf_counter()
+        self.cpu_s = -self._read_cpu_s()
+
+    def close(self) -> None:
+        self.elapsed_s += time.perf_counter()
+        self.cpu_s += self._read_cpu_s()
+
+    def describe_rate(self, name: str, count: int, goal: float | None = None) -> list[Figure]:
+        return [
+            Figure(name, count / self.elapsed_s, "tasks/s", at_least=goal),
+            Figure(f"{name}: CPU per task", 1e3 * self.cpu_s / count, "ms"),
+        ]
+
+    def _read_cpu_s(self) -> float:
+        return sum(node.process.cpu_time_s() for node in self._nodes)
 
 
-def _fill_store(root: Path, count: int) -> None:
-    store, identity = _open_bench_store(root), Identity(bytes(32))
-    for at in range(0, count, BATCH_SIZE):
-        packing = store.pack()
-        for number in range(at, min(count, at + BATCH_SIZE)):
-            content, cid = os.urandom(64), f"task {number}"
-            tree = DigestTree(hash_piece(content))
-            manifest = Manifest(
-                cluster_id=LOOPBACK_CLUSTER.cluster_id,
-                task_id=derive_task_id(cid, ""),
-                cid=cid,
-                tag="",
-                generation=1,
-                kind="file",
-                size=len(content),
-                listing_size=0,
-                piece_size=PIECE_BYTES,
-                root=tree.root,
-                digest=f"blake3:{tree.digests.hex()}",
-                created_at=int(time.time()),
-                expires_at=None,
-                copies=1,
-            )
-            packing.add(sign_manifest(manifest, identity), tree, content)
-        store.mark_published(*store.adopt_all(packing))
-        packing.discard()
-    store.close()
+def _connect(node: NodeProcess) -> Cache:
+    return Cache(node.home, start=False)
 
 
-def _measure_open_and_lookup(root: Path) -> dict[str, float]:
-    started, cpu_started_s = time.perf_counter(), time.process_time()
-    store = _open_bench_store(root)
-    opened_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu_started_s
-    ids = [task.task_id for task in store.tasks()][:SMALL_STORE_TASKS]
-    started = time.process_time()
-    for number in range(LOOKUP_COUNT):
-        store.require(ids[number % len(ids)])
-    lookup_s = (time.process_time() - started) / LOOKUP_COUNT
-    peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-    store.close()
+def _get_status(node: NodeProcess, key: str) -> int:
+    with closing(ControlClient(Home(node.home))) as client:
+        return int(client.call("GET", "/v1/status")[key])
+
+
+def _count_tasks(*nodes: NodeProcess) -> int:
+    return sum(_get_status(node, "tasks") for node in nodes)
+
+
+def _import_tasks(node: NodeProcess, source: Path, count: int) -> None:
+    source.mkdir()
+    with _connect(node) as cache:
+        for start in range(0, count, IMPORT_BATCH_SIZE):
+            requests = []
+            for number in range(start, min(count, start + IMPORT_BATCH_SIZE)):
+                path = source / str(number - start)
+                path.touch()
+                with path.open("r+b") as file:  # Truncating would make ext4 flush the file.
+                    file.write(os.urandom(TASK_BYTES))
+                requests.append(ImportRequest(path, f"dataset/part-{number:07}", copies=2))
+            for result in cache.import_files(requests):
+                if warnings := result.get().warnings:
+                    raise RuntimeError(f"cannot fill the cluster: {warnings[0]}")
+
+
+def _measure_download_cpu_s(nodes: Sequence[NodeProcess]) -> float:
+    """Return the CPU time for the first node to download a small file from the second."""
+    names = [f"download-{os.urandom(8).hex()}" for _ in range(DOWNLOAD_COUNT)]
+    output = nodes[0].home.with_name("output")
+    with _connect(nodes[0]) as receiver, _connect(nodes[1]) as sender:
+        for name in names:
+            sender.import_bytes(os.urandom(DOWNLOAD_BYTES), name)
+        with closing(_Stopwatch(nodes)) as downloads:
+            for name in names:
+                receiver.export(name, output, overwrite=True)
+        for name in names:
+            sender.delete(name)
+    return downloads.cpu_s / DOWNLOAD_COUNT
+
+
+def _measure_idle_percent(nodes: Sequence[NodeProcess]) -> float:
+    """Return the share of a core that the busiest idle node uses."""
+    time.sleep(SETTLE_S)
+    with ExitStack() as stack:
+        watches = [stack.enter_context(closing(_Stopwatch([node]))) for node in nodes]
+        time.sleep(IDLE_S)
+    return max(100 * watch.cpu_s / watch.elapsed_s for watch in watches)
+
+
+def _time_first_page(node: NodeProcess) -> float:
+    started = time.perf_counter()
+    with closing(ControlClient(Home(node.home))) as client:
+        if not next(client.iter_cluster_task_pages())["tasks"]:
+            raise RuntimeError("the first page of the listing is empty")
+    return time.perf_counter() - started
+
+
+def _measure_replace_traffic(*, publisher: NodeProcess, holder: NodeProcess) -> int:
+    """Return the bytes that a holder sends because a name was replaced, including Paxos."""
+
+    def count_bytes_after(action: Callable[[], object]) -> int:
+        before = _read_sent_bytes(holder)
+        action()
+        time.sleep(TRAFFIC_WINDOW_S)
+        return sum(sent - before.get(key, 0) for key, sent in _read_sent_bytes(holder).items())
+
+    with _connect(publisher) as writer, _connect(holder) as reader:
+        writer.import_bytes(b"old", "replaced")
+        reader.export("replaced", holder.home.with_name("output"), overwrite=True)
+        time.sleep(1)
+        idle_bytes = count_bytes_after(lambda: None)
+        sent_bytes = count_bytes_after(
+            lambda: writer.import_bytes(b"new", "replaced", replace=True)
+        )
+        writer.delete("replaced")
+    return sent_bytes - idle_bytes
+
+
+def _read_sent_bytes(node: NodeProcess) -> dict[tuple[str, ...], int]:
+    """Return the bytes sent on each of a node's TCP connections, according to ss(8)."""
+    output = subprocess.run(["ss", "-tinpOH"], capture_output=True, text=True, check=True).stdout
     return {
-        "open": round(opened_s, 3),
-        "open (CPU)": round(cpu_s, 3),
-        "peak memory": round(peak_mib, 1),
-        "lookup": round(lookup_s * 1e6, 3),
+        tuple(line.split()[3:5]): int(match[1])
+        for line in output.splitlines()
+        if f"pid={node.process.pid}," in line and (match := re.search(r"bytes_sent:(\d+)", line))
     }
 
 
-if __name__ == "__main__":
-    print(json.dumps(_measure_open_and_lookup(Path(sys.argv[1]))))
+def _measure_refusal_cpu_s(nodes: Sequence[NodeProcess], quota_bytes: int) -> float:
+    """Fill the first node's store, and return the CPU time of an import that it refuses."""
+    free_bytes = quota_bytes - _get_status(nodes[0], "store_bytes")
+    with _connect(nodes[0]) as cache:
+        cache.import_bytes(os.urandom(free_bytes - DOWNLOAD_BYTES // 2), "filler")
+        with closing(_Stopwatch(nodes)) as refusal, suppress(NoSpace):
+            cache.import_bytes(os.urandom(DOWNLOAD_BYTES), "refused")
+            raise RuntimeError("a full store accepted an import")
+        cache.delete("filler")
+    return refusal.cpu_s
+
+
+def _measure_repair(victim: NodeProcess, survivors: Sequence[NodeProcess]) -> list[Figure]:
+    """Kill a node, and time the restoring of its copies from the moment that the first appears."""
+    before, lost_count = _count_tasks(*survivors), _count_tasks(victim)
+    victim.process.kill()
+    killed_at = time.perf_counter()
+    _wait_for_tasks(survivors, before + 1)
+    delay = Figure("restoring lost copies: delay", time.perf_counter() - killed_at, "s")
+    with closing(_Stopwatch(survivors)) as repair:
+        _wait_for_tasks(survivors, before + lost_count)
+    return [delay, *repair.describe_rate("restoring lost copies", lost_count, 500)]
+
+
+def _wait_for_tasks(nodes: Sequence[NodeProcess], wanted: int) -> None:
+    seen, progressed_at = 0, time.monotonic()
+    while (count := _count_tasks(*nodes)) < wanted:
+        if count > seen:
+            seen, progressed_at = count, time.monotonic()
+        elif time.monotonic() > progressed_at + STALL_TIMEOUT_S:
+            raise RuntimeError(f"the nodes hold only {count} of {wanted} copies")
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _measure_drain(node: NodeProcess, others: Sequence[NodeProcess]) -> list[Figure]:
+    count = _count_tasks(node)
+    with closing(_Stopwatch([node, *others])) as drain:
+        node.run_command("node", "drain")
+    return drain.describe_rate("drain", count, 500)

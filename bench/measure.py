@@ -55,10 +55,17 @@ class Process:
 
     def peak_memory_mib(self) -> float:
         """Return the peak resident set size since the last `reset_peak_memory`."""
+        return self._read_status_mib("VmHWM")
+
+    def memory_mib(self) -> float:
+        """Return the current resident set size."""
+        return self._read_status_mib("VmRSS")
+
+    def _read_status_mib(self, key: str) -> float:
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
-            if line.startswith("VmHWM:"):
+            if line.startswith(f"{key}:"):
                 return int(line.split()[1]) / 1024
-        raise RuntimeError("no VmHWM in /proc")
+        raise RuntimeError(f"no {key} in /proc")
 
     def reset_peak_memory(self) -> None:
         """Reset the peak resident set size to the current one; see proc(5)."""

@@ -37,7 +37,7 @@ class NodeProcess:
 @contextmanager
 def run_standalone_node(home: Path) -> Iterator[NodeProcess]:
     """Run a standalone node on loopback."""
-    with _run_node(home, "127.0.0.1:0") as node:
+    with run_node(home, "127.0.0.1:0") as node:
         yield node
 
 
@@ -45,10 +45,10 @@ def run_standalone_node(home: Path) -> Iterator[NodeProcess]:
 def run_node_pair(directory: Path) -> Iterator[tuple[NodeProcess, NodeProcess]]:
     """Run a two-node cluster on loopback, creating `directory` for the homes."""
     directory.mkdir()
-    with _run_node(directory / "a", "127.0.0.1:0") as one:
+    with run_node(directory / "a", "127.0.0.1:0") as one:
         join = ["--join", one.address]
-        with _run_node(directory / "b", "127.0.0.1:0", join) as other:
-            _wait_for_members([one, other])
+        with run_node(directory / "b", "127.0.0.1:0", join) as other:
+            wait_for_members([one, other])
             yield one, other
 
 
@@ -77,12 +77,12 @@ def run_cluster(
             # Restart the node as our child, so that we can read its CPU and memory usage.
             call(index, "node", "stop")
             home, listen, enter = endpoints[index]
-            return stack.enter_context(_run_node(home, listen, enter=enter))
+            return stack.enter_context(run_node(home, listen, enter=enter))
 
         list(pool.map(join, range(1, len(endpoints))))
         call(0, "cluster", "settings", "set", f"encryption={'on' if encrypted else 'off'}")
         nodes = list(pool.map(start, range(len(endpoints))))
-        _wait_for_members(nodes)
+        wait_for_members(nodes)
         yield nodes
         for node in nodes:
             node.process.terminate()
@@ -103,7 +103,7 @@ def time_commands(nodes: Sequence[NodeProcess], commands: Sequence[list[str]]) -
 
 
 @contextmanager
-def _run_node(
+def run_node(
     home: Path, listen: str, options: Sequence[str] = (), enter: Sequence[str] = ()
 ) -> Iterator[NodeProcess]:
     """Run a node in the foreground, logging to `<home>.log`."""
@@ -117,7 +117,7 @@ def _run_node(
         process.stop()
 
 
-def _wait_for_members(nodes: Sequence[NodeProcess]) -> None:
+def wait_for_members(nodes: Sequence[NodeProcess]) -> None:
     for node in nodes:
         node.run_command("members", "--expect", str(len(nodes)), "--timeout", "60s")
 

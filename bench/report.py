@@ -20,6 +20,8 @@ class BenchmarkParams:
     runs: int
     log: Callable[[str], None]
     """Called with each progress message."""
+    task_count: int
+    """The number of tasks in a large store."""
 
 
 @dataclass(frozen=True)

@@ -10,24 +10,21 @@ import errno
 import re
 from typing import ClassVar
 
-_DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
+DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
 _PERMISSION_ERRNOS = frozenset((errno.EACCES, errno.EPERM))
 _FLAG_TO_KEYWORD = {
     "-O ": "",
     "-t ": "tag=",
-    "--copies": "copies",
-    "--digest": "digest",
     "--follow-links": "follow_links=True",
     "--force": "force=True",
-    "--home": "home",
-    "--listen": "listen",
     "--overwrite": "overwrite=True",
-    "--publisher": "publisher",
     "--replace": "replace=True",
     "--timeout": "timeout_s",
     "--ttl": "ttl_s",
 }
-"""CLI flags and the library keyword arguments that replace them in hints."""
+"""CLI flags that the library spells differently, and the text that replaces them in hints."""
+_FLAG_PATTERN = r"'(?:sudo )?gossipcache [^']*'|--[a-z-]+|\B-[Ot] "
+"""Matches a quoted command as a whole, so that its flags are left alone."""
 
 
 class GossipcacheError(Exception):
@@ -48,9 +45,7 @@ class GossipcacheError(Exception):
         self.hint = hint or self.default_hint
 
     def __str__(self) -> str:
-        hint = re.sub(
-            r"--[a-z-]+|\B-[Ot] ", lambda flag: _FLAG_TO_KEYWORD.get(flag[0], flag[0]), self.hint
-        )
+        hint = re.sub(_FLAG_PATTERN, lambda flag: _FLAG_TO_KEYWORD.get(flag[0], flag[0]), self.hint)
         return f"{self.message}\nhint: {hint}"
 
 
@@ -276,7 +271,7 @@ def from_os_error(error: OSError) -> GossipcacheError:
     name = f" {error.filename!r}" if error.filename else ""
     action = f"cannot access{name}" if name else "system call failed"
     message = f"{action}: {error.strerror or error}"
-    if error.errno in _DISK_FULL_ERRNOS:
+    if error.errno in DISK_FULL_ERRNOS:
         return NoSpace(message)
     if error.errno == errno.EROFS:
         return NotPermitted(message, "check the system log, then remount the disk read-write")

@@ -7,11 +7,25 @@ CLI imports this module, and dataclasses take three times as long to define.
 from __future__ import annotations
 
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 
 MAX_BATCHED_FILE_BYTES = 2**20
 """Larger files are imported and exported individually rather than in a batch."""
 MAX_BATCH_ENTRIES = 250
+
+
+Retention = Literal["cache", "indexed", "keep"]
+"""How long content stays in the cluster, from weakest to strongest.
+
+cache    It can be recreated, so even its last copy may be evicted. It should have a TTL too.
+indexed  It stays while a task of kind "index" lists it.
+keep     It stays until it is deleted or expires.
+"""
+
+Metadata = tuple[tuple[str, str], ...]
+"""Pairs of a lowercase HTTP header name and its value, such as "content-type" and "etag"."""
 
 
 class TaskQuery(NamedTuple):
@@ -23,6 +37,10 @@ class TaskQuery(NamedTuple):
     """Accept only content with this digest: `sha256:…`, `blake3:…` or `tree:…`."""
     publisher: str | None = None
     """Accept only a manifest signed by the node with this id, in hex."""
+    version: int | None = None
+    """Select the current or the previous content by its version in `history`."""
+    blob_id: str | None = None
+    """Continue an earlier read of this blob (in hex), even if the name has moved since."""
 
 
 class ImportRequest(NamedTuple):
@@ -33,8 +51,11 @@ class ImportRequest(NamedTuple):
     cid: str | None = None
     tag: str = ""
     ttl_s: float | None = None
-    copies: int = 1
-    """How many nodes should store a complete copy, from 1 to 1000."""
+    copies: int | None = None
+    """How many nodes should store a complete copy, from 1 to 1000.
+
+    By default, a replacement inherits the number, and a new name gets one copy.
+    """
     pin: bool = False
     link: bool = False
     """Whether the store may hard-link or reflink the file instead of copying it."""
@@ -54,8 +75,33 @@ class ImportRequest(NamedTuple):
     executable: bool = False
     times: bytes = b""
     """The files' modification times, packed by `transfer.files.mtimes`."""
-    needed_by: tuple[bytes, ...] | None = None
-    """The tasks that refer to this one; see `protocol.manifest.Manifest`."""
+    if_version: int | None = None
+    """Raise `Conflict` unless the current content has this version (its manifest's generation)."""
+    metadata: Metadata = ()
+    retention: Retention = "keep"
+    indexed_size: int | None = None
+    """If set, the content is an index document, and this is the total size of what it lists."""
+    min_copies: int = 1
+    """A lower bound on the default of `copies`."""
+
+
+class CopyRequest(NamedTuple):
+    """A request to publish existing content under another name, without transferring it."""
+
+    source: TaskQuery
+    cid: str
+    tag: str = ""
+    replace: bool = False
+    move: bool = False
+    """Whether to delete the source afterwards. The new name then inherits its TTL."""
+    timeout_s: float | None = None
+    user: int | None = None
+    """See `ImportRequest.user`."""
+    metadata: Metadata | None = None
+    """The metadata of the new name, by default that of the source."""
+    if_digest: str | None = None
+    if_version: int | None = None
+    """For both, see `ImportRequest`."""
 
 
 class FetchRequest(NamedTuple):
@@ -71,6 +117,8 @@ class FetchRequest(NamedTuple):
     timeout_s: float | None = None
     sync: bool = False
     """Whether to wait until the node's copy is flushed to disk."""
+    path_filter: PathFilter = ALL_PATHS
+    """Selects the files of a directory. Only their pieces are downloaded."""
 
 
 class ExportRequest(NamedTuple):
@@ -89,11 +137,20 @@ class ExportRequest(NamedTuple):
     """Whether the path had a trailing slash. Like `cp`, we then refuse to write a file there."""
     times: bool = False
     """Whether to restore the files' original modification times."""
+    path_filter: PathFilter = ALL_PATHS
 
     @property
     def fetch_request(self) -> FetchRequest:
         """The part of the export that the node performs."""
-        return FetchRequest(self.task, self.local, self.link, self.umask, self.timeout_s, self.sync)
+        return FetchRequest(
+            self.task,
+            self.local,
+            self.link,
+            self.umask,
+            self.timeout_s,
+            self.sync,
+            self.path_filter,
+        )
 
 
 class LimitsChange(NamedTuple):
@@ -137,3 +194,5 @@ class DeleteRequest(NamedTuple):
     timeout_s: float = 10.0
     user: int | None = None
     """See `ImportRequest.user`."""
+    record_version: int | None = None
+    """Raise `Conflict` unless the record is still at this version, which any renewal changes."""

@@ -49,6 +49,7 @@ DRIVERS = {
 }  # fmt: skip
 # These await only objects that the caller passes in, so a model checker runs them without Trio.
 ASYNC_CORES = {
+    "transfer.download.parents",
     "dht.records.proposer",
     "dht.records.reconfiguration",
     "net.interface",
@@ -77,14 +78,17 @@ ALLOWED_SYSTEM_APIS = {
     # These format or construct dates; they never read the clock.
     "auth.trust": {"datetime"},
     "model.units": {"datetime"},
-    "gateway.huggingface.api": {"datetime"},
+    "gateway.huggingface.commits": {"datetime"},
     # The upstream Hub is on the internet and may redirect to hosts that need a DNS lookup.
     "gateway.huggingface.upstream": {"socket", "trio.socket"},
     # Worker threads encrypt and send records while the event loop keeps running.
     "net.aead_stream": {"os", "select", "time"},
     # Locks between worker threads.
-    "transfer.store.blobs": {"threading"},
+    "transfer.store.files": {"threading"},
     "transfer.store.index": {"threading"},
+    "transfer.store.quota": {"threading"},
+    "transfer.store.sidecars": {"threading"},
+    "system.segmented_file": {"threading"},
     "transfer.store.store": {"threading"},
     "transfer.download.writer": {"threading"},
 }

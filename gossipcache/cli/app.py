@@ -23,8 +23,11 @@ COMMAND_SECTIONS = {
         "export": "objects:export_command",
         "ls": "store:ls_command",
         "stat": "objects:stat_command",
+        "cp": "names:cp_command",
+        "mv": "names:mv_command",
         "delete": "objects:delete_command",
         "history": "history:history_command",
+        "rollback": "names:rollback_command",
         "watch": "history:watch_command",
     },
     "Sharing": {

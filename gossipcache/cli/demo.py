@@ -116,13 +116,13 @@ def _find_worst_case_tag(node: LocalNode, importer: str, replica: str, exporter:
     This is the worst case: one failure takes out both the publisher and the record's owner, and
     `exporter` has to download everything. The three arguments are node IDs in hex.
     """
-    from gossipcache.node.content.replication import next_places
+    from gossipcache.node.content.replication import rank_nodes
 
     others = {NodeId(bytes.fromhex(node_id)): "" for node_id in (replica, exporter)}
     for number in itertools.count(1):
         tag = f"try-{number}"
         ring = node.client.call("GET", "/v1/ring", query={"cid": DEMO_CID, "tag": tag})
-        second_holder = next(next_places(derive_task_id(DEMO_CID, tag), others, [""]))
+        second_holder = next(rank_nodes(derive_task_id(DEMO_CID, tag), others, [""]))
         if ring["owner"] == importer and second_holder.hex() == replica:
             return tag
     raise AssertionError("unreachable")

@@ -15,11 +15,13 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     pass_options,
+    path_filter_options,
     read_token_argument,
 )
-from gossipcache.cli.output import format_truncated_list, print_stderr
+from gossipcache.cli.output import print_stderr
 from gossipcache.errors import Interrupted, UsageError
-from gossipcache.model.units import format_size
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.units import format_size, format_truncated_list
 
 if TYPE_CHECKING:
     from gossipcache.auth.invites import TransferCode
@@ -47,6 +49,7 @@ ttl_option = click.option(
     "--to", "code", metavar="CODE", help="Connect to a receiver running 'gossipcache get --listen'."
 )
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
+@path_filter_options
 @ttl_option
 @global_options
 @pass_options
@@ -56,6 +59,8 @@ def send_command(
     listen: str | None,
     code: str | None,
     follow_links: bool,
+    include: tuple[str, ...],
+    exclude: tuple[str, ...],
     ttl_s: float,
 ) -> int:
     """Send a file or directory directly to another machine.
@@ -67,7 +72,15 @@ def send_command(
     If the connection drops, the receiver can run the same command again to resume.
     """
     try:
-        _run_sender(options, path, listen=listen, code=code, follow_links=follow_links, ttl_s=ttl_s)
+        _run_sender(
+            options,
+            path,
+            listen=listen,
+            code=code,
+            follow_links=follow_links,
+            path_filter=PathFilter(include, exclude),
+            ttl_s=ttl_s,
+        )
     except KeyboardInterrupt:
         options.notify("cancelled")
         return Interrupted.exit_code
@@ -81,6 +94,7 @@ def _run_sender(
     listen: str | None,
     code: str | None,
     follow_links: bool,
+    path_filter: PathFilter,
     ttl_s: float,
 ) -> None:
     from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
@@ -88,7 +102,7 @@ def _run_sender(
 
     with options.create_progress_bar("send") as bar:
         stdin = spool_stdin(bar) if path == "-" else None
-        source = SendSource(path, follow_links=follow_links, stdin=stdin)
+        source = SendSource(path, follow_links=follow_links, stdin=stdin, path_filter=path_filter)
         if source.skipped:
             skipped = format_truncated_list(source.skipped, MAX_PATHS_IN_WARNING)
             options.warn(f"skipped {skipped}: only files, directories and symlinks can be sent")

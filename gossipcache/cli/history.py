@@ -36,7 +36,8 @@ def history_command(
 ) -> None:
     """Show the recent versions of a file.
 
-    Prints the time, publisher and digest of up to eight versions.
+    Prints the number, time, publisher and digest of up to eight versions. Only the current and the
+    previous content can still be read, with 'export --version' and 'rollback'.
     """
     query = {"tag": task.tag, "timeout_s": timeout_s}
     client = options.connect(autostart=not no_start)
@@ -94,4 +95,5 @@ def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: Ta
 
 
 def _format_version(version: dict[str, Any]) -> str:
-    return f"{format_utc(version['at'])}  {version['name']}  {version['digest'] or 'deleted'}"
+    content = version["digest"] or "deleted"
+    return f"{version['version']}  {format_utc(version['at'])}  {version['name']}  {content}"

@@ -20,7 +20,7 @@ from gossipcache.cli.options import (
     pass_options,
     read_token_argument,
 )
-from gossipcache.cli.output import format_fields, format_task_name, format_truncated_list
+from gossipcache.cli.output import format_fields, format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
@@ -31,7 +31,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, absolute_path, parse_ready_line
-from gossipcache.model.units import format_count, format_size
+from gossipcache.model.units import format_count, format_size, format_truncated_list
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -312,7 +312,8 @@ def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
 
     Raises `NotPermitted` if the caller is an unprivileged user.
     """
-    response = client.call("POST", "/v1/stop", body={"look": True}, timeout_s=STOP_TIMEOUT_S)
+    body = {"report_unreplicated": True}
+    response = client.call("POST", "/v1/stop", body=body, timeout_s=STOP_TIMEOUT_S)
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while client.is_node_listening() and client.uses_system_node:
         if time.monotonic() >= deadline:
@@ -321,7 +322,7 @@ def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
                 "run 'sudo systemctl stop gossipcache'",
             )
         time.sleep(0.02)
-    return response.get("only_here")
+    return response.get("unreplicated")
 
 
 def _warn_about_sole_copies(options: GlobalOptions, sole_copies: dict[str, Any]) -> None:
@@ -469,12 +470,12 @@ def stop_node(home: Home, *, report_sole_copies: bool = False) -> dict[str, Any]
     client = ControlClient(Home(home.path))  # An explicit path excludes the system-wide node.
     wait_for_starting_node(client)  # Otherwise we would kill a node that is still starting.
     try:
-        body = {"look": report_sole_copies}
+        body = {"report_unreplicated": report_sole_copies}
         response = client.call("POST", "/v1/stop", body=body, timeout_s=STOP_TIMEOUT_S)
     except (NodeUnreachable, TimedOut):
         _signal_node(home, signal.SIGTERM)
     _wait_for_exit_or_kill(home)
-    return response.get("only_here")
+    return response.get("unreplicated")
 
 
 def _wait_for_exit_or_kill(home: Home) -> None:

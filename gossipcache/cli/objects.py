@@ -27,6 +27,7 @@ from gossipcache.cli.options import (
     global_options,
     no_start_option,
     pass_options,
+    path_filter_options,
     tag_option,
     task_argument,
     timeout_option,
@@ -37,12 +38,11 @@ from gossipcache.cli.output import (
     format_address,
     format_fields,
     format_task_name,
-    format_truncated_list,
     print_error,
     print_stderr,
 )
 from gossipcache.client.api import ControlClient, request_fields, task_query_fields, task_url_path
-from gossipcache.client.exports import export, get_umask, is_stdout
+from gossipcache.client.exports import export, get_umask, is_directory_task, is_stdout
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
 from gossipcache.errors import (
@@ -55,13 +55,22 @@ from gossipcache.errors import (
 )
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.ids import encode_task_name
-from gossipcache.model.units import format_count, format_size, format_utc
-from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ImportRequest, TaskQuery
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.units import format_count, format_size, format_truncated_list, format_utc
+from gossipcache.requests import (
+    MAX_BATCHED_FILE_BYTES,
+    DeleteRequest,
+    ExportRequest,
+    ImportRequest,
+    TaskQuery,
+)
 
 STDIN_CHUNK_BYTES = 1024 * 1024
 STDIN_POLL_INTERVAL_MS = 500
 MAX_BATCH_FILES = 1000
 MAX_PATHS_IN_WARNING = 3
+MAX_NAMES_IN_PROMPT = 10
+PENDING_DELETE_HINT = "no action is needed; they will remove their copies when they reconnect"
 
 
 @click.command(
@@ -80,14 +89,14 @@ MAX_PATHS_IN_WARNING = 3
     "--copies",
     "--replicas",
     type=click.IntRange(1, 1000),
-    default=1,
     metavar="N",
-    help="Number of nodes that keep a copy (default: 1).",
+    help="Number of nodes that keep a copy (default: 1, or as before with --replace).",
 )
 @click.option("--no-wait", is_flag=True, help="Return before the other copies are complete.")
 @click.option("--pin", is_flag=True, help="Protect this node's copy from eviction.")
 @click.option("--link", is_flag=True, help="Hard-link the file instead of copying it.")
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
+@path_filter_options
 @click.option("--replace", is_flag=True, help="Replace the content if the name already exists.")
 @click.option(
     "--if-digest",
@@ -105,6 +114,8 @@ def import_command(
     /,
     source: str | None,
     path: tuple[str, ...],
+    include: tuple[str, ...],
+    exclude: tuple[str, ...],
     no_start: bool,
     **flags: Any,
 ) -> None:
@@ -116,6 +127,9 @@ def import_command(
     Each PATH becomes a separate entry with its own line of output. If only some of them fail, the
     exit code is 7.
 
+    A GLOB without a slash, such as '*.json', matches at any depth, and a matching directory is
+    selected as a whole. --exclude takes precedence over --include.
+
     With --copies N, the command returns once N nodes have a complete copy, or warns if too few
     nodes are available. The cluster then replaces any copy that is lost.
 
@@ -123,26 +137,30 @@ def import_command(
     keeps the longest --ttl, the highest --copies and any --pin.
 
     Importing different content under an existing name fails with exit code 8 unless you pass
-    --replace. Downloads that are already running finish with the old content.
+    --replace. Downloads that are already running finish with the old content, and 'rollback'
+    restores it.
     """
-    request = ImportRequest(None, **flags)
+    request, path_filter = ImportRequest(None, **flags), PathFilter(include, exclude)
     paths = path if source is None else (source, *path)
     if not paths or "" in paths:
         raise click.UsageError("missing argument 'PATH'")
     if len(paths) > 1:
         _validate_multi_path_import(paths, request.cid)
+        for item in paths:
+            path_filter.check_applicable(item, is_directory=os.path.isdir(item))
     if request.cid is not None:
         encode_task_name(request.cid, request.tag)
     if request.if_digest not in (None, "none"):
         check_digest_format(request.if_digest)
     if paths == ("-",):
+        path_filter.check_applicable("stdin", is_directory=False)
         check_stdin_not_at_eof()
     elif len(paths) == 1:
         # Reject an invalid path before starting a node.
         ImportSource.from_path(absolute_path(paths[0]))
     client = options.connect(autostart=not no_start)
     if len(paths) > 1:
-        _import_multiple(options, client, paths, request)
+        _import_multiple(options, client, paths, request, path_filter)
         return
     (source,) = paths
     with options.create_progress_bar("import") as bar:
@@ -152,7 +170,7 @@ def import_command(
             result = client.upload("/v1/tasks", query=query, parts=parts, on_progress=bar)
         else:
             request = request._replace(path=PurePath(absolute_path(source)))
-            result = client.import_path(request, bar)
+            result = client.import_path(request, bar, path_filter)
     _print_import_warnings(options, result, request.ttl_s)
     options.print_result(result, lambda: _format_import_result(source, result))
 
@@ -190,14 +208,16 @@ def stat_command(
     epilog=format_examples(
         "export models/weights.bin",
         "export model -t v2 weights.bin",
+        "export model --include '*.json'",
         "export dataset - | tar x",
     ),
 )
-@task_argument(verifiable=True, path_option="target")
+@task_argument(verifiable=True, versioned=True, path_option="target")
 @click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH; - for stdout.")
 @click.option("-l", "--local", is_flag=True, help="Use only this node's cache.")
 @click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
-@click.option("--link", is_flag=True, help="Hard-link the read-only cached file if possible.")
+@click.option("--link", is_flag=True, help="Hard-link read-only cached files if possible.")
+@path_filter_options
 @click.option("--times", is_flag=True, help="Preserve modification times.")
 @click.option("--sync", is_flag=True, hidden=True, help="Flush the output to disk before exiting.")
 @timeout_option(default_s=0.0)
@@ -205,7 +225,14 @@ def stat_command(
 @global_options
 @pass_options
 def export_command(
-    options: GlobalOptions, /, task: TaskQuery, target: str | None, no_start: bool, **flags: Any
+    options: GlobalOptions,
+    /,
+    task: TaskQuery,
+    target: str | None,
+    include: tuple[str, ...],
+    exclude: tuple[str, ...],
+    no_start: bool,
+    **flags: Any,
 ) -> None:
     """Download a file or directory from the cache.
 
@@ -214,6 +241,10 @@ def export_command(
 
     The output is verified and appears atomically. If a directory is exported to an existing
     directory, its files are added one by one, each atomically; other files are left untouched.
+
+    In a directory, --link applies to files of 16 MiB or more.
+
+    With --include or --exclude (see 'import'), only the selected files are downloaded.
 
     Stdout (-), pipes, devices and bind-mounted files are written in place, so a failure can leave
     partial output. A directory is streamed as a tar archive.
@@ -229,14 +260,23 @@ def export_command(
     if target is None:
         target = os.path.join(os.curdir, _derive_file_name(task.cid))
     client = options.connect(autostart=not no_start)
-    if target.endswith("/") and os.path.isdir(target):
-        query = task_query_fields(task) | {"local": flags["local"], "timeout_s": flags["timeout_s"]}
-        if client.call("GET", task_url_path(task.cid), query=query)["kind"] == "file":
-            target += _derive_file_name(task.cid)
+    if (
+        target.endswith("/")
+        and os.path.isdir(target)
+        and not is_directory_task(client, task, local=flags["local"], timeout_s=flags["timeout_s"])
+    ):
+        target += _derive_file_name(task.cid)
     requires_directory, umask = target.endswith("/"), get_umask()
     # Compare before normalizing, because `./-` is an ordinary file.
     path = PurePath(target if target == "-" else absolute_path(target))
-    request = ExportRequest(task, path, requires_directory=requires_directory, umask=umask, **flags)
+    request = ExportRequest(
+        task,
+        path,
+        requires_directory=requires_directory,
+        umask=umask,
+        path_filter=PathFilter(include, exclude),
+        **flags,
+    )
     with options.create_progress_bar("export") as bar:
         result = export(client, request, bar)
     for warning in result["warnings"]:
@@ -247,8 +287,19 @@ def export_command(
         print_stderr(json.dumps(result))
 
 
-@click.command("delete", epilog=format_examples("delete model -t v2"))
-@task_argument(verifiable=True)
+@click.command(
+    "delete",
+    epilog=format_examples("delete model -t v2", "delete --prefix run-7/step- --keep-last 3"),
+)
+@task_argument(verifiable=True, optional=True)
+@click.option("--prefix", metavar="PREFIX", help="Delete all names that start with PREFIX.")
+@click.option(
+    "--keep-last",
+    type=click.IntRange(0),
+    metavar="N",
+    help="With --prefix, keep the N most recently written entries.",
+)
+@click.option("--dry-run", is_flag=True, help="With --prefix, only show what would be deleted.")
 @click.option("-l", "--local", is_flag=True, help="Delete only this node's copy.")
 @click.option("--force", is_flag=True, help="With --local, delete even the last copy.")
 @click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
@@ -258,7 +309,10 @@ def export_command(
 @pass_options
 def delete_command(
     options: GlobalOptions,
-    task: TaskQuery,
+    task: TaskQuery | None,
+    prefix: str | None,
+    keep_last: int | None,
+    dry_run: bool,
     local: bool,
     force: bool,
     yes: bool,
@@ -272,28 +326,74 @@ def delete_command(
 
     Checkouts returned by Cache.get() are removed too; exported files are not. On a terminal, the
     command prompts before deleting an entry that another node published.
+
+    With --prefix, each tag of a name counts as an entry, and the command always prompts on a
+    terminal. If the listing may be incomplete, it deletes nothing and exits with code 5.
     """
     from gossipcache.client.arguments import find_checkout_root
     from gossipcache.client.checkout_cache import CheckoutCache
 
-    query = task_query_fields(task) | {"local": local, "force": force, "timeout_s": timeout_s}
+    should_prompt = not (yes or local) and sys.stdin.isatty()
+    if prefix is not None:
+        if task is not None or local or force:
+            raise click.UsageError("--prefix cannot be combined with NAME, --local or --force")
+        client = options.connect(autostart=not no_start)
+        _delete_prefix(options, client, prefix, keep_last or 0, dry_run, should_prompt, timeout_s)
+        return
+    if keep_last is not None or dry_run:
+        raise click.UsageError("--keep-last and --dry-run require --prefix")
+    if task is None:
+        raise click.UsageError("missing argument 'NAME'")
     client = options.connect(autostart=not no_start)
-    if not (yes or local) and sys.stdin.isatty():
+    if should_prompt:
         _confirm_delete(client, task)
     name = format_task_name({"cid": task.cid, "tag": task.tag})
-    # Leave the node time to report the holders that timed out.
-    response_timeout_s = 2 * timeout_s or None
-    result = client.call(
-        "DELETE", task_url_path(task.cid), query=query, timeout_s=response_timeout_s
-    )
+    result = client.delete(DeleteRequest(task, local, force, timeout_s))
     CheckoutCache(find_checkout_root(options.home)).remove_task(task)
     options.print_result(result, lambda: _format_delete_result(name, result["copies"], local=local))
     if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
         nodes = "; ".join(f"{_format_node(copy)}: {copy['cause']}" for copy in pending)
         raise PartialFailure(
             f"deleted {name}, but some nodes did not confirm: {nodes}",
-            "no action is needed; they will remove their copies when they reconnect",
+            PENDING_DELETE_HINT,
         )
+
+
+def _delete_prefix(
+    options: GlobalOptions,
+    client: ControlClient,
+    prefix: str,
+    keep_last: int,
+    dry_run: bool,
+    should_prompt: bool,
+    timeout_s: float,
+) -> None:
+    from msgspec import to_builtins
+
+    from gossipcache.client.arguments import find_checkout_root
+    from gossipcache.client.checkout_cache import CheckoutCache
+    from gossipcache.client.prefix_delete import plan_deletion, run_deletion
+
+    result, error = plan_deletion(client, prefix, keep_last), None
+    if not dry_run:
+        if should_prompt and result.deleted:
+            names = [format_task_name(to_builtins(task)) for task in result.deleted]
+            _confirm(f"Delete {format_truncated_list(names, MAX_NAMES_IN_PROMPT)} from all nodes?")
+        checkouts = CheckoutCache(find_checkout_root(options.home))
+        result, error = run_deletion(client, result, checkouts, timeout_s)
+    fields, verb = to_builtins(result), "would delete" if dry_run else "deleted"
+    lines = [f"{verb} {format_task_name(task)}" for task in fields["deleted"]]
+    lines += [f"kept {format_task_name(task)}" for task in fields["kept"]]
+    options.print_result(fields, lambda: lines)
+    if error is not None:
+        raise error
+    if result.pending:
+        raise PartialFailure(
+            f"deleted the entries, but {format_count(len(result.pending), 'node')} did not confirm",
+            PENDING_DELETE_HINT,
+        )
+    if not lines:
+        options.notify(f"no names start with {prefix!r}")
 
 
 def _derive_file_name(cid: str) -> str:
@@ -318,7 +418,10 @@ def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
     latest = versions[-1]
     if latest["publisher"] == client.call("GET", "/v1/status")["id"]:
         return
-    prompt = f"{task.cid!r} was published by {latest['name']}. Delete it from all nodes?"
+    _confirm(f"{task.cid!r} was published by {latest['name']}. Delete it from all nodes?")
+
+
+def _confirm(prompt: str) -> None:
     if not click.confirm(escape_control_chars(prompt), err=True):
         raise Interrupted("deletion cancelled", "pass --yes to skip the prompt")
 
@@ -336,7 +439,11 @@ def _validate_multi_path_import(paths: tuple[str, ...], cid: str | None) -> None
 
 
 def _import_multiple(
-    options: GlobalOptions, client: ControlClient, paths: tuple[str, ...], request: ImportRequest
+    options: GlobalOptions,
+    client: ControlClient,
+    paths: tuple[str, ...],
+    request: ImportRequest,
+    path_filter: PathFilter,
 ) -> None:
     """Import each path as a separate task, continuing after failures.
 
@@ -346,7 +453,7 @@ def _import_multiple(
     errors: list[GossipcacheError] = []
     for batch in _split_into_batches(paths):
         with options.create_progress_bar("import") as bar:
-            results = _import_batch(client, batch, request, bar)
+            results = _import_batch(client, batch, request, path_filter, bar)
         for path, result in zip(batch, results, strict=True):
             if isinstance(result, GossipcacheError):
                 message = f"skipped {path}: {result.message}"
@@ -387,13 +494,17 @@ def _split_into_batches(paths: tuple[str, ...]) -> Iterator[list[str]]:
 
 
 def _import_batch(
-    client: ControlClient, paths: list[str], request: ImportRequest, bar: ProgressBar
+    client: ControlClient,
+    paths: list[str],
+    request: ImportRequest,
+    path_filter: PathFilter,
+    bar: ProgressBar,
 ) -> list[dict[str, Any] | GossipcacheError]:
     """Import `paths` in one request, and return a result or an error for each."""
     requests = [request._replace(path=PurePath(absolute_path(path))) for path in paths]
     if len(requests) == 1:
         try:
-            return [client.import_path(requests[0], bar)]
+            return [client.import_path(requests[0], bar, path_filter)]
         except GossipcacheError as error:
             return [error]
     # Imported late, because msgspec is slow to load and single imports do not need it.

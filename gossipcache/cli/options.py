@@ -190,6 +190,16 @@ no_start_option = click.option(
 )
 
 
+def path_filter_options(command: F) -> F:
+    """Add `--include` and `--exclude`, which the command receives as tuples of patterns."""
+    for name, text in (
+        ("--exclude", "Skip the files of a directory that match. Repeatable."),
+        ("--include", "Select only the files of a directory that match. Repeatable."),
+    ):
+        command = click.option(name, multiple=True, metavar="GLOB", help=text)(command)
+    return command
+
+
 def timeout_option(default_s: float) -> Callable[[F], F]:
     """Add `--timeout`, which the command receives as `timeout_s`. Zero means no timeout."""
     default = f"{default_s:g}s; 0 disables it" if default_s else "none"
@@ -203,12 +213,17 @@ def timeout_option(default_s: float) -> Callable[[F], F]:
 
 
 def task_argument(
-    *, verifiable: bool = False, optional: bool = False, path_option: str = ""
+    *,
+    verifiable: bool = False,
+    versioned: bool = False,
+    optional: bool = False,
+    path_option: str = "",
 ) -> Callable[[F], F]:
     """Add `NAME`, `-i/--cid` and `-t/--tag`, which the command receives as a `TaskQuery`.
 
     Args:
         verifiable: Also add `--digest` and `--publisher`.
+        versioned: Also add `--version`.
         optional: Pass `task=None` if no name is given.
         path_option: The name of an option that may also be given as a second argument.
     """
@@ -231,7 +246,8 @@ def task_argument(
                 raise click.UsageError("missing argument 'NAME'")
             if digest is not None:
                 check_digest_format(digest)
-            return command(*args, task=TaskQuery(cid, tag, digest, publisher), **kwargs)
+            task = TaskQuery(cid, tag, digest, publisher, kwargs.pop("version", None))
+            return command(*args, task=task, **kwargs)
 
         metavar = ("[NAME]" if optional else "NAME") + (" [PATH]" if path_option else "")
         decorators = [
@@ -239,6 +255,11 @@ def task_argument(
             click.option("-i", "--cid", metavar="NAME", hidden=True, help="Same as NAME."),
             tag_option,
         ]
+        if versioned:
+            decorators.append(
+                click.option("--version", type=click.IntRange(1), metavar="V",
+                             help="The current or previous version, by its number in 'history'.")
+            )  # fmt: skip
         if verifiable:
             decorators += [
                 click.option("--digest", metavar="DIGEST", hidden=True,

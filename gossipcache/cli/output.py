@@ -76,12 +76,6 @@ def format_fields(fields: Sequence[tuple[str, str]]) -> list[str]:
     return [f"{label + ':':<{width}} {value}" for label, value in fields]
 
 
-def format_truncated_list(items: Sequence[str], limit: int) -> str:
-    """Join the first `limit` items with commas, and count the rest: `a, b and 3 more`."""
-    rest = f" and {len(items) - limit} more" if len(items) > limit else ""
-    return ", ".join(items[:limit]) + rest
-
-
 def format_task_name(task: dict[str, Any]) -> str:
     """Return `name (tag v1)`, falling back to the task id if the name is unknown."""
     return f"{task['cid'] or task['task_id']}" + (f" (tag {task['tag']})" if task["tag"] else "")

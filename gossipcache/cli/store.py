@@ -16,30 +16,49 @@ from gossipcache.cli.options import (
     pass_options,
     task_argument,
 )
-from gossipcache.cli.output import format_table, format_task_name, format_truncated_list
-from gossipcache.client.api import task_query_fields, task_url_path
+from gossipcache.cli.output import format_table, format_task_name
+from gossipcache.client.api import ControlClient, task_query_fields, task_url_path
 from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
-from gossipcache.model.units import format_age, format_count, format_size, format_utc
+from gossipcache.model.units import (
+    format_age,
+    format_count,
+    format_size,
+    format_truncated_list,
+    format_utc,
+)
 from gossipcache.requests import TaskQuery
 
 MAX_NAMES_IN_HINT = 3
 
 
-@click.command("ls", epilog=format_examples("ls", "ls --all models/"))
+@click.command("ls", epilog=format_examples("ls", "ls --all models/", "ls models/llama --files"))
 @click.option(
     "-a", "--all", "whole_cluster", is_flag=True, help="List the files of the whole cluster."
 )
+@click.option("--files", is_flag=True, help="List the files in the directory with this name.")
+@click.option("-t", "--tag", default="", metavar="TAG", help="With --files, the directory's tag.")
 @no_start_option
 @global_options
 @click.argument("prefix", default="")
 @pass_options
-def ls_command(options: GlobalOptions, whole_cluster: bool, no_start: bool, prefix: str) -> None:
+def ls_command(
+    options: GlobalOptions, whole_cluster: bool, files: bool, tag: str, no_start: bool, prefix: str
+) -> None:
     """List the files on this node or in the cluster.
 
     With PREFIX, list only the names that start with it. The exit code is 7 if the listing may be
     incomplete because too many schedulers are unreachable.
+
+    With --files, PREFIX is the complete name of a directory. Only its listing is downloaded.
     """
+    if files and not prefix:
+        raise click.UsageError("missing argument 'NAME'")
+    if tag and not files:
+        raise click.UsageError("--tag requires --files")
     client = options.connect(autostart=not no_start)
+    if files:
+        _print_files(options, client, TaskQuery(prefix, tag))
+        return
     if whole_cluster:
         _print_cluster_listing(options, client.list_cluster_tasks(prefix))
         return
@@ -51,6 +70,14 @@ def ls_command(options: GlobalOptions, whole_cluster: bool, no_start: bool, pref
     if not listing["tasks"]:
         matching = f" starting with {prefix!r}" if prefix else ""
         options.notify(f"no files{matching} on this node; use --all to list the whole cluster")
+
+
+def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
+    listing = client.call("GET", task_url_path(task.cid, "files"), query=task_query_fields(task))
+    rows = [(file["path"], format_size(file["size"])) for file in listing["files"]]
+    options.print_result(listing, lambda: format_table(("PATH", "SIZE"), rows))
+    if not rows:
+        options.notify(f"{task.cid!r} is a single file or an empty directory")
 
 
 def _print_cluster_listing(options: GlobalOptions, listing: dict[str, Any]) -> None:

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
 from gossipcache.client.http import (
-    STATUS_CONTINUE,
     ConnectionPool,
     HttpConnection,
     HttpResponse,
@@ -37,8 +36,9 @@ from gossipcache.errors import (
 )
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import encode_task_name
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
-from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
+from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
     from gossipcache.client.http import Part
@@ -165,20 +165,24 @@ class ControlClient:
         request: FetchRequest,
         on_progress: RawProgressCallback | None = None,
         scratch_fd: int | None = None,
-    ) -> tuple[dict[str, Any], int | None]:
-        """Fetch a task, and return the `FetchResult` fields and a descriptor the caller must close.
+    ) -> tuple[dict[str, Any], list[int]]:
+        """Fetch a task, and return the `FetchResult` fields and descriptors the caller must close.
 
-        If the store is full, the node writes the content to `scratch_fd` instead and no descriptor
-        is returned. Without `scratch_fd`, this raises `NoSpace`.
+        The first descriptor is for the content, and the others for its segments. If the store is
+        full, the node writes the content to `scratch_fd` instead and no descriptor is returned.
+        Without `scratch_fd`, this raises `NoSpace`.
         """
         path = task_url_path(request.task.cid, "fetch")
         with closing(
             self._send("POST", path, None, request_fields(request), file=scratch_fd)
         ) as response:
-            return _unwrap_result(response.read_final_line(on_progress)), response.take_fd()
+            return _unwrap_result(response.read_final_line(on_progress)), response.take_fds()
 
     def import_path(
-        self, request: ImportRequest, on_progress: RawProgressCallback | None = None
+        self,
+        request: ImportRequest,
+        on_progress: RawProgressCallback | None = None,
+        path_filter: PathFilter = ALL_PATHS,
     ) -> dict[str, Any]:
         """Import the file or directory at `request.path`, resolving the path in this process.
 
@@ -186,13 +190,14 @@ class ControlClient:
         if the path does not exist.
         """
         source, fields = ImportSource.from_path(str(request.path)), request_fields(request)
+        path_filter.check_applicable(source.path, is_directory=source.is_directory)
         if source.is_regular_file:
             with source.open() as file:
                 body = {**fields, **file_attribute_fields(os.fstat(file.fileno()))}
                 return self.run_operation(
                     "/v1/tasks", body=body, on_progress=on_progress, file=file.fileno()
                 )
-        stream = source.open_stream(follow_links=request.follow_links)
+        stream = source.open_stream(follow_links=request.follow_links, path_filter=path_filter)
         query = {**fields, "is_tree": source.is_directory, "times": stream.times}
         result = self.upload("/v1/tasks", query=query, parts=stream.parts, on_progress=on_progress)
         return result | {"skipped": stream.skipped}
@@ -220,10 +225,46 @@ class ControlClient:
         parts: Iterable[Part],
         on_progress: RawProgressCallback | None = None,
     ) -> dict[str, Any]:
-        """Run a long operation like `run`, streaming `parts` as the request body."""
+        """Run a long operation like `run_operation`, streaming `parts` as the request body."""
+        with closing(self.start_upload(path, query=query)) as upload:
+            for part in parts:
+                upload.send(part)
+            return upload.finish(on_progress)
+
+    def start_upload(self, path: str, *, query: Fields) -> Upload:
+        """Start a long operation whose request body the caller sends in parts."""
         headers = {"Content-Type": OCTET_STREAM_TYPE}
-        with closing(self._send("POST", path, query, parts, headers)) as response:
-            return _unwrap_result(response.read_final_line(on_progress))
+        return Upload(self._send("POST", path, query, None, headers, expect_continue=True))
+
+    def resolve(
+        self, task: TaskQuery, *, local: bool = False, timeout_s: float | None = None
+    ) -> dict[str, Any]:
+        """Return the `ResolveResult` fields of a task, without downloading anything."""
+        query = task_query_fields(task) | {"local": local, "timeout_s": timeout_s}
+        return self.call("GET", task_url_path(task.cid, "resolve"), query=query)
+
+    def copy(
+        self,
+        source: TaskQuery,
+        cid: str,
+        tag: str | None,
+        *,
+        replace: bool,
+        move: bool,
+        timeout_s: float | None,
+    ) -> dict[str, Any]:
+        """Publish the content of `source` under another name, and return the `ImportResult`."""
+        body = task_query_fields(source) | {"to_cid": cid, "to_tag": tag}
+        body |= {"replace": replace, "move": move, "timeout_s": timeout_s}
+        return self.call("POST", task_url_path(source.cid, "copy"), body=body)
+
+    def delete(self, request: DeleteRequest) -> dict[str, Any]:
+        """Delete a task, and return the `DeleteResult` fields."""
+        query = request._asdict() | task_query_fields(request.task) | {"task": None}
+        # Leave the node time to report the holders that timed out.
+        timeout_s = 2 * request.timeout_s or None
+        path = task_url_path(request.task.cid)
+        return self.call("DELETE", path, query=query, timeout_s=timeout_s)
 
     def wait_for_version(self, task: TaskQuery, after: int) -> dict[str, Any]:
         """Wait until the task has a version newer than `after`, and return the newest one.
@@ -252,18 +293,12 @@ class ControlClient:
         query: Fields,
         start: int = 0,
         stop: int | None = None,
-        digest: str | None = None,
         on_progress: RawProgressCallback | None = None,
     ) -> ContentStream:
-        """Stream the bytes `[start, stop)` of a task, which the node verifies as it sends them.
-
-        Raises `Conflict` if `digest` is given and the task now has different content.
-        """
+        """Stream the bytes `[start, stop)` of a task, which the node verifies as it sends them."""
         headers = {"Accept": FRAMED_TYPE}
         if start or stop is not None:
             headers["Range"] = f"bytes={start}-{'' if stop is None else stop - 1}"
-        if digest is not None:
-            headers["If-Match"] = f'"{digest}"'
         response = self._send("GET", path, query, None, headers)
         try:
             return ContentStream(response, on_progress)
@@ -276,16 +311,16 @@ class ControlClient:
         method: str,
         path: str,
         query: Fields | None,
-        body: Fields | bytes | Iterable[Part] | None,
+        body: Fields | bytes | None,
         headers: Mapping[str, str] = MappingProxyType({}),
         *,
         timeout_s: float | None = None,
         file: int | None = None,
+        expect_continue: bool = False,
     ) -> _ApiResponse:
         """Send a request, retrying on stale connections, and raise if the response is an error.
 
-        `body` is bytes, a mapping to send as JSON, or an iterable of chunks. Exceptions from that
-        iterable propagate unchanged.
+        A mapping in `body` is sent as JSON. For `expect_continue`, see `Upload`.
         """
         if isinstance(body, Mapping):
             body, headers = json.dumps(_encode_fields(body)).encode(), {"Content-Type": JSON_TYPE}
@@ -298,9 +333,16 @@ class ControlClient:
             try:
                 if self.is_aborted:
                     raise NodeUnreachable("the request was cancelled")
-                http_response = _send_request(
-                    connection, method, target, body, headers, socket_timeout_s, file
-                )
+                with _map_connection_errors():
+                    http_response = connection.send_request(
+                        method,
+                        target,
+                        body,
+                        headers,
+                        socket_timeout_s,
+                        file=file,
+                        expect_continue=expect_continue,
+                    )
             except StaleConnection:  # The node evicted this idle connection.
                 self._release_connection(connection, False)
             except BaseException:
@@ -351,31 +393,6 @@ class ControlClient:
             ) from error
 
 
-def _send_request(
-    connection: HttpConnection,
-    method: str,
-    target: str,
-    body: bytes | Iterable[Part] | None,
-    headers: Mapping[str, str],
-    socket_timeout_s: float | None,
-    file: int | None,
-) -> HttpResponse:
-    if body is None or isinstance(body, bytes):
-        with _map_connection_errors():
-            return connection.send_request(
-                method, target, body, headers, socket_timeout_s, file=file
-            )
-    with _map_connection_errors():
-        response = connection.send_request(
-            method, target, None, headers, socket_timeout_s, expect_continue=True
-        )
-    if response.status != STATUS_CONTINUE:
-        return response
-    connection.send_chunked_body(body)  # Errors raised by `body` must propagate unchanged.
-    with _map_connection_errors():
-        return connection.read_response()
-
-
 @contextmanager
 def _map_connection_errors() -> Iterator[None]:
     """Translate socket and HTTP errors into `TimedOut` and `NodeUnreachable`."""
@@ -402,14 +419,21 @@ class _ApiResponse:
         response: HttpResponse,
         release: Callable[[HttpConnection, bool], None],
     ) -> None:
-        self._connection = connection
+        self.connection = connection
         self._response = response
         self._release = release
         self._is_open = True
 
-    def take_fd(self) -> int | None:
-        """Return the descriptor sent with the response, if any. The caller must close it."""
-        return self._connection.received_fds.pop(0) if self._connection.received_fds else None
+    def take_fds(self) -> list[int]:
+        """Return the descriptors sent with the response. The caller must close them."""
+        fds = self.connection.received_fds.copy()
+        self.connection.received_fds.clear()
+        return fds
+
+    def read_next_head(self) -> None:
+        """Advance from an interim response to the final one."""
+        with _map_connection_errors():
+            self._response = self.connection.read_response()
 
     def read(self, count: int | None = None) -> bytes:
         with _map_connection_errors():
@@ -451,9 +475,35 @@ class _ApiResponse:
     def close(self) -> None:
         if self._is_open:
             self._is_open = False
-            self._release(
-                self._connection, self._response.is_complete and self._connection.reusable
-            )
+            self._release(self.connection, self._response.is_complete and self.connection.reusable)
+
+
+class Upload:
+    """A request whose body is still being sent. Closing it before `finish` cancels the operation.
+
+    `response` has status 100, so the node is reading and no part is lost to a stale connection.
+    """
+
+    def __init__(self, response: _ApiResponse) -> None:
+        self._response = response
+
+    def send(self, part: Part) -> None:
+        """Send part of the body, or raise the error that made the node stop reading."""
+        if not self._response.connection.send_chunk(part):
+            self._read_result(None)
+            raise NodeUnreachable("the node closed the connection mid-request")
+
+    def finish(self, on_progress: RawProgressCallback | None = None) -> dict[str, Any]:
+        """Complete the body, and return the result of the operation."""
+        self._response.connection.send_last_chunk()
+        return self._read_result(on_progress)
+
+    def close(self) -> None:
+        self._response.close()
+
+    def _read_result(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
+        self._response.read_next_head()
+        return _unwrap_result(self._response.read_final_line(on_progress))
 
 
 class ContentStream:
@@ -517,9 +567,14 @@ def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
 
     The cid of a fetch request is omitted because it is part of the URL path.
     """
-    fields = request._asdict()
+    defaults = request._field_defaults
+    fields = {
+        name: value for name, value in request._asdict().items() if value != defaults.get(name)
+    }
     if isinstance(request, FetchRequest):
         del fields["task"]
+        if fields.pop("path_filter", None):
+            fields |= request.path_filter._asdict()
         fields |= task_query_fields(request.task) | {"umask": f"{request.umask:03o}"}
     elif request.path is not None:
         # The node uses the path in messages only.
@@ -529,7 +584,7 @@ def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
 
 def task_query_fields(task: TaskQuery) -> dict[str, object]:
     """Return the fields of `task` other than its cid, which goes in the URL path."""
-    return {"tag": task.tag, "digest": task.digest, "publisher": task.publisher}
+    return {name: value for name, value in task._asdict().items() if name != "cid"}
 
 
 def task_url_path(cid: str, *parts: str) -> str:

@@ -84,7 +84,7 @@ def iter_content_chunks(content: AnyContent) -> Iterator[ReadableBuffer]:
     if callable(read):
         return _coalesce_chunks(_iter_file_chunks(content, read))
     if isinstance(content, Iterable) and not isinstance(content, Mapping):
-        return _coalesce_chunks(map(_require_byte_view, content))
+        return _coalesce_chunks(map(require_byte_view, content))
     raise WrongType(
         f"invalid content: expected bytes, not {type(content).__name__}",
         "pass a buffer, a binary file or an iterable of buffers",
@@ -120,7 +120,8 @@ def _as_byte_view(value: object) -> memoryview | None:
     return PickleBuffer(value).raw()  # type: ignore[arg-type]
 
 
-def _require_byte_view(chunk: object) -> memoryview:
+def require_byte_view(chunk: object) -> memoryview:
+    """Return a flat byte view of `chunk`, or raise `WrongType`."""
     view = _as_byte_view(chunk)
     if view is None:
         raise WrongType(
@@ -144,7 +145,7 @@ def _iter_file_chunks(file: Any, read: Callable[[int], object]) -> Iterator[memo
             raise WrongType(
                 "invalid content: the file is non-blocking", "open the file in blocking mode"
             )
-        view = _require_byte_view(chunk)
+        view = require_byte_view(chunk)
         if not view:
             if is_first:
                 _check_not_at_eof(file)

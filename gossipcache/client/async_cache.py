@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import io
+import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar
 
 from anyio import CapacityLimiter, from_thread, get_cancelled_exc_class, to_thread
 from anyio.lowlevel import RunVar
@@ -21,8 +24,12 @@ from gossipcache.client.arguments import (
 )
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.cache import Cache
+from gossipcache.client.file import TaskWriter
 from gossipcache.model.results import ExportResult, ImportResult, TaskVersion
 from gossipcache.requests import TaskQuery
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -57,7 +64,7 @@ class AsyncCache:
             path = await cache.get("model", "v1")
 
     Cancelling a call also cancels its work in the node. `progress` callbacks run in the event
-    loop's thread. There is no async `open`; use a `Cache` in a thread instead.
+    loop's thread.
 
     Args:
         home: The node's home directory; see `Cache`.
@@ -89,12 +96,33 @@ class AsyncCache:
     follow = _make_async(Cache.follow)
     unfollow = _make_async(Cache.unfollow)
     followed = _make_async(Cache.followed)
+    copy = _make_async(Cache.copy)
+    move = _make_async(Cache.move)
+    rollback = _make_async(Cache.rollback)
     delete = _make_async(Cache.delete)
+    delete_prefix = _make_async(Cache.delete_prefix)
     pin = _make_async(Cache.pin)
     unpin = _make_async(Cache.unpin)
     tasks = _make_async(Cache.tasks)
     list_all = _make_async(Cache.list_all)
     members = _make_async(Cache.members)
+
+    @asynccontextmanager
+    async def open(
+        self, cid: str, mode: Literal["rb", "wb", "xb"] = "rb", **options: Any
+    ) -> AsyncIterator[AsyncTaskFile]:
+        """Open an entry for the duration of an `async with` block; see `Cache.open`.
+
+        A cancelled write publishes nothing. The file is unusable after a cancelled call.
+        """
+        cache = self._cache._clone()
+        file = await _call_in_thread(cache, lambda: cache.open(cid, mode, **options))
+        try:
+            yield AsyncTaskFile(cache, file)
+            await _call_in_thread(cache, lambda: file.__exit__(None, None, None))
+        finally:
+            if isinstance(file, TaskWriter):
+                file.discard()
 
     def watch(self, cid: str, tag: str = "") -> AsyncIterator[TaskVersion]:
         """Return an async iterator over the versions of an entry; see `Cache.watch`."""
@@ -123,22 +151,53 @@ class AsyncCache:
                 yield result
 
     async def _run_in_thread(self, work: Callable[[Cache], R]) -> R:
-        """Run `work` in a worker thread.
-
-        On cancellation we shut down its connection, which stops both the node's work and the
-        thread.
-        """
-        try:
-            limiter = _thread_limiter.get()
-        except LookupError:
-            limiter = CapacityLimiter(MAX_CONCURRENT_CALLS)
-            _thread_limiter.set(limiter)
         cache = self._cache._clone()
-        try:
-            return await to_thread.run_sync(work, cache, abandon_on_cancel=True, limiter=limiter)
-        except get_cancelled_exc_class():
-            cache._abort_calls()
-            raise
+        return await _call_in_thread(cache, partial(work, cache))
+
+
+class AsyncTaskFile:
+    """The binary file that `AsyncCache.open` yields."""
+
+    def __init__(self, cache: Cache, file: io.BufferedIOBase) -> None:
+        self._cache, self._file = cache, file
+
+    @property
+    def result(self) -> ImportResult | None:
+        """The entry that a written file was published as, once the block has exited."""
+        return self._file.result if isinstance(self._file, TaskWriter) else None
+
+    async def read(self, count: int = -1) -> bytes:
+        """Read up to `count` bytes, or the rest of the file."""
+        return await _call_in_thread(self._cache, partial(self._file.read, count))
+
+    async def write(self, data: ReadableBuffer) -> int:
+        """Append all of `data`, and return its size in bytes."""
+        return await _call_in_thread(self._cache, partial(self._file.write, data))
+
+    async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        """Change the position of a file that is open for reading, and return the new one."""
+        return await _call_in_thread(self._cache, partial(self._file.seek, offset, whence))
+
+    async def tell(self) -> int:
+        """Return the current position."""
+        return await _call_in_thread(self._cache, self._file.tell)
+
+
+async def _call_in_thread(cache: Cache, work: Callable[[], R]) -> R:
+    """Run `work`, which uses `cache`, in a worker thread.
+
+    On cancellation we shut down its connections, which stops both the node's work and the thread.
+    """
+    try:
+        limiter = _thread_limiter.get()
+    except LookupError:
+        limiter = CapacityLimiter(MAX_CONCURRENT_CALLS)
+        _thread_limiter.set(limiter)
+    try:
+        return await to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
+    except get_cancelled_exc_class():
+        cache._abort_calls()
+        raise
 
 
 class _VersionIterator(AsyncIterator[TaskVersion]):

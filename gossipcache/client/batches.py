@@ -78,7 +78,9 @@ def export_files(
     indexes = (
         index
         for index, request in enumerate(requests)
-        if is_regular_destination(str(request.path)) and not request.requires_directory
+        if is_regular_destination(str(request.path))
+        and not request.requires_directory
+        and not request.path_filter.has_patterns
     )
 
     def run(batch: list[tuple[int, bytes]]) -> None:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import io
-import math
 import os
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from copy import copy
 from functools import partial
 from pathlib import Path, PurePath, PurePosixPath
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 import msgspec
 
@@ -41,10 +39,13 @@ from gossipcache.client.autostart import ensure_node_listening
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exports import export
-from gossipcache.client.file import OFFSET_PAST_END, ContentInfo, TaskFile, read_range
+from gossipcache.client.file import TaskFile, TaskWriter, read_range
 from gossipcache.client.http import ConnectionPool
-from gossipcache.errors import Conflict, TaskNotFound, UsageError
+from gossipcache.client.prefix_delete import plan_deletion, run_deletion
+from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.home.directory import resolve_home
+from gossipcache.model.ids import encode_task_name
+from gossipcache.model.path_filter import PathFilter, Patterns
 from gossipcache.model.results import (
     ClusterTasks,
     DeleteResult,
@@ -55,21 +56,19 @@ from gossipcache.model.results import (
     ImportResult,
     LocalTask,
     MemberInfo,
+    PrefixDeleteResult,
     Progress,
     PushResult,
+    ResolveResult,
     StatResult,
     TaskVersion,
 )
-from gossipcache.requests import ImportRequest, TaskQuery
+from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
     from typing import Self
 
 READ_BUFFER_BYTES = 128 * 1024
-MAX_READ_RETRIES = 20
-GET_RETRY_DELAY_S = 0.05
-REPLACE_PROPAGATION_TIMEOUT_S = 5.0
-"""How long a node may keep reporting the old digest after a task is replaced."""
 R = TypeVar("R")
 ProgressCallback = Callable[[Progress], None]
 
@@ -90,6 +89,10 @@ class Cache:
         tag: A version tag, such as "v1". Each tag of a name is a separate entry.
         digest: Accept only content with this digest: "sha256:…", "blake3:…" or "tree:…".
         publisher: Accept only content published by the node with this id, in hex.
+        version: Read the current or the previous version, by its number in `history`.
+        include: Glob patterns that select the files of a directory. A pattern without a slash,
+            such as "*.json", matches at any depth. A matching directory is selected as a whole.
+        exclude: Glob patterns for the files to skip, even if `include` selects them.
         timeout_s: Raise `TimedOut` after this many seconds. None means no timeout.
         progress: A callback that periodically receives a `Progress`.
     """
@@ -139,11 +142,13 @@ class Cache:
         tag: str = "",
         *,
         ttl_s: float | None = None,
-        copies: int = 1,
+        copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
         link: bool = False,
         follow_links: bool = False,
+        include: Patterns = (),
+        exclude: Patterns = (),
         replace: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
@@ -157,7 +162,7 @@ class Cache:
             ttl_s: Delete the entry from all nodes after this many seconds.
             copies: The number of nodes that keep a complete copy. The call waits for these
                 copies. If too few nodes are available, the result's `copies` is lower and its
-                `warnings` explain why.
+                `warnings` explain why. Defaults to 1, or to that of the replaced content.
             no_wait: Return before the other copies are complete.
             pin: Protect this node's copy from eviction; see `pin`.
             link: Allow the node to link to the file instead of copying it. The file must not be
@@ -192,7 +197,10 @@ class Cache:
             replace=replace,
             if_digest=if_digest,
         )
-        result = self._ensure_node().import_path(request, _wrap_progress_callback(progress))
+        path_filter = PathFilter.from_patterns(include, exclude)
+        result = self._ensure_node().import_path(
+            request, _wrap_progress_callback(progress), path_filter
+        )
         return _convert_response(result, ImportResult)
 
     def import_bytes(
@@ -202,7 +210,7 @@ class Cache:
         tag: str = "",
         *,
         ttl_s: float | None = None,
-        copies: int = 1,
+        copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
         replace: bool = False,
@@ -266,6 +274,7 @@ class Cache:
         *,
         digest: str | None = None,
         publisher: str | None = None,
+        version: int | None = None,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> Path:
@@ -288,40 +297,22 @@ class Cache:
             NoSpace: If there is not enough disk space.
             TimedOut: If the download takes longer than `timeout_s`.
         """
-        task = TaskQuery(cid, tag, digest, publisher)
-        client = self._ensure_node()
+        task, client = TaskQuery(cid, tag, digest, publisher, version), self._ensure_node()
+        info = _convert_response(client.resolve(task, timeout_s=timeout_s), ResolveResult)
+        task = task._replace(blob_id=info.blob_id)
 
-        def fetch_info() -> ContentInfo:
-            # A range past the end returns the digest without downloading anything.
-            query = task_query_fields(task) | {"sparse": True, "timeout_s": timeout_s}
-            return read_range(
-                client, lambda _part: None, cid, query, OFFSET_PAST_END, OFFSET_PAST_END + 1
-            )
+        def write(path: Path) -> None:
+            # Later calls trust the file, so it must be on disk before it is renamed into place.
+            request = build_export_request(task, path, link=True, timeout_s=timeout_s, sync=True)
+            export(client, request, _wrap_progress_callback(progress))
 
         if self._checkout_root != self._home.checkouts_path:
             with suppress(OSError):  # The link already exists, or this user has no node.
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
-        info, deadline = fetch_info(), math.inf
-        while True:
-            wanted = task._replace(digest=info.digest)
-
-            def write(path: Path, wanted: TaskQuery = wanted) -> None:
-                # Later calls trust the file, so it must be on disk before it is renamed into place.
-                request = build_export_request(
-                    wanted, path, link=True, timeout_s=timeout_s, sync=True
-                )
-                export(client, request, _wrap_progress_callback(progress))
-
-            try:
-                return checkouts.get_or_create(wanted, info.size, write, look_up, timeout_s)
-            except (Conflict, TaskNotFound):
-                # The task was replaced concurrently, and not every node knows that yet.
-                before, info = info, fetch_info()
-                if info == before and time.monotonic() > deadline:
-                    raise
-                deadline = min(deadline, time.monotonic() + REPLACE_PROPAGATION_TIMEOUT_S)
-                time.sleep(GET_RETRY_DELAY_S)
+        return checkouts.get_or_create(
+            task._replace(digest=info.digest), info.size, write, look_up, timeout_s
+        )
 
     def read(
         self,
@@ -333,6 +324,7 @@ class Cache:
         count: int | None = None,
         digest: str | None = None,
         publisher: str | None = None,
+        version: int | None = None,
     ) -> bytes:
         """Return the content of an entry, or a byte range of it.
 
@@ -353,54 +345,135 @@ class Cache:
             raise UsageError(f"invalid offset: {offset}", "pass an offset of 0 or more")
         if count is not None and count <= 0:
             return b""
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher, version))
         query |= {"path": _normalize_member_path(path), "sparse": True}
         stop = None if count is None else offset + count
+        buffer = io.BytesIO()  # getvalue() does not copy the buffer.
+        read_range(self._ensure_node(), buffer.write, cid, query, offset, stop)
+        return buffer.getvalue()
 
-        def read_once() -> bytes:
-            buffer = io.BytesIO()  # getvalue() does not copy the buffer.
-            read_range(self._ensure_node(), buffer.write, cid, query, offset, stop)
-            return buffer.getvalue()
-
-        for _ in range(MAX_READ_RETRIES):
-            with suppress(Conflict):  # The task was replaced during the read.
-                return read_once()
-        return read_once()
-
+    @overload
     def open(
         self,
         cid: str,
+        mode: Literal["rb"] = "rb",
+        *,
         tag: str = "",
+        path: str | PurePath | None = None,
+        whole: bool = True,
+        digest: str | None = None,
+        publisher: str | None = None,
+        version: int | None = None,
+    ) -> io.BufferedReader: ...
+
+    @overload
+    def open(  # type: ignore[overload-overlap]  # These modes take precedence over tags.
+        self,
+        cid: str,
+        mode: Literal["wb", "xb"],
+        *,
+        tag: str = "",
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        no_wait: bool = False,
+        pin: bool = False,
+        if_digest: str | None = None,
+    ) -> TaskWriter: ...
+
+    @overload
+    def open(self, cid: str, mode: str, **options: Any) -> io.BufferedReader: ...
+
+    def open(
+        self, cid: str, mode: str = "rb", *, tag: str = "", **options: Any
+    ) -> io.BufferedReader | TaskWriter:
+        """Open an entry as a binary file. Wrap the file in `io.TextIOWrapper` for text.
+
+            with cache.open("checkpoint", "wb") as file:
+                torch.save(state, file)
+
+        A file opened for reading is seekable, and stays with the version that it opened if the
+        entry is replaced. Reads block until their data has been downloaded and verified, and take
+        priority over the rest of the download.
+
+        A file opened for writing streams into the cache, and is published when it is closed.
+        Nothing is published if an exception leaves the `with` block, or if the file is never
+        closed. Its `result` attribute then holds the `ImportResult`, or None.
+
+        Args:
+            mode: "rb" to read, "wb" to create or replace the entry, or "xb" to create it only.
+                Any other value is a tag to read, as in the other methods: `open("model", "v1")`.
+            **options: For writing, those of `import_file`: `ttl_s`, `copies`, `no_wait`, `pin` and
+                `if_digest`. For reading, `digest`, `publisher`, `version`, and:
+
+                - `path`: A file within a directory entry, such as "data/part-1.parquet". If
+                  omitted, a directory is read as a tar archive.
+                - `whole`: Whether to download the rest of the entry in the background (the
+                  default). If false, only the pieces (1 to 16 MiB) that you read are downloaded.
+
+        Raises:
+            TaskNotFound: If the entry or `path` does not exist. Reads raise it if the entry is
+                deleted, or if it was replaced and all copies of the opened version are gone.
+            UsageError: If both `mode` and `tag` are tags.
+        """
+        if mode == "rb":
+            return self._open_reader(cid, tag, **options)
+        if mode in ("wb", "xb"):
+            return self._open_writer(cid, tag, is_exclusive=mode == "xb", **options)
+        if tag:
+            raise UsageError(f"invalid mode: {mode!r}", "use 'rb', 'wb' or 'xb'")
+        return self._open_reader(cid, mode, **options)
+
+    def _open_reader(
+        self,
+        cid: str,
+        tag: str,
         *,
         path: str | PurePath | None = None,
         whole: bool = True,
         digest: str | None = None,
         publisher: str | None = None,
+        version: int | None = None,
     ) -> io.BufferedReader:
-        """Open an entry as a seekable binary file, without waiting for it to download.
-
-        Reads block until their data has been downloaded and verified, and take priority over the
-        rest of the download. Wrap the file in `io.TextIOWrapper` to read text.
-
-        Args:
-            path: A file within a directory entry, such as "data/part-1.parquet". If omitted, a
-                directory is read as a tar archive, suitable for `tarfile.open(fileobj=…)`.
-            whole: Download the rest of the entry in the background. If false, only the pieces
-                (4 to 16 MiB) that you read are downloaded, which suits reading a small part of a
-                large file, such as one Parquet column.
-
-        Returns:
-            A file object. Its reads raise `Conflict` if the entry is replaced after the first one.
-
-        Raises:
-            TaskNotFound: If the entry or `path` does not exist.
-        """
-        task = TaskQuery(cid, tag, digest, publisher)
+        task = TaskQuery(cid, tag, digest, publisher, version)
         raw = TaskFile(self._ensure_node, task, _normalize_member_path(path), whole=whole)
         return io.BufferedReader(raw, READ_BUFFER_BYTES)
 
+    def _open_writer(
+        self,
+        cid: str,
+        tag: str,
+        *,
+        is_exclusive: bool,
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        no_wait: bool = False,
+        pin: bool = False,
+        if_digest: str | None = None,
+        autocommit: bool = True,
+    ) -> TaskWriter:
+        encode_task_name(cid, tag)
+        self._ensure_node()  # Fail before the caller produces the content.
+        request = ImportRequest(
+            None,
+            cid,
+            tag,
+            ttl_s,
+            copies,
+            pin,
+            replace=not is_exclusive,
+            if_digest="none" if is_exclusive else if_digest,
+            no_wait=no_wait,
+        )
+        return TaskWriter(self._ensure_node, request, autocommit=autocommit)
+
     def files(
-        self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
+        self,
+        cid: str,
+        tag: str = "",
+        *,
+        digest: str | None = None,
+        publisher: str | None = None,
+        version: int | None = None,
     ) -> tuple[DirectoryFile, ...]:
         """List the files in a directory entry.
 
@@ -412,7 +485,7 @@ class Cache:
             TaskNotFound: If the entry does not exist.
             NodeUnreachable: If no node with a copy is reachable.
         """
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher, version))
         response = self._ensure_node().call("GET", task_url_path(cid, "files"), query=query)
         return _convert_response(response["files"], tuple[DirectoryFile, ...])
 
@@ -424,6 +497,9 @@ class Cache:
         *,
         digest: str | None = None,
         publisher: str | None = None,
+        version: int | None = None,
+        include: Patterns = (),
+        exclude: Patterns = (),
         local: bool = False,
         overwrite: bool = False,
         link: bool = False,
@@ -455,7 +531,7 @@ class Cache:
             NotPermitted: If the destination is not writable.
             TimedOut: If the export takes longer than `timeout_s`.
         """
-        task = TaskQuery(cid, tag, digest, publisher)
+        task = TaskQuery(cid, tag, digest, publisher, version)
         request = build_export_request(
             task,
             path,
@@ -465,6 +541,7 @@ class Cache:
             timeout_s=timeout_s,
             sync=sync,
             times=times,
+            path_filter=PathFilter.from_patterns(include, exclude),
         )
         result = export(self._ensure_node(), request, _wrap_progress_callback(progress))
         return _convert_response(result, ExportResult)
@@ -622,6 +699,70 @@ class Cache:
         response = self._ensure_node().call("GET", "/v1/followed")
         return _convert_response(response["tasks"], tuple[FollowedTask, ...])
 
+    def copy(
+        self,
+        source: str,
+        destination: str,
+        tag: str = "",
+        *,
+        to_tag: str | None = None,
+        replace: bool = False,
+        timeout_s: float | None = None,
+    ) -> ImportResult:
+        """Give an entry's content another name, without transferring or storing it again.
+
+        Args:
+            source: The existing name.
+            destination: The new name.
+            tag: The tag of the source.
+            to_tag: The tag of the destination. Defaults to `tag`.
+            replace: Replace the destination if it already exists.
+
+        Raises:
+            TaskNotFound: If the source does not exist.
+            Conflict: If the destination has different content and `replace` is false.
+            NodeUnreachable: If no node with a copy is reachable.
+        """
+        return self._copy(TaskQuery(source, tag), destination, to_tag, replace, False, timeout_s)
+
+    def move(
+        self,
+        source: str,
+        destination: str,
+        tag: str = "",
+        *,
+        to_tag: str | None = None,
+        replace: bool = False,
+        timeout_s: float | None = None,
+    ) -> ImportResult:
+        """Rename an entry. This is `copy`, with the same arguments, followed by `delete`."""
+        return self._copy(TaskQuery(source, tag), destination, to_tag, replace, True, timeout_s)
+
+    def _copy(
+        self,
+        source: TaskQuery,
+        cid: str,
+        tag: str | None,
+        replace: bool,
+        move: bool,
+        timeout_s: float | None,
+    ) -> ImportResult:
+        response = self._ensure_node().copy(
+            source, cid, tag, replace=replace, move=move, timeout_s=timeout_s
+        )
+        return _convert_response(response, ImportResult)
+
+    def rollback(self, cid: str, tag: str = "", *, timeout_s: float | None = None) -> ImportResult:
+        """Make the previous version of an entry current again. A second call undoes the first.
+
+        Raises:
+            TaskNotFound: If the entry does not exist or has no previous version.
+            NodeUnreachable: If no node with a copy of that version is reachable.
+        """
+        body = {"tag": tag, "timeout_s": timeout_s}
+        response = self._ensure_node().call("POST", task_url_path(cid, "rollback"), body=body)
+        return _convert_response(response, ImportResult)
+
     def delete(
         self,
         cid: str,
@@ -651,14 +792,41 @@ class Cache:
             NotPermitted: If the caller may not delete the entry.
             TimedOut: If the deletion cannot be recorded in time.
         """
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
-        query |= {"local": local, "force": force, "timeout_s": timeout_s}
-        limit_s = 2 * timeout_s or None
-        response = self._ensure_node().call(
-            "DELETE", task_url_path(cid), query=query, timeout_s=limit_s
-        )
-        CheckoutCache(self._checkout_root).remove_task(TaskQuery(cid, tag))
+        task = TaskQuery(cid, tag, digest, publisher)
+        response = self._ensure_node().delete(DeleteRequest(task, local, force, timeout_s))
+        CheckoutCache(self._checkout_root).remove_task(task)
         return _convert_response(response, DeleteResult)
+
+    def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        keep_last: int = 0,
+        dry_run: bool = False,
+        timeout_s: float = 10.0,
+    ) -> PrefixDeleteResult:
+        """Delete all entries whose names start with `prefix`.
+
+            cache.delete_prefix("run-7/step-", keep_last=3)
+
+        Args:
+            prefix: The start of the names. It must not be empty.
+            keep_last: The number of most recently written entries to keep. Each tag counts.
+            dry_run: Only report what would be deleted.
+            timeout_s: How long to wait for each deletion; see `delete`.
+
+        Raises:
+            TimedOut: If the listing may be incomplete. Nothing is deleted then.
+            PartialFailure: If only some of the entries could be deleted.
+        """
+        client = self._ensure_node()
+        plan = plan_deletion(client, prefix, keep_last)
+        if dry_run:
+            return plan
+        result, error = run_deletion(client, plan, CheckoutCache(self._checkout_root), timeout_s)
+        if error is not None:
+            raise error
+        return result
 
     def pin(
         self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None

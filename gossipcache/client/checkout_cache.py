@@ -3,7 +3,7 @@
 ```
 TASK_ID/DIGEST-SIZE/NAME       the checkout
 TASK_ID/DIGEST-SIZE/.lock      held while it is written or removed; its mtime is the last `get`
-TASK_ID/DIGEST-SIZE/.mtime     the checkout's modification time when it was created
+TASK_ID/DIGEST-SIZE/.mtime     the modification times of its hard links when it was created
 TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
 ```
 
@@ -29,7 +29,7 @@ import msgspec
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import GossipcacheError, NoSpace, TimedOut, from_os_error
 from gossipcache.home.directory import FileLock
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import MAX_BATCH_ENTRIES, TaskQuery
 
@@ -88,8 +88,8 @@ class CheckoutCache:
                     _remove_file_or_tree(staged)  # A killed process may have left it behind.
                     write(staged)
                     _make_read_only(staged)
-                    (directory / ".mtime").write_text(str(staged.stat().st_mtime_ns))
-                    path.unlink(missing_ok=True)  # rename(2) ignores two links to one file.
+                    (directory / ".mtime").write_bytes(_encode_link_mtimes(staged))
+                    _remove_file_or_tree(path)  # rename(2) ignores two links to one file.
                     staged.rename(path)
                 with suppress(OSError):
                     _touch(directory / ".lock")
@@ -124,9 +124,7 @@ class CheckoutCache:
 
     def scan(self) -> list[Checkout]:
         """Return all checkouts, including those that are still being written."""
-        task_ids = (
-            name for name in _list_directory(self.path) if re.fullmatch("[0-9a-f]{64}", name)
-        )
+        task_ids = (name for name in _list_directory(self.path) if is_hex_digest(name))
         return [checkout for task_id in task_ids for checkout in self._scan_task(task_id)]
 
     def _scan_task(self, task_id: str) -> list[Checkout]:
@@ -151,10 +149,10 @@ class CheckoutCache:
         self._remove_checkouts(_select_expired(checkouts, store))
 
     def remove_orphans(self, look_up: LookUpTasks, *, dry_run: bool = False) -> list[Checkout]:
-        """Remove and return all checkouts whose content is not in the store."""
+        """Remove and return all checkouts whose content is not stored as the current version."""
         checkouts = self.scan()
         store = look_up(list_task_ids(checkouts))
-        orphans = [checkout for checkout in checkouts if not _is_in_node_store(checkout, store)]
+        orphans = [checkout for checkout in checkouts if not _is_current(checkout, store)]
         if not dry_run:
             self._empty_trash()  # A killed process may have left trash behind.
             orphans = self._remove_checkouts(orphans)
@@ -186,17 +184,19 @@ class CheckoutCache:
 
 
 def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup:
-    """Query the node for the digest that it stores for each task."""
+    """Query the node for the digests that it stores for each task."""
     digests: dict[str, str] = {}
     deleted: tuple[str, ...] = ()
+    superseded: dict[str, tuple[str, ...]] = {}
     quota_bytes = 0
     for start in range(0, len(task_ids), MAX_BATCH_ENTRIES):
         body = {"task_ids": task_ids[start : start + MAX_BATCH_ENTRIES]}
         page = msgspec.convert(client.call("POST", "/v1/lookup", body=body), StoreLookup)
         digests |= page.digests
         deleted += page.deleted
+        superseded |= page.superseded
         quota_bytes = page.quota_bytes
-    return StoreLookup(digests, quota_bytes, deleted)
+    return StoreLookup(digests, quota_bytes, deleted, superseded)
 
 
 def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterator[Checkout]:
@@ -210,16 +210,15 @@ def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterat
             continue
         versions[checkout.task_id] += 1
         marker = checkout.directory / ".orphaned"
-        if _is_in_node_store(checkout, store):
+        is_recent = versions[checkout.task_id] <= MAX_VERSIONS_PER_TASK
+        if _is_current(checkout, store) or (is_recent and _is_superseded(checkout, store)):
             with suppress(OSError):
                 marker.unlink()
             free_bytes -= checkout.size_bytes
             continue
         # Content larger than the quota is never stored, so its absence means nothing.
         has_ttl = checkout.size_bytes <= store.quota_bytes or versions[checkout.task_id] > 1
-        if versions[checkout.task_id] > MAX_VERSIONS_PER_TASK or (
-            has_ttl and _start_or_check_grace_period(marker)
-        ):
+        if not is_recent or (has_ttl and _start_or_check_grace_period(marker)):
             yield checkout
         elif checkout.size_bytes <= free_bytes:
             free_bytes -= checkout.size_bytes
@@ -238,8 +237,13 @@ def _start_or_check_grace_period(marker: Path) -> bool:
     return False
 
 
-def _is_in_node_store(checkout: Checkout, store: StoreLookup) -> bool:
+def _is_current(checkout: Checkout, store: StoreLookup) -> bool:
     return _shorten_digest(store.digests.get(checkout.task_id, "")) == checkout.digest_prefix
+
+
+def _is_superseded(checkout: Checkout, store: StoreLookup) -> bool:
+    digests = store.superseded.get(checkout.task_id, ())
+    return checkout.digest_prefix in map(_shorten_digest, digests)
 
 
 def list_task_ids(checkouts: Iterable[Checkout]) -> list[str]:
@@ -298,9 +302,26 @@ def _derive_file_name(cid: str) -> str:
 def _is_intact(path: Path) -> bool:
     """Return whether the checkout exists, and was not modified through another hard link."""
     try:
-        return path.is_dir() or path.with_name(".mtime").read_text() == str(path.stat().st_mtime_ns)
-    except FileNotFoundError:
+        mtimes = msgspec.msgpack.decode(
+            path.with_name(".mtime").read_bytes(), type=dict[bytes, int]
+        )
+        return path.exists() and all(
+            (path / os.fsdecode(name)).stat().st_mtime_ns == mtime_ns
+            for name, mtime_ns in mtimes.items()
+        )
+    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
         return False
+
+
+def _encode_link_mtimes(checkout: Path) -> bytes:
+    """Encode the modification times of a file, or of the hard links in a directory."""
+    paths = [checkout]
+    if checkout.is_dir():
+        links = (path for path in checkout.rglob("*") if path.lstat().st_nlink > 1)
+        paths = [path for path in links if path.is_file()]
+    return msgspec.msgpack.encode(
+        {os.fsencode(path.relative_to(checkout)): path.stat().st_mtime_ns for path in paths}
+    )
 
 
 def _make_read_only(checkout: Path) -> None:

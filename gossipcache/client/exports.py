@@ -8,12 +8,13 @@ Pipes, devices and open descriptors are written to, never replaced.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import time
 from binascii import a2b_base64
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from importlib import import_module
 from pathlib import PurePath
 from threading import Thread
@@ -28,10 +29,11 @@ from gossipcache.client.api import (
 )
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, UsageError, from_os_error
 from gossipcache.home.directory import absolute_path
-from gossipcache.requests import ExportRequest, FetchRequest
+from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
 
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import DiskFile
+    from gossipcache.transfer.files.materialize import ContentFile
 
 MISSING_MTIMES_WARNING = (
     "cannot restore modification times: they are not recorded for streams or for directories with"
@@ -95,46 +97,126 @@ def _export_to_path(
     Thread(
         target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
     ).start()
-    try:
-        result, fd = client.fetch(request.fetch_request, on_progress)
-    except NoSpace:
-        fd = None
-    from gossipcache.system.disk import OsDisk, OsFile
-    from gossipcache.transfer.files.atomic_write import OutputOptions
-    from gossipcache.transfer.files.materialize import (
-        ContentFile,
-        materialize_content,
-        open_scratch_output,
-    )
+    target = PurePath(path)
+    opened = _open_content(client, request.fetch_request, target, on_progress)
+    with opened as (result, content, link):
+        from gossipcache.system.disk import OsDisk
+        from gossipcache.transfer.files.atomic_write import OutputOptions
+        from gossipcache.transfer.files.materialize import materialize_content
 
-    disk, target, token = OsDisk(), PurePath(path), os.urandom(8).hex()
+        if result["is_commit"]:
+            return _export_commit(client, target, request, result, content, on_progress)
+        options, token = OutputOptions.from_request(request), os.urandom(8).hex()
+        method = materialize_content(OsDisk(), content, target, options, token=token, link=link)
+    if request.times and not content.times:
+        result["warnings"] = [*result["warnings"], MISSING_MTIMES_WARNING]
+    return result, method
+
+
+def _export_commit(
+    client: ControlClient,
+    target: PurePath,
+    request: ExportRequest,
+    result: dict[str, Any],
+    document: ContentFile,
+    on_progress: RawProgressCallback | None,
+) -> tuple[dict[str, Any], str]:
+    """Write the files of a Hub commit as a directory, and return the combined result."""
+    from gossipcache.protocol.index import MAX_INDEX_BYTES, decode_index
+    from gossipcache.system.disk import OsDisk
+    from gossipcache.transfer.files.atomic_write import OutputOptions
+    from gossipcache.transfer.files.listing import FileEntry, build_commit_listing
+    from gossipcache.transfer.files.materialize import materialize_files
+
+    data = document.file.read_at(0, min(document.size, MAX_INDEX_BYTES))
+    listing = build_commit_listing(decode_index(data))
+    deadline = request.timeout_s and time.monotonic() + request.timeout_s
+    total = result | {"size": 0, "resumed_bytes": 0}
+    sources: dict[str, dict[str, Any]] = {}
+    warnings = dict.fromkeys([MISSING_MTIMES_WARNING] if request.times else [])
+
+    def report_progress(progress: dict[str, Any]) -> None:
+        assert on_progress is not None
+        done_bytes = total["size"] + progress["done_bytes"]
+        on_progress(progress | {"done_bytes": done_bytes, "total_bytes": listing.content_size})
+
+    @contextmanager
+    def open_file(entry: FileEntry) -> Iterator[tuple[ContentFile, bool]]:
+        fetch = request.fetch_request._replace(
+            task=TaskQuery(f"sha256:{entry.digest.hex()}"),
+            timeout_s=deadline and max(deadline - time.monotonic(), 0.001),
+        )
+        callback = on_progress and report_progress
+        with _open_content(client, fetch, target, callback) as (part, content, link):
+            yield content, link
+        total["size"] += part["size"]
+        total["resumed_bytes"] += part["resumed_bytes"]
+        warnings.update(dict.fromkeys(part["warnings"]))
+        for source in part["sources"]:
+            known = sources.setdefault(source["node"], source | {"size_bytes": 0})
+            known["size_bytes"] += source["size_bytes"]
+
+    options, token = OutputOptions.from_request(request), os.urandom(8).hex()
+    method = materialize_files(OsDisk(), listing, open_file, target, options, token=token)
+    return total | {"sources": list(sources.values()), "warnings": list(warnings)}, method
+
+
+@contextmanager
+def _open_content(
+    client: ControlClient,
+    request: FetchRequest,
+    target: PurePath,
+    on_progress: RawProgressCallback | None,
+) -> Iterator[tuple[dict[str, Any], ContentFile, bool]]:
+    """Fetch a task, and provide the node's result, the content and whether it may be linked."""
+    fds: list[int] = []
+    if not request.path_filter.has_patterns:  # A selection always needs a scratch file.
+        with suppress(NoSpace):
+            result, fds = client.fetch(request, on_progress)
+    from gossipcache.system.disk import OsDisk
+    from gossipcache.transfer.files.materialize import ContentFile, open_scratch_output
+
     with ExitStack() as stack:
         file: DiskFile
-        if fd is None:  # The store is full, but the destination may be on another disk.
+        if not fds:  # Even if the store is full, the destination may be on another disk.
             output = stack.enter_context(
-                closing(open_scratch_output(disk, target, f"{token}-scratch"))
+                closing(open_scratch_output(OsDisk(), target, f"{os.urandom(8).hex()}-scratch"))
             )
             file = stack.enter_context(closing(output.create_scratch_file()))
-            result, fd = client.fetch(request.fetch_request, on_progress, file.fileno())
-        if fd is not None:
-            file = stack.enter_context(closing(OsFile(fd, target)))
+            result, fds = client.fetch(request, on_progress, file.fileno())
+        if fds:
+            file = stack.enter_context(_adopt_fds(fds, result, target))
         content = ContentFile(
             file,
             result["size"],
             result["listing_size"],
-            is_tree=result["digest"].startswith("tree:"),
-            is_temporary=fd is None,
+            is_tree=result["listing_size"] > 0,
+            is_temporary=not fds,
             executable=result["executable"],
             times=a2b_base64(result["times"]),
             verified_mtime_ns=result["verified_mtime_ns"],
+            leaf_size=result["leaf_size"],
+            linkable_offsets=result["linkable_offsets"],
         )
         # If another user owned the linked file, they could modify the output later.
-        is_owned = fd is None or os.fstat(fd).st_uid == os.geteuid()
-        link, options = result["may_link"] and is_owned, OutputOptions.from_request(request)
-        method = materialize_content(disk, content, target, options, token=token, link=link)
-    if request.times and not content.times:
-        result["warnings"] = [*result["warnings"], MISSING_MTIMES_WARNING]
-    return result, method
+        is_owned = not fds or os.fstat(fds[0]).st_uid == os.geteuid()
+        yield result, content, result["may_link"] and is_owned
+
+
+@contextmanager
+def _adopt_fds(fds: list[int], result: dict[str, Any], path: PurePath) -> Iterator[DiskFile]:
+    """Provide the descriptors of a fetch as one file, and close them afterwards."""
+    from gossipcache.system.disk import OsFile
+    from gossipcache.system.segmented_file import SegmentedFile
+
+    with ExitStack() as stack:
+        base, *segments = [stack.enter_context(closing(OsFile(fd, path))) for fd in fds]
+        extents = [(offset, size) for offset, size in result["segments"]]
+        if len(segments) != len(extents):  # The kernel drops those that exceed RLIMIT_NOFILE.
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(path))
+        yield (
+            SegmentedFile(base, result["size"], extents, segments.__getitem__) if extents else base
+        )
 
 
 def _build_content_query(request: ExportRequest) -> dict[str, object]:
@@ -143,16 +225,20 @@ def _build_content_query(request: ExportRequest) -> dict[str, object]:
     return task_query_fields(request.task) | limits
 
 
+def is_directory_task(
+    client: ControlClient, task: TaskQuery, *, local: bool, timeout_s: float | None
+) -> bool:
+    """Return whether `task` is exported as a directory, without downloading it."""
+    return bool(client.resolve(task, local=local, timeout_s=timeout_s)["kind"] != "file")
+
+
 def _check_task_is_directory(client: ControlClient, target: str, request: ExportRequest) -> None:
     """Check, before downloading, that the task is a directory, and raise `Conflict` otherwise.
 
     `target` is a directory or ends with a slash. Like `cp`, we never write a file named `dir/`.
     """
-    if (
-        client.call("GET", task_url_path(request.task.cid), query=_build_content_query(request))[
-            "kind"
-        ]
-        == "file"
+    if not is_directory_task(
+        client, request.task, local=request.local, timeout_s=request.timeout_s
     ):
         from gossipcache.system.disk import OsDisk
         from gossipcache.transfer.files.atomic_write import check_not_directory
@@ -225,25 +311,29 @@ def _export_to_stream(
 ) -> dict[str, Any]:
     """Write the content to `file`, as a tar archive for a directory. Return the node's result."""
     path = task_url_path(request.task.cid, "content")
-    try:
-        content = client.stream_content(
-            path, query=_build_content_query(request), on_progress=on_progress
-        )
-    except NoSpace:  # The store is full. We have written nothing yet, so we can fall back.
-        from gossipcache.system.disk import OsFile
-        from gossipcache.transfer.files.materialize import check_unmodified
+    content = None
+    if not request.path_filter.has_patterns:
+        with suppress(NoSpace):  # The store is full. We have written nothing, so we can fall back.
+            query = _build_content_query(request)
+            content = client.stream_content(path, query=query, on_progress=on_progress)
+    if content is not None:
+        with content:
+            file.writelines(content)
+            return content.finish()
+    from gossipcache.transfer.files.materialize import check_unmodified
 
-        result, fd = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
-        size = 0
-        with closing(OsFile(fd, request.path)) as source:
-            for part in _iter_content(source, result):
-                file.write(part)
-                size += len(part)
-            check_unmodified(source, result["verified_mtime_ns"])
-        return result | {"size": size}
-    with content:
-        file.writelines(content)
-        return content.finish()
+    result, fds = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
+    size = 0
+    with _adopt_fds(fds, result, request.path) as source:
+        if result["is_commit"]:
+            raise NoSpace(
+                f"cannot stream {request.task.cid!r}: the cache is full", "export it to a directory"
+            )
+        for part in _iter_content(source, result):
+            file.write(part)
+            size += len(part)
+        check_unmodified(source, result["verified_mtime_ns"])
+    return result | {"size": size}
 
 
 def _overwrite_in_place(
@@ -261,9 +351,9 @@ def _overwrite_in_place(
     from gossipcache.transfer.files.atomic_write import overwrite_in_place
     from gossipcache.transfer.files.materialize import check_unmodified
 
-    result, fd = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
-    with closing(OsFile(fd, PurePath(path))) as content:
-        if result["digest"].startswith("tree:"):
+    result, fds = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
+    with _adopt_fds(fds, result, PurePath(path)) as content:
+        if result["listing_size"] or result["is_commit"]:
             raise Conflict(
                 f"cannot export a directory to {path}: it is a file",
                 "choose a different output path",
@@ -276,24 +366,21 @@ def _overwrite_in_place(
 
 def _fetch_to_file(
     client: ControlClient, request: FetchRequest, on_progress: RawProgressCallback | None
-) -> tuple[dict[str, Any], int]:
-    """Fetch the content, using a scratch file if the store is full.
+) -> tuple[dict[str, Any], list[int]]:
+    """Fetch the content, using a scratch file for a selection or if the store is full.
 
-    The caller must close the returned descriptor.
+    The caller must close the returned descriptors.
     """
-    try:
-        result, fd = client.fetch(request, on_progress)
-        assert fd is not None
-    except NoSpace:
-        with open_scratch_file() as scratch:
-            result, fd = client.fetch(request, on_progress, scratch.fileno())
-            if fd is None:
-                fd = os.dup(scratch.fileno())
-    return result, fd
+    if not request.path_filter.has_patterns:
+        with suppress(NoSpace):
+            return client.fetch(request, on_progress)
+    with open_scratch_file() as scratch:
+        result, fds = client.fetch(request, on_progress, scratch.fileno())
+        return result, fds or [os.dup(scratch.fileno())]
 
 
 def _build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
-    return FetchRequest(request.task, local=request.local, timeout_s=request.timeout_s)
+    return request.fetch_request._replace(link=False, sync=False)
 
 
 def open_scratch_file() -> BinaryIO:
@@ -313,7 +400,7 @@ def _iter_content(file: DiskFile, result: dict[str, Any]) -> Iterator[bytes]:
     from gossipcache.transfer.files.tar import VirtualTar
 
     listing = decode_listing(file.read_at(0, result["listing_size"]))
-    archive = VirtualTar(listing, result["listing_size"])
+    archive = VirtualTar(listing, result["listing_size"], result["leaf_size"])
     for part in archive.iter_range(0, archive.size):
         if isinstance(part, bytes):
             yield part

@@ -1,29 +1,45 @@
-"""A seekable file object that reads a task through range requests."""
+"""The file objects behind `Cache.open`."""
 
 from __future__ import annotations
 
 import io
+import logging
 import os
+import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from gossipcache.client.api import ControlClient, task_query_fields, task_url_path
-from gossipcache.requests import TaskQuery
+import msgspec
+
+from gossipcache.client.api import (
+    ControlClient,
+    Upload,
+    request_fields,
+    task_query_fields,
+    task_url_path,
+)
+from gossipcache.client.arguments import require_byte_view
+from gossipcache.errors import Interrupted
+from gossipcache.model.results import ImportResult
+from gossipcache.requests import ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
+    from _typeshed import ReadableBuffer, WriteableBuffer
 
 MIN_READAHEAD_BYTES = 256 * 1024
 MAX_READAHEAD_BYTES = 8 * 2**20
 OFFSET_PAST_END = 2**62
-"""A range that starts here returns a task's size and digest without downloading any content."""
+"""A range that starts here returns a task's size and blob id without downloading any content."""
+WRITE_BUFFER_BYTES = 2**20
+
+_log = logging.getLogger("gossipcache.client")
 
 
 class ContentInfo(NamedTuple):
-    """The size and digest of the content that a range was read from."""
+    """The content that a range was read from."""
 
     size: int
-    digest: str
+    blob_id: str
 
 
 def read_range(
@@ -33,25 +49,23 @@ def read_range(
     query: Mapping[str, object],
     start: int,
     stop: int | None,
-    digest: str | None = None,
 ) -> ContentInfo:
     """Pass the bytes `[start, stop)` of a task to `write`, in chunks.
 
-    `query` holds the parameters of the control API's content route. Raises `Conflict` if `digest`
-    is given and does not match.
+    `query` holds the parameters of the control API's content route.
     """
     path = task_url_path(cid, "content")
-    with client.stream_content(path, query=query, start=start, stop=stop, digest=digest) as content:
+    with client.stream_content(path, query=query, start=start, stop=stop) as content:
         for part in content:
             write(part)
         result = content.finish()
-        return ContentInfo(result["total"], result["digest"])
+        return ContentInfo(result["total"], result["blob_id"])
 
 
 class TaskFile(io.RawIOBase):
-    """The raw file object behind `Cache.open`.
+    """A raw, seekable file that reads one version of a task through range requests.
 
-    See that method for the meaning of `path` and `whole`.
+    See `Cache.open` for the meaning of `path` and `whole`.
 
     A large read is a single request. Small reads are served from a readahead window that grows
     while access is sequential. No connection is held between reads, and `find_node` is called for
@@ -77,11 +91,9 @@ class TaskFile(io.RawIOBase):
         self._window_bytes = MIN_READAHEAD_BYTES
         """The size of the next readahead window."""
         self._last_request_end = 0
-        self._content: ContentInfo | None = None
-        self._is_version_pinned = False
-        """Whether the caller has seen the size or any data, so the version must not change."""
+        self._size = 0
         if whole:  # Start the download now; the first read waits for it.
-            self._fill_readahead_window(at_once=True)
+            self._fill_readahead_window(only_if_cached=True)
         else:
             self._request_range(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
 
@@ -102,7 +114,6 @@ class TaskFile(io.RawIOBase):
         bases = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset, os.SEEK_END: self._size}
         if whence not in bases or bases[whence] + offset < 0:
             raise ValueError(f"cannot seek to {offset} with whence {whence}")
-        self._is_version_pinned |= whence == os.SEEK_END
         self._offset = bases[whence] + offset
         return self._offset
 
@@ -136,11 +147,6 @@ class TaskFile(io.RawIOBase):
             self._advance_offset(buffer.tell())
         return buffer.getvalue()
 
-    @property
-    def _size(self) -> int:
-        assert self._content is not None
-        return self._content.size
-
     def _read_unbuffered(self, view: memoryview) -> int:
         filled = 0
 
@@ -154,13 +160,12 @@ class TaskFile(io.RawIOBase):
 
     def _advance_offset(self, count: int) -> int:
         self._offset += count
-        self._is_version_pinned = True
         return count
 
-    def _fill_readahead_window(self, *, at_once: bool = False) -> None:
+    def _fill_readahead_window(self, *, only_if_cached: bool = False) -> None:
         buffer = io.BytesIO()
         stop = self._offset + self._window_bytes
-        self._request_range(buffer.write, self._offset, stop, at_once=at_once)
+        self._request_range(buffer.write, self._offset, stop, only_if_cached=only_if_cached)
         self._window, self._window_start = buffer.getbuffer(), self._offset
 
     def _request_range(
@@ -169,15 +174,132 @@ class TaskFile(io.RawIOBase):
         start: int,
         stop: int | None,
         *,
-        at_once: bool = False,
+        only_if_cached: bool = False,
     ) -> None:
-        """Read `[start, stop)`, raising `Conflict` if the pinned version has been replaced."""
-        previous = self._content
-        digest = previous.digest if self._is_version_pinned and previous else None
         query = task_query_fields(self._task)
-        query |= {"path": self._path, "sparse": not self._whole, "at_once": at_once}
+        query |= {"path": self._path, "sparse": not self._whole, "only_if_cached": only_if_cached}
         client, cid = self._find_node(), self._task.cid
-        self._content = read_range(client, write, cid, query, start, stop, digest)
-        if previous is not None and previous.digest != self._content.digest:
-            self._window = memoryview(b"")  # It holds data of the previous version.
+        content = read_range(client, write, cid, query, start, stop)
+        # The first request resolves the name. Later ones stay with its blob if the name moves.
+        self._task, self._size = self._task._replace(blob_id=content.blob_id), content.size
         self._last_request_end = self._size if stop is None else stop
+
+
+class TaskWriter(io.BufferedIOBase):
+    """A file that streams into the cache, and publishes its content when it is closed.
+
+    With `autocommit=False`, `close` leaves the decision to a later `commit` or `discard`, as
+    fsspec transactions require. A small file holds no connection in the meantime.
+
+    Attributes:
+        result: The published entry, or None until then.
+    """
+
+    def __init__(
+        self,
+        find_node: Callable[[], ControlClient],
+        request: ImportRequest,
+        *,
+        autocommit: bool = True,
+    ) -> None:
+        super().__init__()
+        self.result: ImportResult | None = None
+        self._find_node = find_node
+        self._request = request
+        self._autocommit = autocommit
+        self._upload: Upload | None = None
+        self._buffer = bytearray()
+        self._size = 0
+        self._is_finished = False
+        self._has_failed = False
+        self._error_at_open = sys.exc_info()[1]
+
+    @property
+    def name(self) -> str | None:
+        """The name of the entry."""
+        return self._request.cid
+
+    def writable(self) -> bool:
+        """Return True, because the file is always writable."""
+        return True
+
+    def tell(self) -> int:
+        """Return the number of bytes written."""
+        return self._size
+
+    def write(self, buffer: ReadableBuffer, /) -> int:
+        """Append all of `buffer`, and return its size in bytes."""
+        if self.closed:
+            raise ValueError("write to closed file")
+        view = require_byte_view(buffer)
+        if len(self._buffer) + len(view) < WRITE_BUFFER_BYTES:
+            self._buffer += view
+        else:
+            self._send(view)
+        self._size += len(view)
+        return len(view)
+
+    def close(self) -> None:
+        """Publish the content, unless an exception is propagating.
+
+        Wrappers such as `io.TextIOWrapper` call this method without passing on the exception that
+        ended their `with` block, so we inspect `sys.exc_info()`.
+        """
+        error = sys.exc_info()[1]
+        if not self.closed and error is not None and error is not self._error_at_open:
+            # Closing the file inside an `except` block looks the same, but then the exception may
+            # never reach the user, so we log it.
+            _log.warning("not importing %r because of an exception: %r", self._request.cid, error)
+        else:
+            error = None
+        self._close(error)
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self._close(error)
+
+    def __del__(self) -> None:
+        self.discard()  # The base class would call `close`, and publish a truncated file.
+
+    def _dealloc_warn(self, _wrapper: object) -> None:
+        """Discard the content. The `io` wrappers call this when they are collected unclosed."""
+        self.discard()
+
+    def commit(self) -> None:
+        """Publish the content, unless it has been discarded."""
+        if self._is_finished:
+            return
+        try:
+            self.result = msgspec.convert(self._send(b"").finish(), ImportResult)
+        finally:
+            self.discard()
+
+    def discard(self) -> None:
+        """Close the file without publishing it."""
+        self._is_finished, self._error_at_open = True, None
+        self._buffer = bytearray()
+        if self._upload is not None:
+            self._upload.close()
+        super().close()
+
+    def _close(self, error: BaseException | None) -> None:
+        if error is not None:
+            self.discard()
+        elif self._autocommit:
+            self.commit()
+        else:
+            super().close()
+
+    def _send(self, data: ReadableBuffer) -> Upload:
+        """Send the buffer and then `data`, starting the upload if necessary."""
+        if self._has_failed:
+            raise Interrupted(
+                f"cannot import {self._request.cid!r}: an earlier write failed", "write it again"
+            )
+        self._has_failed = True  # After any exception, we cannot tell how much was sent.
+        if self._upload is None:
+            query = request_fields(self._request)
+            self._upload = self._find_node().start_upload("/v1/tasks", query=query)
+        self._upload.send(self._buffer)
+        self._upload.send(data)
+        self._buffer, self._has_failed = bytearray(), False
+        return self._upload

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import errno
 import io
-import logging
 import os
-import sys
-import tempfile
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -20,12 +18,11 @@ from urllib.parse import unquote
 from fsspec.spec import AbstractFileSystem
 
 from gossipcache.client.cache import Cache
-from gossipcache.errors import TaskNotFound, TimedOut, UsageError
+from gossipcache.client.prefix_delete import list_all_or_fail
+from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.model.results import ClusterTask, StatResult
 
 BUFFER_BYTES = 2**20
-
-_log = logging.getLogger("gossipcache.fsspec")
 
 
 class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
@@ -126,12 +123,38 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         self._cache.import_file(lpath, name, tag, replace=True)
 
     def cp_file(self, path1: str, path2: str, **_options: Any) -> None:
-        """Copy the content of `path1` to the name `path2`."""
+        """Copy the file `path1` to the name `path2`. Only a file in a directory task is read."""
         if self.isdir(path1):
             return  # fsspec calls us again for each file in it.
-        with self.open(path1) as source, self.open(path2, "wb") as copy:
-            while part := source.read(BUFFER_BYTES):
-                copy.write(part)
+        source, member = self._resolve_path(*_split_tag(self._strip_protocol(path1)))
+        if member:
+            with self.open(path1) as file, self.open(path2, "wb") as copy:
+                shutil.copyfileobj(file, copy, BUFFER_BYTES)
+            return
+        name, tag = _split_tag(self._strip_protocol(path2))
+        with _map_not_found(path1):
+            self._cache.copy(source.cid, name, source.tag, to_tag=tag, replace=True)
+
+    def mv(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        """Rename a task, or copy and then delete whatever else `path1` matches."""
+        if isinstance(path1, str) and isinstance(path2, str) and maxdepth is None:
+            source, tag = _split_tag(self._strip_protocol(path1))
+            name, to_tag = _split_tag(self._strip_protocol(path2))
+            if (source, tag) == (name, to_tag):
+                return
+            is_rename = not path2.endswith("/") and not self.isdir(path2)
+            if is_rename and source and self._cache.exists(source, tag):
+                with _map_not_found(path1):
+                    self._cache.move(source, name, tag, to_tag=to_tag, replace=True)
+                return
+        super().mv(path1, path2, recursive, maxdepth, **options)
 
     def mkdir(self, path: str, create_parents: bool = True, **_options: Any) -> None:
         """Do nothing, because directories exist implicitly, as in an object store."""
@@ -186,13 +209,15 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     ) -> io.BufferedIOBase:
         name, tag = _split_tag(path)
         if mode in ("wb", "xb"):
-            is_new = mode == "xb"
-            return _StagedUpload(self._cache, name, tag, is_new=is_new, autocommit=autocommit)
+            is_exclusive = mode == "xb"
+            return self._cache._open_writer(
+                name, tag, is_exclusive=is_exclusive, autocommit=autocommit
+            )
         if mode != "rb":
             raise UsageError(f"invalid mode: {mode!r}", "use 'rb', 'wb' or 'xb'")
         task, member = self._resolve_path(name, tag)
         with _map_not_found(path):
-            return self._cache.open(task.cid, tag, path=member or None, whole=self._whole)
+            return self._cache.open(task.cid, tag=tag, path=member or None, whole=self._whole)
 
     def _resolve_path(self, name: str, tag: str) -> tuple[StatResult, str]:
         """Split `name` into a task and the path within it, or raise `FileNotFoundError`."""
@@ -236,75 +261,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         }
 
     def _list_tasks(self, prefix: str) -> tuple[ClusterTask, ...]:
-        """List the tasks under `prefix`. Raises `TimedOut` if the list may be incomplete."""
-        listing = self._cache.list_all(prefix)
-        if listing.silent:
-            names = ", ".join(node.name for node in listing.silent)
-            raise TimedOut(
-                f"cannot list {prefix!r}: no response from schedulers {names}",
-                "run 'gossipcache members' to check their state, then try again",
-            )
-        return listing.tasks
+        return list_all_or_fail(self._cache._ensure_node(), prefix)
 
     def _get_task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
         """Return the sizes of the tasks whose names start with `name/`, by relative name."""
         prefix = f"{name}/" if name else ""
         tasks = self._list_tasks(prefix)
         return {task.cid.removeprefix(prefix): task.size for task in tasks if task.tag == tag}
-
-
-class _StagedUpload(io.BufferedRandom):
-    """A temporary file that is imported on `close`, or when its fsspec transaction commits."""
-
-    def __init__(self, cache: Cache, cid: str, tag: str, *, is_new: bool, autocommit: bool) -> None:
-        descriptor, self._path = tempfile.mkstemp(prefix="gossipcache-")
-        super().__init__(io.FileIO(descriptor, "w+b"), BUFFER_BYTES)
-        self._cache, self._cid, self._tag = cache, cid, tag
-        self._if_digest = "none" if is_new else None
-        self._autocommit = autocommit
-        self._error_at_open = sys.exc_info()[1]
-
-    def close(self) -> None:
-        """Import the content, or discard it if an exception is leaving the `with` block.
-
-        fsspec does not pass that exception to us, so we inspect `sys.exc_info()`.
-        """
-        if self.closed:
-            return
-        error = sys.exc_info()[1]
-        try:
-            super().close()
-        except BaseException:
-            self.discard()
-            raise
-        if error is not None and error is not self._error_at_open:
-            # Closing the file inside an `except` block looks the same, but then the exception may
-            # never reach the user, so we log it.
-            _log.warning("not importing %r because of an exception: %r", self._cid, error)
-            self.discard()
-        elif self._autocommit:
-            self.commit()
-
-    def commit(self) -> None:
-        """Import the content unless it was discarded. Called by fsspec transactions."""
-        if not os.path.exists(self._path):
-            return
-        try:
-            self._cache.import_file(
-                self._path,
-                self._cid,
-                self._tag,
-                link=True,
-                replace=self._if_digest is None,
-                if_digest=self._if_digest,
-            )
-        finally:
-            self.discard()
-
-    def discard(self) -> None:
-        """Delete the temporary file without importing it."""
-        with suppress(FileNotFoundError):
-            os.unlink(self._path)
 
 
 def _build_file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import os
 import select
 import socket
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
@@ -21,7 +21,7 @@ from weakref import finalize
 
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
-from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, get_peer_uid, pack_fd, unpack_fds
+from gossipcache.system.fd_passing import MAX_ANCILLARY_BYTES, get_peer_uid, pack_fds, unpack_fds
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ class HttpConnection:
         """Send a request, attaching the descriptor `file` if given, and read the response head.
 
         `timeout_s` applies to each socket operation. With `expect_continue`, status 100 means that
-        the caller should call `send_chunked_body`, and any other status is final (RFC 9110, section
+        the caller should call `send_chunk`, and any other status is final (RFC 9110, section
         10.1.1). A body that can be read only once is therefore never lost to a stale connection.
 
         Raises `OSError`, `MalformedResponse` or `StaleConnection`.
@@ -188,24 +188,21 @@ class HttpConnection:
         self.reusable = self.reusable and is_sent
         return response
 
-    def send_chunked_body(self, parts: Iterable[Part]) -> None:
-        """Send `parts` with chunked encoding. Call `read_response` afterwards.
+    def send_chunk(self, part: Part) -> bool:
+        """Send part of a chunked body, and return whether the node is still reading.
 
-        A slow source can yield empty parts, which let us notice that the node has disconnected.
+        A slow source can send empty parts, which let it notice that the node has disconnected.
         """
-        for part in parts:
-            size = part.size_bytes if isinstance(part, PipeChunk) else memoryview(part).nbytes
-            if not size:
-                if self._has_peer_closed():
-                    return
-                continue
-            head, end = b"%x\r\n" % size, b"\r\n"
-            if isinstance(part, PipeChunk) or size > MAX_COALESCED_CHUNK_BYTES:
-                is_sent = self._send(head, part, end)
-            else:
-                is_sent = self._send(b"".join((head, part, end)))
-            if not is_sent:
-                return
+        size = part.size_bytes if isinstance(part, PipeChunk) else memoryview(part).nbytes
+        if not size:
+            return not self._has_peer_closed()
+        head, end = b"%x\r\n" % size, b"\r\n"
+        if isinstance(part, PipeChunk) or size > MAX_COALESCED_CHUNK_BYTES:
+            return self._send(head, part, end)
+        return self._send(b"".join((head, part, end)))
+
+    def send_last_chunk(self) -> None:
+        """Complete a chunked body. Call `read_response` afterwards."""
         self._send(b"0\r\n\r\n")
 
     def _send(self, *parts: Part, file: int | None = None) -> bool:
@@ -218,7 +215,7 @@ class HttpConnection:
             for part in parts:
                 if file is not None:
                     view = memoryview(part)  # type: ignore[arg-type]
-                    sent = self._socket.sendmsg([view], pack_fd(file))
+                    sent = self._socket.sendmsg([view], pack_fds(file))
                     self._socket.sendall(view[sent:])
                     file = None
                 elif isinstance(part, PipeChunk):
@@ -287,7 +284,7 @@ class _FdReceivingReader(io.RawIOBase):
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         flags = socket.MSG_CMSG_CLOEXEC
-        count, ancillary, _, _ = self._socket.recvmsg_into([buffer], FD_ANCILLARY_BYTES, flags)
+        count, ancillary, _, _ = self._socket.recvmsg_into([buffer], MAX_ANCILLARY_BYTES, flags)
         self._fds += unpack_fds(ancillary)
         return count
 

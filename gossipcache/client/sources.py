@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import BinaryIO, NamedTuple
 
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.transfer.files.mtimes import pack_mtimes
 
 READ_CHUNK_BYTES = 1024 * 1024
@@ -60,7 +61,9 @@ class ImportSource(NamedTuple):
         except OSError as error:
             raise from_os_error(error) from error
 
-    def open_stream(self, *, follow_links: bool) -> SourceStream:
+    def open_stream(
+        self, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS
+    ) -> SourceStream:
         """Return the content as a stream.
 
         Both this call and iteration may raise `SourceChanged`, `NotPermitted` or `UsageError`.
@@ -75,7 +78,7 @@ class ImportSource(NamedTuple):
 
         disk, path = OsDisk(), PurePath(self.path)
         try:
-            tree = scan_tree(disk, path, follow_links=follow_links)
+            tree = scan_tree(disk, path, follow_links=follow_links, path_filter=path_filter)
         except OSError as error:
             raise from_os_error(error) from error
         parts = serialize_tree(disk, path, tree, follow_links=follow_links)

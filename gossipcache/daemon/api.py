@@ -15,10 +15,11 @@ from typing import Any, Literal
 import trio
 
 from gossipcache.daemon import handlers
-from gossipcache.daemon.handlers import JSON_HEADER, ApiCall
+from gossipcache.daemon.handlers import ApiCall
 from gossipcache.daemon.params import (
     Base64Parser,
     ContentParams,
+    CopyParams,
     FieldParsers,
     GcParams,
     HistoryParams,
@@ -34,29 +35,25 @@ from gossipcache.daemon.params import (
     PolicyParams,
     RecoverParams,
     ReservedField,
+    ResolveParams,
     RevokeParams,
+    RollbackParams,
     StatParams,
     StopParams,
     TaskLimitsParams,
     decode_json_object,
     parse_bandwidth,
+    parse_blob_id,
     parse_optional_seconds,
     parse_params,
     parse_seconds,
     parse_umask,
+    parse_writable_cid,
     validate_field_parsers,
 )
-from gossipcache.errors import (
-    GossipcacheError,
-    NotFound,
-    NotPermitted,
-    UsageError,
-)
-from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
-from gossipcache.httpd.ndjson import (
-    encode_error_line,
-    encode_line,
-)
+from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
+from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest, status_for_error
+from gossipcache.httpd.ndjson import encode_error_line, encode_line
 from gossipcache.node.audit import current_user
 from gossipcache.node.node import Node
 from gossipcache.requests import (
@@ -111,7 +108,17 @@ class ApiRoute:
 
 _TIMEOUT_PARSERS: FieldParsers = {"timeout_s": parse_seconds}
 _OPTIONAL_TIMEOUT_PARSERS: FieldParsers = {"timeout_s": parse_optional_seconds}
+_READ_PARSERS: FieldParsers = {
+    **_OPTIONAL_TIMEOUT_PARSERS,
+    "version": IntRangeParser(1),
+    "blob_id": parse_blob_id,
+}
+_CURRENT_QUERY_PARSERS: FieldParsers = {
+    "version": ReservedField.DEFAULT,
+    "blob_id": ReservedField.DEFAULT,
+}
 _NAME_ONLY_QUERY_PARSERS: FieldParsers = {
+    **_CURRENT_QUERY_PARSERS,
     "digest": ReservedField.DEFAULT,
     "publisher": ReservedField.DEFAULT,
 }
@@ -125,14 +132,38 @@ _NODE_LIMIT_PARSERS: FieldParsers = {
     "task_download_rate": parse_bandwidth,
     "max_uploads": IntRangeParser(1),
 }
-_FETCH_PARSERS: FieldParsers = {**_OPTIONAL_TIMEOUT_PARSERS, "umask": parse_umask}
+_FETCH_PARSERS: FieldParsers = {**_READ_PARSERS, "umask": parse_umask}
 _IMPORT_PARSERS: FieldParsers = {
     **_OPTIONAL_TIMEOUT_PARSERS,
     "ttl_s": parse_optional_seconds,
     "copies": IntRangeParser(1, MAX_COPIES),
     "times": Base64Parser(MAX_PACKED_BYTES),
     "user": ReservedField.CALLER_UID,
-    "needed_by": ReservedField.DEFAULT,
+    "cid": parse_writable_cid,
+    "if_version": IntRangeParser(0),
+    # Only the gateways set these, because other clients rely on what they claim.
+    "metadata": ReservedField.DEFAULT,
+    "retention": ReservedField.DEFAULT,
+    "indexed_size": ReservedField.DEFAULT,
+    "min_copies": ReservedField.DEFAULT,
+}
+_COPY_PARSERS: FieldParsers = {
+    **_READ_PARSERS,
+    "blob_id": ReservedField.DEFAULT,
+    "to_cid": parse_writable_cid,
+}
+_ROLLBACK_PARSERS: FieldParsers = {
+    **_NAME_ONLY_QUERY_PARSERS,
+    **_OPTIONAL_TIMEOUT_PARSERS,
+    "version": IntRangeParser(1),
+    "cid": parse_writable_cid,
+}
+_DELETE_PARSERS: FieldParsers = {
+    **_CURRENT_QUERY_PARSERS,
+    **_TIMEOUT_PARSERS,
+    "cid": parse_writable_cid,
+    "user": ReservedField.CALLER_UID,
+    "record_version": IntRangeParser(1),
 }
 
 ROUTES = (
@@ -145,7 +176,7 @@ ROUTES = (
              action="change the limits"),
     ApiRoute("POST", "/v1/gc", handlers.collect_garbage, GcParams, action="remove unused files"),
     ApiRoute("POST", "/v1/verify", handlers.verify_store, OptionalTaskParams,
-             action="verify the cache"),
+             _CURRENT_QUERY_PARSERS, action="verify the cache"),
     ApiRoute("POST", "/v1/drain", handlers.drain_node, action="drain the node"),
     ApiRoute("POST", "/v1/stop", handlers.stop_node, StopParams, action="stop the node"),
 
@@ -154,7 +185,8 @@ ROUTES = (
              {**_TIMEOUT_PARSERS, "expect": IntRangeParser(1)}, role="user"),
     ApiRoute("GET", "/v1/clocks", handlers.measure_clock_offsets, role="user"),
     ApiRoute("GET", "/v1/reach", handlers.check_reachability, role="user"),
-    ApiRoute("GET", "/v1/ring", handlers.get_ring, OptionalTaskParams, role="user"),
+    ApiRoute("GET", "/v1/ring", handlers.get_ring, OptionalTaskParams, _CURRENT_QUERY_PARSERS,
+             role="user"),
     ApiRoute("GET", "/v1/transfers", handlers.list_transfers, role="user"),
     ApiRoute("GET", "/v1/changes", handlers.list_changes, role="user"),
     ApiRoute("GET", "/v1/cluster", handlers.get_policy, role="user"),
@@ -179,28 +211,37 @@ ROUTES = (
     ApiRoute("GET", "/v1/followed", handlers.list_followed, role="user"),
 
     # One task
-    ApiRoute("GET", "/v1/tasks/{cid}", handlers.stat_task, StatParams, _TIMEOUT_PARSERS,
+    ApiRoute("GET", "/v1/tasks/{cid}", handlers.stat_task, StatParams,
+             {**_CURRENT_QUERY_PARSERS, **_TIMEOUT_PARSERS}, role="user"),
+    ApiRoute("DELETE", "/v1/tasks/{cid}", handlers.delete_task, DeleteRequest, _DELETE_PARSERS,
              role="user"),
-    ApiRoute("DELETE", "/v1/tasks/{cid}", handlers.delete_task, DeleteRequest,
-             {**_TIMEOUT_PARSERS, "user": ReservedField.CALLER_UID}, role="user"),
+    ApiRoute("POST", "/v1/tasks/{cid}/copy", handlers.copy_task, CopyParams, _COPY_PARSERS,
+             role="user"),
+    ApiRoute("POST", "/v1/tasks/{cid}/rollback", handlers.roll_back_task, RollbackParams,
+             _ROLLBACK_PARSERS, role="user"),
+    ApiRoute("GET", "/v1/tasks/{cid}/resolve", handlers.resolve_task, ResolveParams, _READ_PARSERS,
+             role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/history", handlers.get_history, HistoryParams,
-             _TIMEOUT_PARSERS, role="user"),
+             {**_CURRENT_QUERY_PARSERS, **_TIMEOUT_PARSERS}, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/diagnosis", handlers.diagnose_task, TaskQuery,
              _NAME_ONLY_QUERY_PARSERS, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/next", handlers.wait_for_version, NextVersionParams,
-             {**_TIMEOUT_PARSERS, "after": IntRangeParser(0)}, role="user"),
+             {**_CURRENT_QUERY_PARSERS, **_TIMEOUT_PARSERS, "after": IntRangeParser(0)},
+             role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/files", handlers.list_files, ListFilesParams,
-             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
+             _READ_PARSERS, role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/content", handlers.get_content, ContentParams,
-             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
+             _READ_PARSERS, role="user"),
     ApiRoute("HEAD", "/v1/tasks/{cid}/content", handlers.get_content, ContentParams,
-             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
+             _READ_PARSERS, role="user"),
     ApiRoute("POST", "/v1/tasks/{cid}/fetch", handlers.fetch_task, FetchRequest, _FETCH_PARSERS,
              role="user"),
     ApiRoute("POST", "/v1/tasks/{cid}/push", handlers.push_task, PushRequest,
-             _OPTIONAL_TIMEOUT_PARSERS, role="user"),
-    ApiRoute("PUT", "/v1/tasks/{cid}/pin", handlers.pin_task, TaskQuery, role="user"),
-    ApiRoute("DELETE", "/v1/tasks/{cid}/pin", handlers.unpin_task, TaskQuery, role="user"),
+             {**_CURRENT_QUERY_PARSERS, **_OPTIONAL_TIMEOUT_PARSERS}, role="user"),
+    ApiRoute("PUT", "/v1/tasks/{cid}/pin", handlers.pin_task, TaskQuery,
+             _CURRENT_QUERY_PARSERS, role="user"),
+    ApiRoute("DELETE", "/v1/tasks/{cid}/pin", handlers.unpin_task, TaskQuery,
+             _CURRENT_QUERY_PARSERS, role="user"),
     ApiRoute("PUT", "/v1/tasks/{cid}/follow", handlers.follow_task, TaskQuery,
              _NAME_ONLY_QUERY_PARSERS, action="follow a file"),
     ApiRoute("DELETE", "/v1/tasks/{cid}/follow", handlers.unfollow_task, TaskQuery,

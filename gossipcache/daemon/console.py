@@ -16,15 +16,14 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from gossipcache.daemon.api import ControlApi
-from gossipcache.daemon.handlers import JSON_HEADER
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.auth import Permission, require_authenticated
 from gossipcache.gateway.frontend import Frontend, FrontendContext
-from gossipcache.httpd.exchange import Exchange, HttpRequest
+from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest
 
 ALLOWED_API_PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
 """The control API paths under `/v1/` that the console exposes."""
-ALLOWED_TASK_PATHS = frozenset(((), ("history",), ("pin",), ("push",)))
+ALLOWED_TASK_PATHS = frozenset(((), ("files",), ("history",), ("pin",), ("push",), ("rollback",)))
 """The paths under `/v1/tasks/{cid}/` that the console exposes."""
 
 _CONTENT_TYPES = {
@@ -80,8 +79,8 @@ class Console(Frontend):
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
-            case ("api", "right"):
-                body = json.dumps({"right": self.get_granted_permission(request)})
+            case ("api", "permission"):
+                body = json.dumps({"permission": self.get_granted_permission(request)})
                 await exchange.respond(200, body.encode(), [JSON_HEADER])
             case ("api", first, *more) if (
                 first in ALLOWED_API_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
@@ -109,7 +108,7 @@ class Console(Frontend):
     async def _handle_download(self, exchange: Exchange) -> None:
         """Handle the download form by sending the requested task's content."""
         try:
-            fields = dict(parse_qsl((await exchange.read_body()).decode(), max_num_fields=3))
+            fields = dict(parse_qsl((await exchange.read_body()).decode(), max_num_fields=4))
         except ValueError as error:
             raise UsageError("invalid download form") from error
         if self.access.tokens is not None:
@@ -118,9 +117,10 @@ class Console(Frontend):
                 lambda: require_authenticated(self.access.get_token_permission(token))
             )
         path = ("v1", "tasks", fields.get("cid", ""), "content")
-        await self._forward_to_api(
-            exchange, method="GET", path=path, query_items=(("tag", fields.get("tag", "")),)
-        )
+        query: tuple[tuple[str, str], ...] = (("tag", fields.get("tag", "")),)
+        if "path" in fields:
+            query += (("path", fields["path"]), ("sparse", "true"))
+        await self._forward_to_api(exchange, method="GET", path=path, query_items=query)
 
     async def _forward_to_api(self, exchange: Exchange, **changes: Any) -> None:
         """Pass the request to the control API, with the fields in `changes` replaced."""

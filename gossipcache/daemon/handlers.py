@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack, aclosing, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from msgspec.structs import replace
 
 from gossipcache.daemon.params import (
     ContentParams,
+    CopyParams,
     GcParams,
     HistoryParams,
     IntRangeParser,
@@ -38,12 +38,15 @@ from gossipcache.daemon.params import (
     OptionalTaskParams,
     PolicyParams,
     RecoverParams,
+    ResolveParams,
     RevokeParams,
+    RollbackParams,
     StatParams,
     StopParams,
     TaskLimitsParams,
     decode_json_object,
     parse_param,
+    parse_writable_cid,
 )
 from gossipcache.errors import (
     Conflict,
@@ -53,7 +56,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.httpd.connection import close_in_thread
-from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.exchange import JSON_HEADER, Exchange
 from gossipcache.httpd.ndjson import (
     NDJSON_HEADER,
     BatchResultWriter,
@@ -61,17 +64,22 @@ from gossipcache.httpd.ndjson import (
     encode_line,
 )
 from gossipcache.httpd.ranges import requested_range, send_content
-from gossipcache.model.ids import parse_address
+from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest, parse_address
 from gossipcache.model.results import (
+    ClusterTask,
     DrainResult,
     ImportResult,
+    LocalTask,
     ProgressCallback,
+    ResolveResult,
 )
-from gossipcache.node.commands.export import Provided
+from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
+from gossipcache.protocol.index import is_commit
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
+    CopyRequest,
     DeleteRequest,
     FetchRequest,
     ImportRequest,
@@ -83,8 +91,8 @@ from gossipcache.requests import (
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.disk import OsFile, create_memory_file
 from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.segmented_file import SegmentedFile
 
-JSON_HEADER = ("content-type", "application/json")
 OCTET_STREAM_MEDIA_TYPE = "application/octet-stream"
 FRAMED_MEDIA_TYPE = "application/vnd.gossipcache.framed"
 MAX_BATCH_BYTES = 32 * 2**20
@@ -167,8 +175,8 @@ async def drain_node(call: ApiCall, _params: NoParams) -> None:
 async def stop_node(call: ApiCall, params: StopParams) -> None:
     stopping = not params.if_idle or call.count_active_requests() == 1  # Only this request.
     response: dict[str, object] = {"stopping": stopping}
-    if params.look and stopping:
-        response["only_here"] = await call.node.find_unreplicated()
+    if params.report_unreplicated and stopping:
+        response["unreplicated"] = await call.node.find_unreplicated()
     await call.exchange.respond(200, encode_line(response), [JSON_HEADER])
     if stopping:
         call.stop()
@@ -215,7 +223,7 @@ async def revoke_access(call: ApiCall, params: RevokeParams) -> object:
 
 
 async def recover_cluster(call: ApiCall, params: RecoverParams) -> object:
-    if re.fullmatch("[0-9a-f]{64}", params.root_key) is None:
+    if not is_hex_digest(params.root_key):
         raise UsageError(
             "invalid parameter 'root_key': expected 64 hexadecimal digits",
             "send the contents of the recovery key file",
@@ -237,14 +245,21 @@ async def list_changes(call: ApiCall, _params: NoParams) -> object:
 async def list_tasks(call: ApiCall, params: ListParams) -> object:
     if params.all:
         after = None if params.after_cid is None else (params.after_cid, params.after_tag)
-        return await call.node.list_cluster_tasks(params.prefix, after)
-    tasks = call.node.list_tasks()
+        page = await call.node.list_cluster_tasks(params.prefix, after)
+        return replace(page, tasks=tuple(filter(_is_listed, page.tasks)))
+    # Decoding every manifest of a large store would stall the event loop for seconds.
+    tasks = filter(_is_listed, await trio.to_thread.run_sync(call.node.list_tasks))
     return {"tasks": [task for task in tasks if task.cid.startswith(params.prefix)]}
+
+
+def _is_listed(task: ClusterTask | LocalTask) -> bool:
+    """Return whether users see `task`. The members of an index count towards the index's size."""
+    return task.retention != "indexed" and not task.cid.startswith(INTERNAL_PREFIX)
 
 
 async def look_up_tasks(call: ApiCall, params: LookupParams) -> object:
     for task_id in params.task_ids:
-        if re.fullmatch("[0-9a-f]{64}", task_id) is None:
+        if not is_hex_digest(task_id):
             raise UsageError(f"invalid task id: {task_id!r}", "send 64 hexadecimal digits")
     return await call.node.look_up_stored_tasks(params.task_ids)
 
@@ -253,8 +268,36 @@ async def stat_task(call: ApiCall, params: StatParams) -> object:
     return await call.node.stat(params.task, local=params.local, timeout_s=params.timeout_s)
 
 
+async def resolve_task(call: ApiCall, params: ResolveParams) -> object:
+    signed = await call.node.resolve(params.task, local=params.local, timeout_s=params.timeout_s)
+    manifest = signed.manifest
+    size, kind = manifest.size, "tree" if manifest.kind == "tree" else "file"
+    if is_commit(manifest):
+        size, kind = manifest.indexed_size, "tree"
+    return ResolveResult(size, manifest.digest, kind, manifest.generation, signed.blob_id.hex())
+
+
 async def delete_task(call: ApiCall, request: DeleteRequest) -> object:
     return await call.node.delete(request)
+
+
+async def copy_task(call: ApiCall, params: CopyParams) -> object:
+    if params.move:
+        parse_writable_cid(params.task.cid)
+    request = CopyRequest(
+        params.task,
+        params.to_cid,
+        params.task.tag if params.to_tag is None else params.to_tag,
+        replace=params.replace,
+        move=params.move,
+        timeout_s=params.timeout_s,
+        user=call.uid,
+    )
+    return await call.node.copy(request)
+
+
+async def roll_back_task(call: ApiCall, params: RollbackParams) -> object:
+    return await call.node.rollback(params.task, user=call.uid, timeout_s=params.timeout_s)
 
 
 async def get_history(call: ApiCall, params: HistoryParams) -> object:
@@ -366,7 +409,7 @@ async def import_batch(call: ApiCall, parse: ParamsParser[ImportRequest]) -> Non
 
 
 async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
-    """Respond with a file descriptor for the content.
+    """Respond with a file descriptor for the content, followed by one for each segment.
 
     If the store is full, the content is written to the file that the client passed instead.
     """
@@ -378,7 +421,7 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
     with ExitStack() as stack:
         async with _open_received_file(exchange, None) as fallback_file:
 
-            async def open_export(progress: ProgressCallback) -> Provided:
+            async def open_export(progress: ProgressCallback) -> ExportHandle:
                 export = await call.node.open_export(request, fallback_file, progress=progress)
                 if not export.content.is_temporary:
                     stack.callback(export.content.file.close)
@@ -386,9 +429,16 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
 
             export = await _run_with_progress_stream(exchange, open_export)
         content = export.content
-        fd = None if content.is_temporary else stack.enter_context(_borrow_or_copy_fd(content.file))
-        line = encode_line({"result": export.result, "in_room": content.is_temporary})
-        await exchange.write(line, fd)
+        files = (
+            content.file.list_files() if isinstance(content.file, SegmentedFile) else [content.file]
+        )
+        fds = (
+            []
+            if content.is_temporary
+            else [stack.enter_context(_borrow_or_copy_fd(file)) for file in files]
+        )
+        line = encode_line({"result": export.result, "used_fallback": content.is_temporary})
+        await exchange.write(line, fds)
     await exchange.finish()
 
 
@@ -421,10 +471,10 @@ async def get_content(call: ApiCall, params: ContentParams) -> None:
             if headers.get("if-match") not in (None, etag):
                 raise Conflict(
                     f"cannot read {task.cid!r}: it was replaced during the read",
-                    "read it again from the start",
+                    "read it again from the start, or pass the blob_id of the first response",
                 )
             if headers.get("accept") == FRAMED_MEDIA_TYPE:
-                size_only = params.at_once and not reader.is_cached
+                size_only = params.only_if_cached and not reader.is_cached
                 await _send_framed_content(exchange, reader, size_only=size_only)
             else:
                 content_type = ("content-type", _MEDIA_TYPES[reader.kind])
@@ -432,7 +482,10 @@ async def get_content(call: ApiCall, params: ContentParams) -> None:
                     exchange,
                     reader.size,
                     etag,
-                    [content_type, _build_content_disposition(task, reader.kind)],
+                    [
+                        content_type,
+                        _build_content_disposition(params.path or task.cid, reader.kind),
+                    ],
                     lambda start, stop: aclosing(reader.iter_chunks(start, stop)),
                 )
     if scope.cancelled_caught:
@@ -537,6 +590,8 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
         "size": sent_bytes,
         "total": reader.size,
         "digest": reader.digest,
+        "version": reader.signed.manifest.generation,
+        "blob_id": reader.signed.blob_id.hex(),
         "kind": reader.kind,
         "sources": sources,
         "resumed_bytes": max(0, sent_bytes - sum(source.size_bytes for source in sources)),
@@ -544,9 +599,9 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
     await _finish_with_result(exchange, result)
 
 
-def _build_content_disposition(task: TaskQuery, kind: str) -> tuple[str, str]:
+def _build_content_disposition(path: str, kind: str) -> tuple[str, str]:
     """Build the header that makes a browser save the content instead of rendering it (RFC 6266)."""
-    name = quote(task.cid.rpartition("/")[2] + (".tar" if kind == "tree" else ""))
+    name = quote(path.rpartition("/")[2] + (".tar" if kind == "tree" else ""))
     return "content-disposition", f"attachment; filename*=UTF-8''{name}"
 
 

@@ -249,6 +249,7 @@ async def serve_gateway(
     """
     # Most nodes have no gateway, and start faster without these modules.
     from gossipcache.daemon.console import Console
+    from gossipcache.gateway.objects import GATEWAY_USER
     from gossipcache.gateway.server import Gateway
 
     assert config.listen is not None
@@ -257,7 +258,8 @@ async def serve_gateway(
     tls = load_tls_context(config.cert, config.key)
     listener, address = await _listen_tcp(config.listen, "--gateway")
     console = {"ui": partial(Console, api, is_multi_user)}
-    gateway = Gateway(node, address, tokens, config.copies, console)
+    user = GATEWAY_USER if is_multi_user else None
+    gateway = Gateway(node, address, tokens, config.copies, console, user)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
         server = HttpServer(gateway.handle_request, gateway.send_error, tls=tls)

@@ -18,8 +18,9 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_type_hints
 
 import msgspec
 
-from gossipcache.errors import UsageError
+from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.model.config import Role, WritePolicy
+from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import parse_rate, validate_rate
 from gossipcache.node.node import STAT_TIMEOUT_S
@@ -101,7 +102,7 @@ class StopParams(NamedTuple):
     """Parameters for stopping the node."""
 
     if_idle: bool = False
-    look: bool = False
+    report_unreplicated: bool = False
     """Whether to report the tasks that no other node holds."""
 
 
@@ -119,11 +120,38 @@ class StatParams(NamedTuple):
     timeout_s: float = STAT_TIMEOUT_S
 
 
+class ResolveParams(NamedTuple):
+    """Parameters for resolving a name to a version."""
+
+    task: TaskQuery
+    local: bool = False
+    timeout_s: float | None = None
+
+
 class HistoryParams(NamedTuple):
     """Parameters for listing the versions of a task."""
 
     task: TaskQuery
     timeout_s: float = STAT_TIMEOUT_S
+
+
+class CopyParams(NamedTuple):
+    """Parameters for publishing a task's content under another name."""
+
+    task: TaskQuery
+    to_cid: str
+    to_tag: str | None = None
+    """By default, the tag of the source."""
+    replace: bool = False
+    move: bool = False
+    timeout_s: float | None = None
+
+
+class RollbackParams(NamedTuple):
+    """Parameters for making the previous version of a task current again."""
+
+    task: TaskQuery
+    timeout_s: float | None = None
 
 
 class NextVersionParams(NamedTuple):
@@ -149,7 +177,7 @@ class ContentParams(NamedTuple):
     """The path of a single file within a directory."""
     sparse: bool = False
     """Whether to download only the requested range, instead of prefetching the rest."""
-    at_once: bool = False
+    only_if_cached: bool = False
     """If the content is not cached locally, send only its size. Applies to framed responses."""
     local: bool = False
     timeout_s: float | None = None
@@ -225,6 +253,25 @@ def parse_bandwidth(value: object) -> int:
 def parse_umask(value: object) -> int:
     """Parse a umask given as an octal string."""
     return int(msgspec.convert(value, str) or "077", 8) & 0o777
+
+
+def parse_blob_id(value: object) -> str:
+    """Parse a blob id in hex."""
+    blob_id = msgspec.convert(value, str)
+    if not is_hex_digest(blob_id):
+        raise ValueError("expected 64 hexadecimal digits")
+    return blob_id
+
+
+def parse_writable_cid(value: object) -> str:
+    """Parse a name that the request modifies. Raises `NotPermitted` if it is reserved."""
+    cid = msgspec.convert(value, str)
+    if cid.startswith(INTERNAL_PREFIX):
+        raise NotPermitted(
+            f"cannot modify {cid!r}: names that start with {INTERNAL_PREFIX!r} are reserved",
+            "use a different name",
+        )
+    return cid
 
 
 def decode_json_object(data: bytes) -> dict[str, object]:

@@ -49,7 +49,7 @@ from gossipcache.transfer.files.materialize import (
     materialize_content,
     reserve_output_paths,
 )
-from gossipcache.transfer.merkle import hash_piece
+from gossipcache.transfer.merkle import hash_leaf
 
 _CONTENT_FILE_NAME = "staged-content"
 _LISTING_FILE_NAME = "staged-listing"
@@ -154,7 +154,7 @@ class PartialDownload:
 
     def hash_part(self, offset: int) -> bytes:
         """Return the digest of the part at `offset`."""
-        return hash_piece(self.file.read_at(offset, PART_SIZE_BYTES))
+        return hash_leaf(self.file.read_at(offset, PART_SIZE_BYTES))
 
     def remove(self) -> None:
         """Delete the staging directory and its contents."""
@@ -173,12 +173,10 @@ def _map_file_extents(listing: bytes) -> dict[bytes, range]:
 
     The result is empty if there is no valid listing.
     """
-    extents, start = {}, len(listing)
     with suppress(ProtocolError):
-        for entry in decode_listing(listing).files():
-            extents[entry.path] = range(start, start + entry.size)
-            start += entry.size
-    return extents
+        files = decode_listing(listing).locate_files(len(listing), leaf_size=0)
+        return {entry.path: range(start, start + entry.size) for entry, start in files}
+    return {}
 
 
 def _plan_extent_moves(
@@ -286,7 +284,7 @@ class StreamOutput:
 
     def write(self, part: memoryview) -> None:
         """Append the next part."""
-        self.digests.append(hash_piece(part))
+        self.digests.append(hash_leaf(part))
         unwritten = part
         while unwritten:
             count = os.write(self._descriptor, unwritten)

@@ -21,6 +21,7 @@ from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
 from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection, make_progress_event
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.units import format_size
 from gossipcache.protocol.messages.direct import (
     PART_SIZE_BYTES,
@@ -39,7 +40,7 @@ from gossipcache.transfer.files.ingest import make_source_changed_error, open_so
 from gossipcache.transfer.files.ingest_tree import scan_tree
 from gossipcache.transfer.files.listing import encode_listing
 from gossipcache.transfer.files.mtimes import pack_mtimes
-from gossipcache.transfer.merkle import hash_piece
+from gossipcache.transfer.merkle import hash_leaf
 
 _ZEROS = bytes(PART_SIZE_BYTES)
 
@@ -71,7 +72,14 @@ def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
 class SendSource:
     """A file or directory to send, laid out as one contiguous byte stream."""
 
-    def __init__(self, path: str, *, follow_links: bool, stdin: BinaryIO | None = None) -> None:
+    def __init__(
+        self,
+        path: str,
+        *,
+        follow_links: bool,
+        stdin: BinaryIO | None = None,
+        path_filter: PathFilter = ALL_PATHS,
+    ) -> None:
         """Scan `path`, or use `stdin` (from `spool_stdin`) if it is given.
 
         Raises `UsageError` or `NotPermitted` if the path cannot be sent.
@@ -85,7 +93,9 @@ class SendSource:
         if self._stdin is not None:
             path, files = "stdin", [(PurePath("stdin"), self._stdin.stat())]
         elif (source := ImportSource.from_path(path)).is_directory:
-            tree = scan_tree(disk, PurePath(path), follow_links=follow_links)
+            tree = scan_tree(
+                disk, PurePath(path), follow_links=follow_links, path_filter=path_filter
+            )
             self.listing, self.skipped = encode_listing(tree.draft_listing), tree.skipped
             times = tree.packed_mtimes
             entries = [tree.entries[entry.path] for entry in tree.draft_listing.files()]
@@ -98,6 +108,7 @@ class SendSource:
                     f"cannot send {path}: not a regular file", "specify a file or directory"
                 )
             files, times = [(real_path, file_stat)], pack_mtimes([file_stat.mtime_ns])
+        path_filter.check_applicable(path, is_directory=bool(self.listing))
         for file, _ in files:
             if self._stdin is None and not os.access(file, os.R_OK):
                 raise NotPermitted(
@@ -159,7 +170,7 @@ class SourceReader:
             self._read_into(offset, buffer)
         except GossipcacheError:  # `iter_parts` will hit the same error and report it.
             return False
-        return hash_piece(buffer) == digest
+        return hash_leaf(buffer) == digest
 
     def iter_parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
         """Yield the offset and data of each requested part, reading ahead in a worker thread.

@@ -42,9 +42,7 @@ def parse_token_file(text: str, name: str) -> tuple[tuple[Permission, str], ...]
         words = line.split()
         if not words or words[0].startswith("#"):
             continue
-        permission = next(
-            (permission for permission in PERMISSIONS if permission == words[0]), None
-        )
+        permission = next((item for item in PERMISSIONS if item == words[0]), None)
         if permission is None or len(words) != 2 or not words[1].isascii():
             raise UsageError(
                 f"invalid line {number} in {name}: expected a permission and a token",

@@ -1,47 +1,56 @@
 """An OCI registry (OCI distribution specification 1.1), for skopeo, docker, podman and containerd.
 
-A tag is a ref named `oci/REPOSITORY` that points to a manifest, which in turn refers to the layers.
-Blobs are shared by all repositories. A referrer, such as a signature, gets an additional ref under
-the digest of its subject.
+A tag is the task `oci/REPOSITORY` with that tag. Its content is the manifest, an index whose
+members are shared by all repositories. A referrer, such as a signature, gets an additional internal
+name under the digest of its subject.
 """
 
 from __future__ import annotations
 
-import hashlib
 import re
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from typing import Annotated
 
 import msgspec
+from blake3 import blake3
 
 from gossipcache.errors import (
+    Conflict,
     GossipcacheError,
     IntegrityError,
+    NodeUnreachable,
     NotFound,
     NotPermitted,
     PreconditionFailed,
+    TaskNotFound,
+    TimedOut,
     Unauthenticated,
 )
-from gossipcache.gateway.frontend import Frontend, build_auth_challenge_headers
-from gossipcache.gateway.objects.blobs import SANDBOX, Upload
-from gossipcache.gateway.objects.refs import OCTETS, Content
+from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
+from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER
+from gossipcache.gateway.uploads import Upload, UploadManager
 from gossipcache.httpd.exchange import (
+    JSON_HEADER,
     Exchange,
     HttpRequest,
     decode_json,
     parse_uint,
     status_for_error,
 )
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.node.commands.sweep import protect_members, sweep
+from gossipcache.node.content.indexes import MissingMember, renew_member
+from gossipcache.protocol.index import Descriptor, Index, compute_sha256_cid
+from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 
-JSON_HEADER = ("content-type", "application/json")
+API_VERSION_HEADER = ("docker-distribution-api-version", "registry/2.0")
+CID_PREFIX = "oci/"
 MAX_MANIFEST_BYTES = 4 * 2**20
 MAX_TAGS_PER_PAGE = 10_000
 _REPOSITORY_PATTERN = re.compile(r"[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*")
 _TAG_PATTERN = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
-ARTIFACT_TYPE_KEY = "artifactType"
-"""The key under which a referrer's artifact type is stored next to its annotations."""
 _IMAGE_MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_MEDIA_TYPE = "application/vnd.oci.image.index.v1+json"
 
@@ -52,28 +61,16 @@ class RegistryError(GossipcacheError):
     def __init__(self, status: int, code: str, message: str, hint: str | None = None) -> None:
         super().__init__(message, hint)
         self.status = status
-        self.name = code
+        self.oci_code = code
 
 
-class _Descriptor(msgspec.Struct, rename="camel"):
-    """An OCI content descriptor."""
-
-    digest: str
-    media_type: str = ""
-    urls: list[str] = []
-    """If set, the content is external and need not be in the registry."""
-
-
-class OciManifest(msgspec.Struct, rename="camel"):
+class OciManifest(Index, frozen=True, rename="camel"):
     """The subset of an image manifest or index that the registry uses."""
 
-    media_type: str = ""
-    config: _Descriptor | None = None
-    layers: list[_Descriptor] = []
-    manifests: list[_Descriptor] | None = None
-    subject: _Descriptor | None = None
+    media_type: Annotated[str, msgspec.Meta(pattern=r"^[ -~]{0,255}\Z")] = ""
+    subject: Descriptor | None = None
     artifact_type: str = ""
-    annotations: dict[str, str] = {}
+    annotations: dict[str, str] = msgspec.field(default_factory=dict)
 
     @property
     def type(self) -> str:
@@ -81,22 +78,19 @@ class OciManifest(msgspec.Struct, rename="camel"):
             _IMAGE_MEDIA_TYPE if self.manifests is None else _INDEX_MEDIA_TYPE
         )
 
-    @property
-    def referenced_digests(self) -> list[str]:
-        """The digests of the blobs that must exist in the registry."""
-        found = [*([self.config] if self.config else ()), *self.layers, *(self.manifests or ())]
-        return list(dict.fromkeys(descriptor.digest for descriptor in found if not descriptor.urls))
-
 
 class RegistryFrontend(Frontend):
     """The front end for the OCI registry API at `/v2/`."""
+
+    def __init__(self, context: FrontendContext) -> None:
+        super().__init__(context)
+        self._uploads = UploadManager(context)
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
             case ():
-                await exchange.respond(200, b"{}", [JSON_HEADER, ("docker-distribution-api-version",
-                                                           "registry/2.0")])  # fmt: skip
+                await exchange.respond(200, b"{}", [JSON_HEADER, API_VERSION_HEADER])
             case (*parts, "manifests", reference) if parts:
                 await self._handle_manifest_request(
                     exchange, _parse_repository(request, parts), reference
@@ -121,7 +115,9 @@ class RegistryFrontend(Frontend):
         status, code = status_for_error(error), "UNKNOWN"
         match error:
             case RegistryError():
-                status, code = error.status, error.name
+                status, code = error.status, error.oci_code
+            case MissingMember():
+                code = "MANIFEST_BLOB_UNKNOWN"
             case Unauthenticated():
                 code = "UNAUTHORIZED"
             case NotPermitted():
@@ -148,95 +144,95 @@ class RegistryFrontend(Frontend):
             case _:
                 raise _make_method_not_allowed_error(exchange.request)
 
+    async def _read_manifest(self, query: TaskQuery, *, is_mirror: bool = False) -> bytes | None:
+        with suppress(Conflict):  # The name is in use for something else.
+            if is_mirror:
+                # A 404 sends containerd to the mirrored registry, whose tag a peer must not shadow.
+                signed = await self.objects.find(query)
+                if signed is None or not self.node.services.is_trusted(signed.publisher):
+                    return None
+                query = query._replace(blob_id=signed.blob_id.hex())
+            if (found := await self.objects.read(query, MAX_MANIFEST_BYTES)) is not None:
+                return found[1]
+        return None
+
     async def _send_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         if ":" in reference:
-            content = await self.blobs.find(_parse_digest(reference))
+            data = await self._read_manifest(TaskQuery(_parse_digest(reference)))
         else:
-            # When we mirror another registry, a 404 sends containerd there. A peer's tag must not
-            # shadow the upstream one.
-            is_mirror = "ns" in exchange.request.query
-            find = self.refs.find_trusted if is_mirror else self.refs.find
-            tag = await find(repository, reference)
-            content = None if tag is None else Content(tag.value.digest, tag.value.size)
-        if content is None or content.size > MAX_MANIFEST_BYTES:
-            name = repository.partition("/")[2]
-            raise RegistryError(
-                404, "MANIFEST_UNKNOWN", f"no such manifest in {name}: {reference}", "push it first"
-            )
-        data = await self.blobs.read(content)
+            query = TaskQuery(CID_PREFIX + repository, reference)
+            data = await self._read_manifest(query, is_mirror="ns" in exchange.request.query)
+        if data is None:
+            message = f"no such manifest in {repository}: {reference}"
+            raise RegistryError(404, "MANIFEST_UNKNOWN", message, "push it first")
+        digest = compute_sha256_cid(data)
         headers = [
             ("content-type", _parse_manifest(data).type),
-            ("docker-content-digest", content.digest),
-            ("etag", f'"{content.digest}"'),
-            SANDBOX,
+            ("docker-content-digest", digest),
+            ("etag", f'"{digest}"'),
+            SANDBOX_HEADER,
         ]
         await exchange.respond(200, data, headers)
 
     async def _put_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
-        """Store a manifest, and move its tag only if every referenced blob exists.
-
-        A blob may have been collected since the client's existence check, in which case the client
-        uploads the blob again.
-        """
+        """Store a manifest, and move its tag only if every referenced blob exists."""
         data = await exchange.read_body(MAX_MANIFEST_BYTES)
-        manifest = _parse_manifest(data)
-        digest = _parse_digest(reference) if ":" in reference else None
-        if digest is None and not _TAG_PATTERN.fullmatch(reference):
-            raise RegistryError(400, "MANIFEST_INVALID", f"invalid tag: {reference!r}")
-        subject = None if manifest.subject is None else _parse_digest(manifest.subject.digest)
-        await self._retain_blobs(
-            manifest.referenced_digests, f"sha256:{hashlib.sha256(data).hexdigest()}"
-        )
-        needed_by = () if digest else (derive_task_id(repository, reference),)
-        content = await self.blobs.put_bytes(data, digest, needed_by)
-        if digest is None:
-            await self.put_ref(repository, content, reference, kind=manifest.type)
-        name = repository.partition("/")[2]
+        manifest, digest = _parse_manifest(data), compute_sha256_cid(data)
+        names: list[tuple[str, str]] = []
+        if ":" not in reference:
+            if not _TAG_PATTERN.fullmatch(reference):
+                raise RegistryError(400, "MANIFEST_INVALID", f"invalid tag: {reference!r}")
+            names.append((CID_PREFIX + repository, reference))
+        elif _parse_digest(reference) != digest:
+            raise _make_digest_mismatch_error(reference, digest)
+        for member in (*manifest.leaves, *manifest.children):
+            _parse_digest(member)
         headers = [
-            ("location", f"/v2/{name}/manifests/{content.digest}"),
-            ("docker-content-digest", content.digest),
+            ("location", f"/v2/{repository}/manifests/{digest}"),
+            ("docker-content-digest", digest),
         ]
-        if subject is not None:
-            await self._add_referrer(repository, manifest, subject, content)
+        if manifest.subject is not None:
+            subject = _parse_digest(manifest.subject.digest)
+            names.append((_build_referrers_cid(repository, subject), digest))
             headers.append(("oci-subject", subject))
+        async with protect_members(self.node.services, data) as size:
+            metadata = (("content-type", manifest.type),)
+            request = ImportRequest(None, digest, metadata=metadata, indexed_size=size)
+            await self.objects.put(request._replace(retention="indexed"), data)
+            for cid, tag in names:
+                await self.objects.put(request._replace(cid=cid, tag=tag, replace=True), data)
+        if names:
+            self.node.services.sweep_queue.release([digest])
+        else:  # An image index that lists this manifest may follow.
+            self.node.services.sweep_queue.forget(digest)
         await exchange.respond(201, b"", headers)
-
-    async def _retain_blobs(self, digests: Sequence[str], manifest: str) -> None:
-        """Protect the blobs that `manifest` references from garbage collection.
-
-        Raises `RegistryError` if any of them is missing.
-        """
-        found = await self.blobs.find_all(map(_parse_digest, digests))
-        missing = [digest for digest in digests if digest not in found]
-        try:
-            await self.collector.note_need([*found], derive_task_id(manifest, ""))
-        except NotFound as error:
-            missing.append(error.message.partition(" ")[0])
-        if missing:
-            raise RegistryError(
-                404, "MANIFEST_BLOB_UNKNOWN", f"no such blob: {missing[0]}", "push it again"
-            )
 
     async def _delete_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         """Delete a tag, or a manifest together with all its tags."""
         if ":" not in reference:
-            if not await self.refs.delete(repository, reference):
+            if not await self._delete_name(TaskQuery(CID_PREFIX + repository, reference)):
                 raise RegistryError(
                     404, "MANIFEST_UNKNOWN", f"no such tag: {reference}", "check the tag"
                 )
             await exchange.respond(202, b"", [])
             return
-        tags = [tag async for tag, digest in self._iter_tags(repository) if digest == reference]
-        for tag in tags:
-            await self.refs.delete(repository, tag)
-        content = await self.blobs.find(_parse_digest(reference))
-        if content is not None and content.size <= MAX_MANIFEST_BYTES:
-            subject = _parse_manifest(await self.blobs.read(content)).subject
-            if subject is not None:
-                await self.refs.delete(_build_referrers_cid(repository, subject.digest), reference)
+        data = await self._read_manifest(TaskQuery(_parse_digest(reference)))
+        had_tags = False
+        if data is not None:
+            digest = f"blake3:{blake3(data).hexdigest()}"
+            for task in await self.objects.list_tags(CID_PREFIX + repository):
+                if task.digest in (digest, reference):
+                    had_tags |= await self._delete_name(TaskQuery(task.cid, task.tag, task.digest))
+            if (subject := _parse_manifest(data).subject) is not None:
+                cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
+                await self._delete_name(TaskQuery(cid, reference))
         await self._delete_blob_if_unused(
-            exchange, reference, "MANIFEST_UNKNOWN", had_tags=bool(tags)
+            exchange, reference, "MANIFEST_UNKNOWN", had_tags=had_tags
         )
+
+    async def _delete_name(self, query: TaskQuery) -> bool:
+        # As in other registries, an untagged image can still be pulled by digest for a while.
+        return await self.objects.delete(DeleteRequest(query), sweep=False)
 
     async def _delete_blob_if_unused(
         self, exchange: Exchange, text: str, unknown: str, *, had_tags: bool = False
@@ -246,72 +242,46 @@ class RegistryFrontend(Frontend):
         If `had_tags` is true, the request has already deleted some tags, so it succeeds even if the
         blob has to be kept.
         """
-        try:
-            is_deleted = await self.collector.release(_parse_digest(text)) or had_tags
-        except NotFound as error:
-            raise RegistryError(404, unknown, error.message) from error
-        if not is_deleted:
+        digest = _parse_digest(text)
+        if await self.objects.find(TaskQuery(digest)) is None and not had_tags:
+            raise RegistryError(404, unknown, f"no such blob: {digest}")
+        if not (await sweep(self.node.services, only=digest) or had_tags):
             message = "the blob is still in use by other images"
             raise RegistryError(405, "UNSUPPORTED", message, "delete those images first")
         await exchange.respond(202, b"", [])
 
-    async def _add_referrer(
-        self, repository: str, manifest: OciManifest, subject: str, content: Content
-    ) -> None:
-        kind = manifest.artifact_type or (manifest.config.media_type if manifest.config else "")
-        about = {**manifest.annotations, ARTIFACT_TYPE_KEY: kind}
-        cid = _build_referrers_cid(repository, subject)
-        await self.put_ref(cid, content, content.digest, kind=manifest.type, metadata=about)
-
     async def _list_referrers(self, exchange: Exchange, repository: str, subject: str) -> None:
         artifact_type = exchange.request.query.get("artifactType")
+        cid = _build_referrers_cid(repository, _parse_digest(subject))
         found: list[dict[str, object]] = []
-        async for entry in self.refs.entries(
-            _build_referrers_cid(repository, _parse_digest(subject))
-        ):
-            if entry.value is None:
-                continue
-            annotations = dict(entry.value.metadata)
-            kind = annotations.pop(ARTIFACT_TYPE_KEY, "")
-            if artifact_type in (None, kind):
-                about = {
-                    "mediaType": entry.value.type,
-                    "digest": entry.value.digest,
-                    "size": entry.value.size,
-                    "artifactType": kind,
-                    "annotations": annotations,
-                }
-                found.append({name: body for name, body in about.items() if body})
-        index = {"schemaVersion": 2, "mediaType": _INDEX_MEDIA_TYPE, "manifests": found}
+        for task in await self.objects.list_tags(cid):
+            # One unreadable referrer must not hide the others.
+            with suppress(IntegrityError, NodeUnreachable, RegistryError):
+                if (data := await self._read_manifest(TaskQuery(cid, task.tag))) is not None:
+                    found.append(_describe_referrer(data))
         headers = [("content-type", _INDEX_MEDIA_TYPE)]
         if artifact_type is not None:
+            found = [item for item in found if item.get("artifactType", "") == artifact_type]
             headers.append(("oci-filters-applied", "artifactType"))
+        index = {"schemaVersion": 2, "mediaType": _INDEX_MEDIA_TYPE, "manifests": found}
         await exchange.respond(200, msgspec.json.encode(index), headers)
 
     async def _list_tags(self, exchange: Exchange, repository: str) -> None:
         query = exchange.request.query
         limit = parse_uint(query.get("n"))
         count = MAX_TAGS_PER_PAGE if limit is None else min(limit, MAX_TAGS_PER_PAGE)
-        name, last = repository.partition("/")[2], query.get("last", "")
-        tags = [tag async for tag, _ in self._iter_tags(repository)]
+        cid, last = CID_PREFIX + repository, query.get("last", "")
+        tags = [task.tag for task in await self.objects.list_tags(cid) if task.tag]
         if not tags:
-            raise RegistryError(404, "NAME_UNKNOWN", f"no such repository: {name}", "push it first")
+            message = f"no such repository: {repository}"
+            raise RegistryError(404, "NAME_UNKNOWN", message, "push it first")
         later = [tag for tag in tags if tag > last]
         headers = [JSON_HEADER]
         if 0 < count < len(later):
-            more = f"/v2/{name}/tags/list?n={count}&last={later[count - 1]}"
+            more = f"/v2/{repository}/tags/list?n={count}&last={later[count - 1]}"
             headers.append(("link", f'<{more}>; rel="next"'))
-        body = {"name": name, "tags": later[:count]}
+        body = {"name": repository, "tags": later[:count]}
         await exchange.respond(200, msgspec.json.encode(body), headers)
-
-    async def _iter_tags(self, repository: str) -> AsyncGenerator[tuple[str, str], None]:
-        """Yield each tag of a repository with its manifest digest, in sorted order."""
-        async with aclosing(self.refs.entries(repository)) as entries:
-            async for entry in entries:
-                if entry.cid != repository:
-                    return  # The remaining entries belong to repositories with longer names.
-                if entry.value is not None:
-                    yield entry.tag, entry.value.digest  # noqa: ASYNC119 (no cancel scope)
 
     # Blobs
 
@@ -322,42 +292,43 @@ class RegistryFrontend(Frontend):
         if exchange.request.method not in ("GET", "HEAD"):
             raise _make_method_not_allowed_error(exchange.request)
         digest = _parse_digest(text)
-        content = await self.blobs.find(digest)
-        if content is None:
-            raise RegistryError(404, "BLOB_UNKNOWN", f"no such blob: {digest}", "push it first")
-        if exchange.request.method == "HEAD":
-            # The client will skip this layer, so protect it until the manifest arrives.
-            await self.collector.expect_name(digest)
-        headers = [("content-type", OCTETS), ("docker-content-digest", digest)]
-        await self.blobs.send(exchange, [content], f'"{digest}"', headers)
+        headers = [("content-type", DEFAULT_CONTENT_TYPE), ("docker-content-digest", digest)]
+        is_head = exchange.request.method == "HEAD"
+        try:
+            async with self.objects.open(TaskQuery(digest)) as reader:
+                if is_head:
+                    # The client may skip its upload, so the blob must be genuine and must stay.
+                    await self.objects.verify(reader)
+                    with suppress(TimedOut):  # A pull works without a quorum.
+                        await renew_member(self.node.services, digest)
+                await self.objects.send(exchange, reader, f'"{digest}"', headers)
+        except (IntegrityError, NodeUnreachable, TaskNotFound) as error:
+            message = f"cannot find blob {digest}: {error.message}"
+            raise RegistryError(404, "BLOB_UNKNOWN", message, "push it first") from error
 
     async def _start_upload(self, exchange: Exchange, repository: str) -> None:
         query = exchange.request.query
         if "digest" in query:
-            content = await self.blobs.receive(exchange, _parse_digest(query["digest"]), ())
-            await _respond_blob_created(exchange, repository, content)
-            return
-        if "mount" in query:
-            found = await self.blobs.find(_parse_digest(query["mount"]))
-            if found is not None:
-                await self.collector.expect_name(found.digest)
-                await _respond_blob_created(exchange, repository, found)
-                return
-        await _respond_upload_status(exchange, repository, self.blobs.begin_upload(()), 202)
+            async with aclosing(exchange.iter_body()) as body:
+                await self.objects.put_member(body, _parse_digest(query["digest"]))
+            await _respond_blob_created(exchange, repository, query["digest"])
+        elif "mount" in query and await self.objects.reuse_member(_parse_digest(query["mount"])):
+            await _respond_blob_created(exchange, repository, query["mount"])
+        else:
+            await _respond_upload_status(exchange, repository, self._uploads.start(), 202)
 
     async def _handle_upload_request(
         self, exchange: Exchange, repository: str, upload_id: str
     ) -> None:
         method, query = exchange.request.method, exchange.request.query
-        try:
-            upload = self.blobs.upload(upload_id)
-        except NotFound as error:
-            raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", error.message, error.hint) from error
+        if (upload := self._uploads.find(upload_id)) is None:
+            message = "no such upload; it may have expired"
+            raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", message, "start a new upload")
         match method:
             case "GET":
                 await _respond_upload_status(exchange, repository, upload, 204)
             case "DELETE":
-                self.blobs.drop_upload(upload)
+                self._uploads.abort(upload)
                 await exchange.respond(204, b"", [])
             case "PATCH" | "PUT":
                 start = exchange.request.headers.get("content-range", "").partition("-")[0]
@@ -372,32 +343,43 @@ class RegistryFrontend(Frontend):
                 if method == "PATCH":
                     await _respond_upload_status(exchange, repository, upload, 202)
                     return
-                content = await self.blobs.finish_upload(upload, _parse_digest(query["digest"]))
-                await _respond_blob_created(exchange, repository, content)
+                digest = _parse_digest(query["digest"])
+                # Mismatched content is left to the sweep, as another client may have sent it too.
+                if (found := (await upload.finish()).digest) != digest:
+                    raise _make_digest_mismatch_error(digest, found)
+                await _respond_blob_created(exchange, repository, digest)
             case _:
                 raise _make_method_not_allowed_error(exchange.request)
 
 
 def _build_referrers_cid(repository: str, subject: str) -> str:
     """Return the cid under which the referrers of `subject` are stored, with digests as tags."""
-    return f"oci-referrers/{repository.partition('/')[2]}@{subject}"
+    return f"{INTERNAL_PREFIX}oci/referrers/{repository}@{subject}"
 
 
-async def _respond_blob_created(exchange: Exchange, repository: str, content: Content) -> None:
-    name = repository.partition("/")[2]
-    headers = [
-        ("location", f"/v2/{name}/blobs/{content.digest}"),
-        ("docker-content-digest", content.digest),
-    ]
+def _describe_referrer(data: bytes) -> dict[str, object]:
+    manifest = _parse_manifest(data)
+    config_type = "" if manifest.config is None else manifest.config.media_type
+    descriptor = {
+        "mediaType": manifest.type,
+        "digest": compute_sha256_cid(data),
+        "size": len(data),
+        "artifactType": manifest.artifact_type or config_type,
+        "annotations": manifest.annotations,
+    }
+    return {name: value for name, value in descriptor.items() if value}
+
+
+async def _respond_blob_created(exchange: Exchange, repository: str, digest: str) -> None:
+    headers = [("location", f"/v2/{repository}/blobs/{digest}"), ("docker-content-digest", digest)]
     await exchange.respond(201, b"", headers)
 
 
 async def _respond_upload_status(
     exchange: Exchange, repository: str, upload: Upload, status: int
 ) -> None:
-    name = repository.partition("/")[2]
     headers = [
-        ("location", f"/v2/{name}/blobs/uploads/{upload.id}"),
+        ("location", f"/v2/{repository}/blobs/uploads/{upload.id}"),
         ("range", f"0-{max(0, upload.size - 1)}"),
         ("docker-upload-uuid", upload.id),
     ]
@@ -405,7 +387,7 @@ async def _respond_upload_status(
 
 
 def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
-    """Validate the repository name in a request, and return its cid.
+    """Validate and return the repository name in a request.
 
     containerd names the mirrored registry in the query (`?ns=docker.io`). We include it so that
     equal names in different registries do not collide.
@@ -416,7 +398,7 @@ def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
             400, "NAME_INVALID", f"invalid repository name: {name!r}", "use lowercase letters"
         )
     mirrored = request.query.get("ns", "")
-    return f"oci/{mirrored}/{name}" if mirrored else f"oci/{name}"
+    return f"{mirrored}/{name}" if mirrored else name
 
 
 def _parse_digest(text: str) -> str:
@@ -430,6 +412,10 @@ def _parse_manifest(data: bytes) -> OciManifest:
         return decode_json(data, OciManifest)
     except msgspec.DecodeError as error:
         raise RegistryError(400, "MANIFEST_INVALID", f"invalid manifest: {error}") from error
+
+
+def _make_digest_mismatch_error(expected: str, found: str) -> IntegrityError:
+    return IntegrityError(f"digest mismatch: expected {expected}, found {found}", "upload it again")
 
 
 def _make_method_not_allowed_error(request: HttpRequest) -> RegistryError:

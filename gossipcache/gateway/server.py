@@ -10,16 +10,14 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.auth import AccessPolicy, Permission, check_permission
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.huggingface.api import HubFrontend
-from gossipcache.gateway.objects.batcher import Small
-from gossipcache.gateway.objects.blobs import Contents
-from gossipcache.gateway.objects.gc import Room
-from gossipcache.gateway.objects.refs import Names
+from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.oci import RegistryFrontend
 from gossipcache.gateway.s3.api import S3Frontend
 from gossipcache.gateway.webdav import WebDavFrontend
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
+from gossipcache.system.concurrency import BackgroundTasks
 
 FRONTENDS: dict[str, type[Frontend]] = {
     "cache": WebDavFrontend,
@@ -35,7 +33,8 @@ FrontendFactory = Callable[[FrontendContext], Frontend]
 class Gateway:
     """The request handler for a node's gateway port.
 
-    `extra_frontends` adds to `FRONTENDS`; the daemon uses it for the web console.
+    `extra_frontends` adds to `FRONTENDS`; the daemon uses it for the web console. `user` owns
+    everything that is written through the gateway.
     """
 
     def __init__(
@@ -45,21 +44,19 @@ class Gateway:
         tokens: Sequence[tuple[Permission, str]] | None,
         copies: int,
         extra_frontends: Mapping[str, FrontendFactory],
+        user: int | None = None,
     ) -> None:
         self._access = AccessPolicy(tokens, address)
-        collector = Room(node)
-        batcher = Small(node, collector)
-        self._blobs = Contents(node, collector, batcher, copies)
-        refs = Names(node, collector, batcher, copies)
-        context = FrontendContext(node, self._access, self._blobs, refs, collector)
+        self._background = BackgroundTasks(node.metrics)
+        objects = ObjectStore(node, copies, user)
+        context = FrontendContext(node, self._access, objects, self._background)
         factories: dict[str, FrontendFactory] = {**FRONTENDS, **extra_frontends}
         self._frontends = {prefix: factory(context) for prefix, factory in factories.items()}
-        self._fallback = Frontend(context)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the background tasks. Start this before handling any requests."""
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._blobs.run)
+            await nursery.start(self._background.run)
             for frontend in self._frontends.values():
                 await nursery.start(frontend.run)
             task_status.started()
@@ -84,4 +81,4 @@ class Gateway:
         await self._select_frontend(exchange.request).send_error(exchange, error)
 
     def _select_frontend(self, request: HttpRequest) -> Frontend:
-        return self._frontends.get(request.path[0]) or self._frontends.get("") or self._fallback
+        return self._frontends.get(request.path[0]) or self._frontends[""]

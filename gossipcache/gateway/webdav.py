@@ -1,26 +1,34 @@
 """Plain HTTP and a subset of WebDAV, for curl, pip and build caches.
 
-`/cache/PATH` is a mutable file and `/cache/cas/SHA256` is content-addressed. Directories are
-implicit: one exists if it contains a file, or if the request path ends with a slash.
+`/cache/PATH` is the file named `PATH`, and `/cache/cas/SHA256` the one named `sha256:SHA256`. A
+directory exists if it contains a file, or if the request path ends with a slash.
 """
 
 from __future__ import annotations
 
-from email.utils import formatdate
+import re
+from contextlib import aclosing, suppress
+from functools import partial
 from html import escape
-from urllib.parse import quote
+from urllib.parse import quote, unquote, urlsplit
 
-from gossipcache.errors import GossipcacheError, NotFound, UsageError
-from gossipcache.gateway.frontend import Frontend, matches_etag
-from gossipcache.gateway.objects.gc import BUILD_CONTENT
-from gossipcache.gateway.objects.refs import OCTETS, Entry, Value
+from gossipcache.errors import NotFound, NotPermitted, TaskNotFound, UsageError
+from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.objects import CACHE_TTL_S, check_public_name, format_etag
+from gossipcache.gateway.paths import PathInfo, PathResolver, build_metadata, matches_etag
+from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
-from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.manifest import is_digest_cid
+from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 
+URL_PREFIX = "/cache/"
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
 XML_HEADER = ("content-type", "application/xml; charset=utf-8")
-ALLOWED_METHODS = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS", "PROPFIND", "MKCOL")
-_HEX_DIGITS = frozenset("0123456789abcdef")
+ALLOW_HEADER = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS, PROPFIND, MKCOL, COPY, MOVE")
+BUILD_DIRECTORIES = frozenset({"ac", "cas", "ccache"})
+"""Bazel and ccache store their results in directories with these names."""
+_FAN_OUT_NAME_PATTERN = re.compile(r"(ac[0-9a-f]+|[0-9a-f]{30,62})(\.\w+)?")
+_CAS_PATH_PATTERN = re.compile(r"cas/([0-9a-f]{64})")
 
 
 class WebDavFrontend(Frontend):
@@ -28,140 +36,171 @@ class WebDavFrontend(Frontend):
 
     allows_links = True
 
+    def __init__(self, context: FrontendContext) -> None:
+        super().__init__(context)
+        self._paths = PathResolver(context)
+
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
-        cid = "/".join(request.path)
-        digest = _parse_cas_digest(request.path)
-        names_file = len(request.path) > 1 and not request.has_trailing_slash
+        path = _parse_path("/".join(request.path[1:]))
+        names_file = bool(path) and not request.has_trailing_slash
+        is_mutable = not is_digest_cid(path)
         match request.method:
-            case "GET" | "HEAD" if digest is not None:
-                await self._send_blob(exchange, digest)
-            case "PUT" if digest is not None:
-                await self.blobs.receive(exchange, digest, (BUILD_CONTENT,))
-                await exchange.respond(201, b"", [])
+            case "GET" | "HEAD" if names_file:
+                await self._handle_get(exchange, path)
             case "GET" | "HEAD" if request.has_trailing_slash:
-                await self._send_directory_index(exchange, cid + "/")
+                await self._send_directory_index(exchange, path and f"{path}/")
             case "GET" | "HEAD":
-                await self._send_file(exchange, cid)
+                await exchange.respond(301, b"", [("location", URL_PREFIX)])
             case "PUT" if names_file:
-                await self._put_file(exchange, cid)
-            case "DELETE" if digest is None and names_file:
-                version = await self.evaluate_preconditions(request.headers, cid)
-                if not await self.refs.delete(cid, version=version):
-                    raise _make_file_not_found_error(cid)
+                await self._put_file(exchange, path)
+            case "DELETE" if names_file and is_mutable:
+                if not await self._paths.delete(path, request.headers):
+                    raise NotFound(f"no such file: {path!r}", "check the path")
                 await exchange.respond(204, b"", [])
+            case "COPY" | "MOVE" if path and (is_mutable or request.method == "COPY"):
+                await self._copy_file(exchange, path)
             case "OPTIONS":
-                await exchange.respond(
-                    200, b"", [("allow", ", ".join(ALLOWED_METHODS)), ("dav", "1")]
-                )
+                await exchange.respond(200, b"", [ALLOW_HEADER, ("dav", "1")])
             case "PROPFIND":
-                await self._handle_propfind(exchange, cid)
+                await self._handle_propfind(exchange, path, names_file=names_file)
             case "MKCOL":
                 await exchange.respond(201, b"", [])
             case _:
-                await exchange.respond(405, b"", [("allow", ", ".join(ALLOWED_METHODS))])
+                await exchange.respond(405, b"", [ALLOW_HEADER])
 
-    async def _send_blob(self, exchange: Exchange, digest: str) -> None:
-        content = await self.blobs.find(digest)
-        if content is None:
-            raise NotFound(f"no such blob: {digest}")
-        kind = [("content-type", OCTETS)]
-        await self.blobs.send(exchange, [content], f'"{digest}"', kind)
+    async def _handle_get(self, exchange: Exchange, path: str) -> None:
+        try:
+            await self._paths.send(exchange, path, partial(_build_response_headers, exchange))
+        except NotFound:
+            # Misses are frequent in a build cache, and a listing involves every scheduler.
+            is_miss = _is_build_result(exchange) or exchange.response_started
+            if is_miss or not await self._paths.has_entries(f"{path}/"):
+                raise
+            await exchange.respond(301, b"", [("location", _build_href(f"{path}/"))])
 
-    async def _send_file(self, exchange: Exchange, cid: str) -> None:
-        found = await self.refs.find(cid)
-        if found is None:
-            if await self._is_directory(cid):
-                await exchange.respond(301, b"", [("location", _build_href(cid + "/"))])
-                return
-            raise _make_file_not_found_error(cid)
-        value = found.value
-        if matches_etag(exchange.request.headers.get("if-none-match"), value.etag):
-            await exchange.respond(304, b"", [("etag", value.etag)])
-            return
-        headers = [("content-type", value.type), ("last-modified", _format_http_date(value))]
-        await self.blobs.send(exchange, value.contents, value.etag, headers)
-
-    async def _put_file(self, exchange: Exchange, cid: str) -> None:
-        if "content-range" in exchange.request.headers:
+    async def _put_file(self, exchange: Exchange, path: str) -> None:
+        headers = exchange.request.headers
+        if "content-range" in headers:
             # Ignoring it would replace the entire file with this fragment (RFC 9110, 14.5).
             raise UsageError(
                 "partial uploads are not supported", "send the entire file without Content-Range"
             )
-        instead_of = await self.evaluate_preconditions(exchange.request.headers, cid)
-        content = await self.blobs.receive(exchange, needed_by=(derive_task_id(cid, ""),))
-        kind = exchange.request.headers.get("content-type", OCTETS)
-        value = await self.put_ref(cid, content, kind=kind, instead_of=instead_of)
-        await exchange.respond(201, b"", [("etag", value.etag)])
+        request = ImportRequest(None, path)
+        if not is_digest_cid(path):
+            condition = await self._paths.evaluate_preconditions(headers, path)
+            stored = {name: headers[name] for name in ("content-type",) if name in headers}
+            request = request._replace(
+                replace=True, metadata=build_metadata(stored), **condition._asdict()
+            )
+        if _is_build_result(exchange):
+            request = request._replace(retention="cache", ttl_s=CACHE_TTL_S)
+        async with aclosing(exchange.iter_body()) as body:
+            result = await self.objects.put(request, body)
+        await exchange.respond(201, b"", [("etag", format_etag(result.digest))])
 
-    # Directories
-
-    async def _is_directory(self, cid: str) -> bool:
-        async for _ in self.refs.entries(cid + "/", delimiter="/"):
-            return True
-        return False
+    async def _copy_file(self, exchange: Exchange, source: str) -> None:
+        """Handle COPY and MOVE (RFC 4918, 9.8 and 9.9) for a file or an imported directory."""
+        headers = exchange.request.headers
+        if any(name.startswith("if") for name in headers):
+            raise UsageError("conditional copies are not supported", "use `Overwrite: F` instead")
+        request = CopyRequest(
+            TaskQuery(source),
+            _parse_destination(headers.get("destination", "")),
+            replace=True,
+            move=exchange.request.method == "MOVE",
+            if_digest="none" if headers.get("overwrite", "").upper() == "F" else None,
+        )
+        if request.cid == source:
+            raise NotPermitted(f"cannot copy {source!r} onto itself", "change the Destination")
+        try:
+            await self.objects.copy(request)
+        except TaskNotFound:
+            if request.move:
+                raise
+            # A file inside a directory is not a blob of its own, so its bytes have to be copied.
+            put = ImportRequest(None, request.cid, replace=True, if_digest=request.if_digest)
+            async with (
+                self._paths.open(source) as (info, reader),
+                self.objects.stream(reader, 0, info.size) as chunks,
+            ):
+                await self.objects.put(put, chunks)
+        await exchange.respond(201, b"", [])
 
     async def _send_directory_index(self, exchange: Exchange, directory: str) -> None:
         """Send an HTML index, which also works with `pip install --find-links`."""
-        lines = [
-            f"<!DOCTYPE html><title>/{escape(directory)}</title><h1>/{escape(directory)}</h1><pre>"
-        ]
-        async for entry in self.refs.entries(directory, delimiter="/"):
-            name, about = entry.cid[len(directory) :], ""
-            if entry.value is not None:
-                about = f"  {entry.value.size} bytes  {_format_http_date(entry.value)}"
-            lines.append(f'<a href="./{quote(name)}">{escape(name)}</a>{about}')
+        title = escape(URL_PREFIX + directory)
+        lines = [f"<!DOCTYPE html><title>{title}</title><h1>{title}</h1><pre>"]
+        async for entry in self._paths.iter_entries(directory, delimiter="/"):
+            name = entry.path[len(directory) :]
+            details = "" if entry.is_directory else f"  {entry.size} bytes  {entry.last_modified}"
+            lines.append(f'<a href="./{quote(name)}">{escape(name)}</a>{details}')
         await exchange.respond(200, "\n".join([*lines, "</pre>", ""]).encode(), [HTML_HEADER])
 
-    async def _handle_propfind(self, exchange: Exchange, cid: str) -> None:
+    async def _handle_propfind(self, exchange: Exchange, path: str, *, names_file: bool) -> None:
         """Handle PROPFIND (RFC 4918, 9.1), always returning all properties."""
-        found = None if exchange.request.has_trailing_slash else await self.refs.find(cid)
-        rows = []
-        if found is not None:
-            rows.append(_format_propfind_entry(Entry(cid, value=found.value)))
-        elif exchange.request.has_trailing_slash or await self._is_directory(cid):
-            rows.append(_format_propfind_entry(Entry(cid + "/")))
+        directory = path and f"{path}/"
+        if names_file and (file := await self._paths.find(path)):
+            entries = [file]
+        elif not names_file or await self._paths.has_entries(directory):
+            entries = [PathInfo(directory, 0)]
             if exchange.request.headers.get("depth") != "0":
-                entries = self.refs.entries(cid + "/", delimiter="/")
-                rows += [_format_propfind_entry(entry) async for entry in entries]
+                children = self._paths.iter_entries(directory, delimiter="/")
+                entries += [entry async for entry in children if entry.path != directory]
         else:
-            raise _make_file_not_found_error(cid)
+            raise NotFound(f"no such file: {path!r}", "check the path")
+        rows = "".join(map(_format_propfind_entry, entries))
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
-        await exchange.respond(207, f"{text}{''.join(rows)}</D:multistatus>".encode(), [XML_HEADER])
+        await exchange.respond(207, f"{text}{rows}</D:multistatus>".encode(), [XML_HEADER])
 
 
-def _format_propfind_entry(entry: Entry) -> str:
-    value = entry.value
-    if value is None:
-        about = "<D:resourcetype><D:collection/></D:resourcetype>"
+def _build_response_headers(exchange: Exchange, info: PathInfo) -> Headers | None:
+    if matches_etag(exchange.request.headers.get("if-none-match"), info.etag):
+        return None
+    return [("content-type", info.content_type), ("last-modified", info.last_modified)]
+
+
+def _format_propfind_entry(entry: PathInfo) -> str:
+    if entry.is_directory:
+        properties = "<D:resourcetype><D:collection/></D:resourcetype>"
     else:
-        # A single control character would make the whole XML document invalid.
-        kind = value.type if value.type.isprintable() else OCTETS
-        about = (
-            f"<D:resourcetype/><D:getcontentlength>{value.size}</D:getcontentlength>"
-            f"<D:getlastmodified>{_format_http_date(value)}</D:getlastmodified>"
-            f"<D:getetag>{escape(value.etag)}</D:getetag>"
-            f"<D:getcontenttype>{escape(kind)}</D:getcontenttype>"
+        properties = (
+            f"<D:resourcetype/><D:getcontentlength>{entry.size}</D:getcontentlength>"
+            f"<D:getlastmodified>{entry.last_modified}</D:getlastmodified>"
+            f"<D:getetag>{escape(entry.etag)}</D:getetag>"
         )
+        # A single control character would make the whole XML document invalid.
+        if "content-type" in entry.metadata and entry.content_type.isprintable():
+            properties += f"<D:getcontenttype>{escape(entry.content_type)}</D:getcontenttype>"
     return (
-        f"<D:response><D:href>{escape(_build_href(entry.cid))}</D:href><D:propstat><D:prop>{about}"
+        f"<D:response><D:href>{_build_href(entry.path)}</D:href><D:propstat><D:prop>{properties}"
         "</D:prop><D:status>HTTP/1.1 200 OK</D:status></D:propstat></D:response>"
     )
 
 
-def _parse_cas_digest(path: tuple[str, ...]) -> str | None:
-    """Return the digest in a `/cache/cas/SHA256` path, or None for any other path."""
-    is_content = path[1:-1] == ("cas",) and len(path[-1]) == 64 and _HEX_DIGITS.issuperset(path[-1])
-    return f"sha256:{path[-1]}" if is_content else None
+def _parse_path(text: str) -> str:
+    """Return the name that the part of a URL after `/cache/` refers to."""
+    check_public_name(text)
+    match = _CAS_PATH_PATTERN.fullmatch(text)
+    return f"sha256:{match[1]}" if match else text
 
 
-def _build_href(cid: str) -> str:
-    return "/" + quote(cid)
+def _parse_destination(url: str) -> str:
+    with suppress(ValueError):
+        path = unquote(urlsplit(url).path, errors="strict").rstrip("/")
+        if path.startswith(URL_PREFIX):
+            return _parse_path(path.removeprefix(URL_PREFIX))
+    raise UsageError(f"invalid Destination: {url!r}", f"use a URL under {URL_PREFIX}")
 
 
-def _format_http_date(value: Value) -> str:
-    return formatdate(value.modified_at, usegmt=True)
+def _is_build_result(exchange: Exchange) -> bool:
+    *directories, name = exchange.request.path
+    # Backup tools spread files over directories named 00 to ff. Unlike in Bazel's "ac", the name
+    # there starts with that of the directory (restic), or is the rest of a digest (Git and DVC).
+    if directories[-1:] == ["ac"] and _FAN_OUT_NAME_PATTERN.fullmatch(name):
+        directories.pop()
+    return not BUILD_DIRECTORIES.isdisjoint(directories)
 
 
-def _make_file_not_found_error(cid: str) -> GossipcacheError:
-    return NotFound(f"no such file: /{cid}", "check the path")
+def _build_href(path: str) -> str:
+    return URL_PREFIX + quote(path)

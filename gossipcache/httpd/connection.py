@@ -17,7 +17,7 @@ import trio
 
 from gossipcache.errors import Busy
 from gossipcache.httpd.body import BODY_BUFFER_BYTES, RawBodyReader
-from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, pack_fd, unpack_fds
+from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, pack_fds, unpack_fds
 
 MAX_REQUEST_HEAD_BYTES = 32 * 1024
 MAX_UNAUTHENTICATED_CONNECTIONS = 256
@@ -275,10 +275,10 @@ class ServerConnection:
         self._h11.receive_data(data)
         return data
 
-    async def send(self, *events: h11.Event, fd: int | None = None) -> None:
+    async def send(self, *events: h11.Event, fds: Sequence[int] = ()) -> None:
         """Send `events` in one write, so that the client wakes up only once.
 
-        If given, `fd` is passed along with the first byte.
+        `fds` are passed along with the first byte.
         """
         parts = [
             part for event in events for part in self._h11.send_with_data_passthrough(event) or ()
@@ -292,18 +292,18 @@ class ServerConnection:
                 stop = min(sent + step, len(data))
                 with self.fail_if_client_stalls():
                     while sent < stop:
-                        sent += await self._send_some(data[sent:stop], fd)
-                        fd = None
+                        sent += await self._send_some(data[sent:stop], fds)
+                        fds = ()
         finally:
             self._unsent = bytes(data[sent:])
 
-    async def _send_some(self, data: memoryview, fd: int | None) -> int:
+    async def _send_some(self, data: memoryview, fds: Sequence[int]) -> int:
         """Send as much of `data` as the socket accepts, and return the number of bytes sent."""
         if self.scheme == "https":
             await self._stream.send_all(data)  # Cancelling this breaks the TLS stream.
             return len(data)
         try:
-            return await self._socket.sendmsg([data], [] if fd is None else pack_fd(fd))
+            return await self._socket.sendmsg([data], pack_fds(*fds) if fds else [])
         except OSError as error:
             raise trio.BrokenResourceError("connection lost") from error
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TypeVar
@@ -20,6 +20,7 @@ from gossipcache.system.filesystem import Buffer
 
 MAX_REQUEST_TARGET_BYTES = 16 * 1024
 MAX_QUERY_PARAMS = 64
+JSON_HEADER = ("content-type", "application/json")
 MAX_JSON_BODY_BYTES = 64 * 1024
 MAX_INT_DIGITS = 20
 AUTH_FAILURE_DELAY_S = 0.5
@@ -212,10 +213,10 @@ class Exchange:
         close_header = [("connection", "close")] if self._connection.expects_continue else []
         return build_response_head(status, [*headers, *close_header])
 
-    async def write(self, data: bytes, fd: int | None = None) -> None:
-        """Send part of the response body, passing `fd` along with it if given."""
+    async def write(self, data: bytes, fds: Sequence[int] = ()) -> None:
+        """Send part of the response body, passing `fds` along with it."""
         if data:
-            await self._connection.send(h11.Data(data=data), fd=fd)
+            await self._connection.send(h11.Data(data=data), fds=fds)
 
     async def finish(self) -> None:
         """Complete the response."""

@@ -14,13 +14,13 @@ async def send_content(
     size: int,
     etag: str,
     headers: Headers,
-    open_range: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[bytes]]],
+    open_range: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[bytes]]] | None,
 ) -> None:
     """Respond to GET or HEAD with `size` bytes of content, honoring the Range header.
 
     `open_range(start, stop)` provides the bytes of a half-open range. The headers are held back
     until the first chunk is available, so an early failure still gets a proper error response. A
-    later failure aborts the response.
+    later failure aborts the response. For HEAD, `open_range` may be None.
     """
     headers = [("etag", etag), ("accept-ranges", "bytes"), *headers]
     requested = requested_range(exchange.request, size, etag)
@@ -32,7 +32,7 @@ async def send_content(
         headers.append(("content-range", f"bytes {start}-{stop - 1}/{size}"))
     headers.append(("content-length", str(stop - start)))
     status = 200 if requested is None else 206
-    if exchange.request.method != "HEAD":
+    if open_range is not None and exchange.request.method != "HEAD":
         async with open_range(start, stop) as parts:
             async for part in parts:
                 if not exchange.response_started:

@@ -60,8 +60,8 @@ class RecordConfig:
 class TransferConfig:
     """Settings for uploads and downloads between nodes."""
 
-    piece_size_bytes: Size = 4 * 2**20
-    """The piece size for imports below 2 GiB. Larger imports use larger pieces."""
+    leaf_size_bytes: Size = 2**20
+    """The size of the leaves of Merkle trees, for tests. It must be the same on every node."""
     max_uploads: PositiveCount = 64
     """The maximum number of concurrent piece uploads. Normally four run at a time, and more are
     started only when some are slow."""

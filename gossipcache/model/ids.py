@@ -16,9 +16,14 @@ NodeId = NewType("NodeId", bytes)
 TaskId = NewType("TaskId", bytes)
 """BLAKE2b-256 over the length-prefixed (domain, cid, tag), 32 bytes."""
 
+BlobId = NewType("BlobId", bytes)
+"""The 32-byte hash that identifies immutable content; see `protocol.blob`."""
+
 NODE_ID_BYTES = 16
 INVITE_ID_BYTES = 5
 TASK_ID_BYTES = 32
+INTERNAL_PREFIX = ".gossipcache/"
+"""Cids with this prefix are reserved for gateways. Users cannot write them, and `ls` hides them."""
 MAX_CID_BYTES = 1280
 """Large enough for the longest S3 key (1,024 bytes) plus its bucket name."""
 MAX_TAG_BYTES = 256
@@ -37,6 +42,11 @@ def parse_node_id(text: str) -> NodeId | None:
     """Parse a hex node id, or return None if `text` is not one."""
     is_id = re.fullmatch(f"[0-9a-fA-F]{{{2 * NODE_ID_BYTES}}}", text)
     return NodeId(bytes.fromhex(text)) if is_id else None
+
+
+def is_hex_digest(text: str) -> bool:
+    """Return whether `text` is a 256-bit value in lowercase hexadecimal."""
+    return re.fullmatch("[0-9a-f]{64}", text) is not None
 
 
 def is_invite_id(text: str) -> bool:

@@ -36,6 +36,8 @@ class ImportResult(Struct, frozen=True):
     """The number of complete copies. If it is lower than requested, `warnings` explains why."""
     method: str = "copy"
     """How the file was added to the store: `link`, `reflink` or `copy`."""
+    version: int = 0
+    """The version of the content, as `history` lists it."""
 
 
 class TaskVersion(Struct, frozen=True):
@@ -149,6 +151,19 @@ class StatResult(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     names: dict[str, str] = field(default_factory=dict)
     """Node names of the publisher and the replicas, keyed by id. Ambiguous names are omitted."""
+    version: int = 0
+    """The version of the content, as `history` lists it."""
+
+
+class ResolveResult(Struct, frozen=True):
+    """The version that a name refers to. Pass `blob_id` to read it even if it is replaced."""
+
+    size: int
+    digest: str
+    kind: str
+    """`tree` if it is exported as a directory, and otherwise `file`."""
+    version: int
+    blob_id: str
 
 
 class DownloadSource(Struct, frozen=True):
@@ -169,9 +184,17 @@ class FetchResult(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     listing_size: int = 0
     """The length of the directory listing that precedes the content; 0 for a regular file."""
+    leaf_size: int = 0
+    """Determines where the files of a directory are; see `Listing.locate_files`."""
+    segments: tuple[tuple[int, int], ...] = ()
+    """The offset and size of each range that is passed as a separate file."""
+    linkable_offsets: tuple[int, ...] = ()
+    """The offsets of the segments that `may_link` applies to."""
     executable: bool = False
     times: bytes = b""
     """File modification times, as packed by `transfer.files.mtimes`."""
+    is_commit: bool = False
+    """Whether the content is a Hub commit, whose files the caller has to fetch one by one."""
     may_link: bool = False
     """Whether the caller may hard-link the file.
 
@@ -182,6 +205,9 @@ class FetchResult(Struct, frozen=True):
 
     A user can modify the file through a hard link, so the caller checks this again after copying.
     """
+    version: int = 0
+    """The version of the content, as `history` lists it."""
+    blob_id: str = ""
 
     def to_export_result(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
         """Build the result of exporting this content to `path`."""
@@ -251,6 +277,7 @@ class LocalTask(Struct, frozen=True):
     pinned: bool
     last_use: int
     expires_at: int | None
+    retention: str = "keep"
 
 
 class NamedNode(Struct, frozen=True):
@@ -265,6 +292,8 @@ class DirectoryFile(Struct, frozen=True):
 
     path: str
     size: int
+    digest: str = ""
+    """`blake3:…`, or `sha256:…` in a model that was uploaded through the gateway."""
 
 
 class ClusterTask(Struct, frozen=True):
@@ -281,6 +310,13 @@ class ClusterTask(Struct, frozen=True):
     created_at: int
     """When the entry was published, as a Unix timestamp."""
     publisher: NamedNode
+    version: int = 0
+    """The version of the record, which a renewal also raises."""
+    kind: str = "file"
+    digest: str = ""
+    etag: str = ""
+    """The ETag that a gateway stored with the entry, if any."""
+    retention: str = "keep"
 
 
 class ClusterTasks(Struct, frozen=True):
@@ -291,6 +327,18 @@ class ClusterTasks(Struct, frozen=True):
     """Schedulers that did not respond. If there are any, the list may be incomplete."""
     next: tuple[str, str] | None = None
     """The (cid, tag) cursor for the next page, or None on the last page."""
+
+
+class PrefixDeleteResult(Struct, frozen=True):
+    """The result of `delete --prefix`. With `dry_run`, `deleted` lists what would be deleted."""
+
+    deleted: tuple[ClusterTask, ...]
+    """Oldest first."""
+    kept: tuple[ClusterTask, ...]
+    """The newest entries, and any that were written to after they were listed."""
+    dry_run: bool
+    pending: tuple[str, ...] = ()
+    """See `DeleteResult.pending`."""
 
 
 class TransferInfo(Struct, frozen=True):
@@ -354,6 +402,8 @@ class StoreLookup(Struct, frozen=True):
     quota_bytes: int
     deleted: tuple[str, ...] = ()
     """The ids of the other requested tasks that are known to have been deleted."""
+    superseded: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The digests of the replaced versions that still have a complete local copy."""
 
 
 class VerifyResult(Struct, frozen=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from gossipcache.errors import UsageError
 
@@ -118,6 +118,12 @@ def format_count(count: int, noun: str, plural: str = "") -> str:
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
+def format_truncated_list(items: Sequence[str], limit: int) -> str:
+    """Join the first `limit` items with commas, and count the rest: `a, b and 3 more`."""
+    rest = f" and {len(items) - limit} more" if len(items) > limit else ""
+    return ", ".join(items[:limit]) + rest
+
+
 def format_age(seconds: float) -> str:
     """Format a duration in its largest unit, such as `45 s`, `12 min`, `3 h` or `20 d`."""
     for unit, length_s in (("d", 86400), ("h", 3600), ("min", 60)):
@@ -131,7 +137,7 @@ def format_time(timestamp: float, now: float) -> str:
     from datetime import datetime  # Imported lazily because few commands need it.
 
     then, today = (
-        datetime.fromtimestamp(_clamp_timestamp(timestamp)),
+        datetime.fromtimestamp(clamp_timestamp(timestamp)),
         datetime.fromtimestamp(now).date(),
     )
     return then.strftime("%H:%M" if then.date() == today else "%Y-%m-%d %H:%M")
@@ -141,10 +147,10 @@ def format_utc(timestamp: float) -> str:
     """Format a Unix timestamp as UTC, such as `2026-01-31 12:03:00Z`."""
     from datetime import UTC, datetime
 
-    return f"{datetime.fromtimestamp(_clamp_timestamp(timestamp), UTC):%Y-%m-%d %H:%M:%SZ}"
+    return f"{datetime.fromtimestamp(clamp_timestamp(timestamp), UTC):%Y-%m-%d %H:%M:%SZ}"
 
 
-def _clamp_timestamp(timestamp: float) -> float:
+def clamp_timestamp(timestamp: float) -> float:
     """Clamp a timestamp to the range of `datetime`, because remote nodes can send any value."""
     return min(max(timestamp, 0.0), _MAX_TIMESTAMP_S)
 

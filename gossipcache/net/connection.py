@@ -35,7 +35,6 @@ from gossipcache.net.interface import (
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.codec import (
     MAX_MESSAGE_BYTES,
-    MAX_PROTOCOL_VERSION,
     Message,
     decode,
     encode,
@@ -401,7 +400,6 @@ class _Handshake:
             node_id=secured.admitted.node_id,
             public_key=secured.public_key,
             roles=roles,
-            protocol_version=MAX_PROTOCOL_VERSION,
             remote=self._raw.remote,
         )
         return NodeConnection(

@@ -29,7 +29,6 @@ class Peer:
     node_id: NodeId
     public_key: bytes
     roles: frozenset[str]
-    protocol_version: int
     remote: Address
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ import trio
 from gossipcache.auth.trust import ClusterIdentity
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
@@ -24,8 +26,12 @@ from gossipcache.errors import (
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import DownloadSource, FailedExport, Progress, ProgressCallback
+from gossipcache.model.units import format_time
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.policy_sync import PolicyService
+from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.sweep_queue import SweepQueue
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.signing import Identity
@@ -38,7 +44,7 @@ from gossipcache.system.rate_limit import TokenBucket
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.files.tar import VirtualTar
 from gossipcache.transfer.limits import TransferLimits
-from gossipcache.transfer.store.index import StoredTask
+from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
 MAX_RECORDED_EXPORT_FAILURES = 1000
@@ -80,26 +86,29 @@ class NodeContext:
     store: Store
     downloads: DownloadManager
     limits: TransferLimits
+    reconciler: Reconciler
+    batcher: Batcher
+    eviction_lock: trio.Lock = field(default_factory=trio.Lock)
+    sweep_queue: SweepQueue = field(default_factory=SweepQueue)
+    index_members: dict[TaskId, frozenset[TaskId]] = field(default_factory=dict)
+    """The members of each index that has been pinned or followed."""
     batch_lock: trio.Lock = field(default_factory=trio.Lock)
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
     """Acquired when a drain starts, and released only if it fails."""
     eviction_backoff: EvictionBackoff = field(default_factory=EvictionBackoff)
+    running_copies: dict[trio.CancelScope, Reference] = field(default_factory=dict)
+    """The downloads that other nodes have requested, which eviction may cancel."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
     """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
+    recent_manifests: dict[tuple[TaskId, str], SignedManifest] = field(default_factory=dict)
+    """The results of `fetch.resolve_for_later_read` by task and hex blob id, oldest first."""
     pending_dial_backs: dict[bytes, trio.Event] = field(default_factory=dict)
     """Reachability probes that await a datagram from another member, keyed by nonce."""
     dial_back_limiter: TokenBucket = field(
         default_factory=lambda: TokenBucket(DIAL_BACKS_PER_S, DIAL_BACK_BURST)
     )
     """Limits how often other members can make this node send a reachability probe."""
-    interrupted_imports: dict[TaskId, float] = field(default_factory=dict)
-    """Imports that ended before their record was confirmed.
-
-    Each value is the Trio time until which a record replica may still be writing the record.
-    """
-    followed_tasks: set[TaskId] = field(default_factory=set)
-    """Tasks that `SubscriptionManager` keeps up to date."""
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
     """Long polls for a new version that are in flight. The event is set when the poll ends."""
     renamed_cids: dict[str, str] = field(default_factory=dict)
@@ -115,24 +124,31 @@ class NodeContext:
         return self.identity.node_id
 
     def publish_lock(self, task_id: TaskId) -> trio.Lock:
-        """Return the lock that serializes publishing a task and recovering its import."""
+        """Return the lock that serializes publishing a task on this node."""
         return self._publish_locks.setdefault(task_id, trio.Lock())
 
     def get_record_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the schedulers that hold the task's record, owner first."""
         return self.membership.ring().replicas(task_id)
 
-    def unexpired_tasks(self) -> list[StoredTask]:
-        """Return the stored tasks that have not expired according to the schedulers' clock."""
-        now = self.records.clock.confirmed_time()
-        return [stored for stored in self.store.tasks() if not stored.is_expired(now)]
+    def list_unexpired(self) -> list[Reference]:
+        """Return the current references that have not expired by the schedulers' clock."""
+        now_s = self.records.clock.confirmed_time()
+        return [item for item in self.store.index.list_current() if not item.is_expired(now_s)]
+
+    def get_live_manifest(self, record: TaskRecord | None) -> SignedManifest | None:
+        """Return a record's current manifest, unless the task is missing, deleted or expired."""
+        return None if record is None else record.get_live_manifest(self.records.clock.now())
+
+    def is_trusted(self, node: NodeId) -> bool:
+        """Return whether `node` is this node or a scheduler."""
+        return node == self.node_id or self.policy.trust.is_scheduler(node)
 
     def other_alive_members(self) -> list[NodeId]:
         """Return the other members whose state is alive, sorted by id."""
-        members = self.membership.members()
         return [
             member.node_id
-            for member in members
+            for member in self.membership.members()
             if member.state == "alive" and member.node_id != self.node_id
         ]
 
@@ -140,6 +156,9 @@ class NodeContext:
         """Return a member's name, or its hexadecimal id if the member is unknown."""
         member = self.membership.get_member(node)
         return member.name if member is not None else node.hex()
+
+    def format_offline_since(self, timestamp: float) -> str:
+        return f"offline since {format_time(timestamp, self.env.wall_time())}"
 
     def describe_download_sources(
         self, bytes_by_source: Mapping[NodeId, int]
@@ -204,6 +223,7 @@ class ProgressTracker:
     def __init__(self, phase: str = "", total_bytes: int = 0) -> None:
         self.start_phase(phase, total_bytes)
         self.sources: dict[str, int] = {}
+        self.bytes_by_source = Counter[NodeId]()
         self.waits_for = ""
         """See `Progress.waits_for`. Use `set_waiting_for` to change it."""
         self._stalled_since = 0.0
@@ -265,10 +285,6 @@ def matches_query(query: TaskQuery, signed: SignedManifest) -> bool:
     return query.publisher is None or signed.publisher.hex() == query.publisher.lower()
 
 
-OMIT_LOCAL_HINT = "omit --local to fetch it from other nodes"
-LIST_FILES_HINT = "run 'gossipcache ls' to list the files on this node"
-
-
 def not_found_error(query: TaskQuery, cause: str, hint: str | None = None) -> TaskNotFound:
     return TaskNotFound(f"cannot find {format_task_name(query.cid, query.tag)}: {cause}", hint)
 
@@ -298,7 +314,8 @@ def check_local_owner(
 
     Administrators, for whom `user` is None, are always allowed.
     """
-    publisher = services.store.user_of(current.task_id, current.manifest.generation)
+    is_ours = current.publisher == services.node_id
+    publisher = services.store.index.get_owner(current.task_id) if is_ours else None
     if user is None or user == publisher:
         return
     task = format_task_name(current.manifest.cid, current.manifest.tag)

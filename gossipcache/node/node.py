@@ -56,18 +56,15 @@ from gossipcache.model.results import (
     WatchResult,
 )
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
-from gossipcache.model.units import format_count
+from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.node import audit
 from gossipcache.node.cluster import admin, health_checks
-from gossipcache.node.commands import delete as deleting
-from gossipcache.node.commands import drain as draining
-from gossipcache.node.commands import export, import_, import_batch, read
-from gossipcache.node.commands import push as pushing
-from gossipcache.node.commands import stat as inspecting
+from gossipcache.node.commands import copy, delete, drain, export, import_, push, read, stat
+from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
-from gossipcache.node.content import eviction, maintenance
+from gossipcache.node.content import eviction, fetch, maintenance
 from gossipcache.node.context import (
     MAX_NAMES_IN_MESSAGE,
     NodeContext,
@@ -75,9 +72,11 @@ from gossipcache.node.context import (
     track_progress,
 )
 from gossipcache.node.wiring import NodeServices, SecurityFactory
+from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import (
+    CopyRequest,
     DeleteRequest,
     FetchRequest,
     ImportRequest,
@@ -172,10 +171,8 @@ class Node:
                 self.metrics,
                 store,
             )
-            self._services, self._subscriptions = (
-                node_services.services,
-                node_services.subscriptions,
-            )
+            self._services = node_services.services
+            self._subscriptions = node_services.subscriptions
             self._started_at = trio.current_time()
             await node_services.run(port, self.address, task_status)
         finally:
@@ -224,12 +221,15 @@ class Node:
         request: ImportRequest,
         source: import_.Source,
         *,
+        finalize: Callable[[], ImportRequest] | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
         """Import an open file or a stream, and warn if other members cannot reach this node."""
         with time_command(self.metrics, "import"):
             async with track_progress(progress) as tracker:
-                result = await import_.import_file(self.services, request, source, tracker)
+                result = await import_.import_file(
+                    self.services, request, source, tracker, finalize
+                )
         warnings = list(result.warnings)
         if trio.current_time() >= self._reachable_until:
             if warning := await health_checks.probe_for_reachability_warning(
@@ -240,6 +240,11 @@ class Node:
                 self._reachable_until = trio.current_time() + REACHABILITY_CACHE_TTL_S
         return replace(result, warnings=tuple(warnings))
 
+    async def import_bytes(self, request: ImportRequest, data: bytes) -> ImportResult:
+        """Import content that is in memory. Concurrent calls share syncs and messages."""
+        with time_command(self.metrics, "import"):
+            return await import_.import_bytes(self.services, request, data)
+
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
@@ -248,30 +253,46 @@ class Node:
     ) -> None:
         """Import a batch of small files, calling `on_outcome(index, result)` for each one."""
         started_at = trio.current_time()
-
-        def record_outcome(number: int, outcome: BatchItemResult) -> None:
+        outcomes = await import_.import_files(self.services, requests, contents)
+        for number, outcome in enumerate(outcomes):
             record_command_metrics(self.metrics, "import", started_at, outcome)
             on_outcome(number, outcome)
 
-        await import_batch.import_files(self.services, requests, contents, record_outcome)
+    async def copy(self, request: CopyRequest) -> ImportResult:
+        """Publish existing content under another name, without transferring it."""
+        with time_command(self.metrics, "move" if request.move else "copy"):
+            return await copy.copy(self.services, request)
+
+    async def rollback(
+        self, task: TaskQuery, *, user: int | None = None, timeout_s: float | None = None
+    ) -> ImportResult:
+        """Make the previous version of a task current again."""
+        with time_command(self.metrics, "rollback"):
+            return await copy.rollback(self.services, task, user, timeout_s)
+
+    async def resolve(
+        self, task: TaskQuery, *, local: bool = False, timeout_s: float | None = None
+    ) -> SignedManifest:
+        """Return the manifest that a read of `task` would use. Raises `TaskNotFound`."""
+        return await fetch.resolve_for_later_read(self.services, task, local, timeout_s)
 
     async def stat(
         self, task: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
     ) -> StatResult:
         """Describe a task and its holders. With `local`, consult only this node's store."""
         with time_command(self.metrics, "stat"):
-            return await inspecting.stat(self.services, task, local=local, timeout_s=timeout_s)
+            return await stat.stat(self.services, task, local=local, timeout_s=timeout_s)
 
     async def history(self, task: TaskQuery, *, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
         """Return the recent versions of a task, or raise `TaskNotFound` if there are none."""
         with time_command(self.metrics, "history"):
-            return await inspecting.history(self.services, task, timeout_s)
+            return await stat.history(self.services, task, timeout_s)
 
     async def wait_for_version(
         self, task: TaskQuery, after: int = 0, *, timeout_s: float = LONG_POLL_TIMEOUT_S
     ) -> WatchResult:
         """Wait for content newer than version `after`, or for any content if `after` is 0."""
-        return await inspecting.wait_for_version(self.services, task, after, timeout_s)
+        return await stat.wait_for_version(self.services, task, after, timeout_s)
 
     async def open_export(
         self,
@@ -279,7 +300,7 @@ class Node:
         fallback_file: DiskFile | None = None,
         *,
         progress: ProgressCallback | None = None,
-    ) -> export.Provided:
+    ) -> export.ExportHandle:
         """Fetch a task and return its content as an open file.
 
         If the store has no space, the content is written to `fallback_file` instead.
@@ -289,14 +310,16 @@ class Node:
             record_export_failure(self.services, request.task),
         ):
             async with track_progress(progress) as tracker:
-                return await export.provide(self.services, request, fallback_file, tracker)
+                if request.path_filter.has_patterns:
+                    return await export_selection(self.services, request, fallback_file, tracker)
+                return await export.open_export(self.services, request, fallback_file, tracker)
 
     async def export_inline(
         self, requests: Sequence[tuple[int, FetchRequest]]
-    ) -> dict[int, export.ProvidedSmall]:
+    ) -> dict[int, export.InlineExport]:
         """Return the content of those tasks that are small enough to send inline, by index."""
         started_at = trio.current_time()
-        found = await export.provide_small(self.services, requests)
+        found = await export.export_inline(self.services, requests)
         for _ in found:
             record_command_metrics(self.metrics, "export", started_at)
         return found
@@ -317,12 +340,15 @@ class Node:
 
     async def diagnose_availability(self, task: TaskQuery) -> TaskDiagnosis:
         """Report which nodes hold a task's record and content, and whether they respond."""
-        return await inspecting.diagnose_availability(self.services, task)
+        return await stat.diagnose_availability(self.services, task)
 
-    async def delete(self, request: DeleteRequest) -> DeleteResult:
-        """Delete a task from the cluster, or with `request.local` only from this node."""
+    async def delete(self, request: DeleteRequest, *, sweep: bool = True) -> DeleteResult:
+        """Delete a task from the cluster, or with `request.local` only from this node.
+
+        With `sweep`, the members of an index follow within seconds unless another one lists them.
+        """
         with time_command(self.metrics, "delete"):
-            return await deleting.delete(self.services, request)
+            return await delete.delete(self.services, request, sweep=sweep)
 
     async def push(
         self, request: PushRequest, *, progress: ProgressCallback | None = None
@@ -330,7 +356,7 @@ class Node:
         """Copy a task to the nodes that the request selects."""
         with time_command(self.metrics, "push"):
             async with track_progress(progress) as tracker:
-                return await pushing.push(self.services, request, tracker)
+                return await push.push(self.services, request, tracker)
 
     async def follow(self, task: TaskQuery) -> FollowedTask:
         """Subscribe to a task, so that this node downloads each new version automatically."""
@@ -346,11 +372,11 @@ class Node:
     async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
         """Copy this node's tasks to other nodes as needed, so that this node can stop safely."""
         async with track_progress(progress) as tracker:
-            return await draining.drain(self.services, tracker)
+            return await drain.drain(self.services, tracker)
 
     async def find_unreplicated(self) -> UnreplicatedTasks:
         """Return the tasks that would become unavailable if this node stopped."""
-        return await draining.find_unreplicated(self.services)
+        return await drain.find_unreplicated(self.services)
 
     def list_tasks(self) -> tuple[LocalTask, ...]:
         """List the tasks in this node's store."""
@@ -369,15 +395,15 @@ class Node:
         The page starts after the given cid and tag.
         """
         with time_command(self.metrics, "list"):
-            return await inspecting.list_cluster_tasks(self.services, prefix, after)
+            return await stat.list_cluster_tasks(self.services, prefix, after)
 
     async def list_transfers(self) -> ClusterTransfers:
         """List the downloads in progress across the cluster."""
-        return await inspecting.list_transfers(self.services)
+        return await stat.list_transfers(self.services)
 
     async def list_changes(self) -> ClusterChanges:
         """List recent imports, replacements and deletions across the cluster."""
-        return await inspecting.list_changes(self.services)
+        return await stat.list_changes(self.services)
 
     async def pin(self, task: TaskQuery, pinned: bool, user: int | None = None) -> None:
         """Pin or unpin this node's copy of a task. Pinned copies are never evicted.
@@ -388,7 +414,7 @@ class Node:
 
     async def gc(self, dry_run: bool = False) -> GcResult:
         """Evict tasks that are no longer needed."""
-        return await eviction.gc(self.services, dry_run=dry_run)
+        return await eviction.collect_garbage(self.services, dry_run=dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:
         """Re-hash one task, or all of them, and repair corrupt pieces from other nodes."""
@@ -410,7 +436,7 @@ class Node:
         )
 
     def _get_task_limits(self, task_id: TaskId) -> TaskLimits:
-        limits, stored = self.services.limits, self.services.store.find(task_id)
+        limits, stored = self.services.limits, self.services.store.index.find_current(task_id)
         return TaskLimits(
             task_id=task_id.hex(),
             cid="" if stored is None else stored.signed.manifest.cid,
@@ -492,12 +518,7 @@ class Node:
         names = [f"{old} is now {new!r}" for old, new in self.services.renamed_cids.items()]
         if not names or trio.current_time() >= self._started_at + RENAME_NOTICE_DURATION_S:
             return problems
-        listed = ", ".join(names[:MAX_NAMES_IN_MESSAGE])
-        listed += (
-            f", and {len(names) - MAX_NAMES_IN_MESSAGE} more"
-            if len(names) > MAX_NAMES_IN_MESSAGE
-            else ""
-        )
+        listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
         message = f"local files were renamed because their names were already in use: {listed}"
         hint = "run 'gossipcache ls' to list the files on this node"
         return (*problems, JoinFailure("renamed", message, hint))
@@ -521,8 +542,8 @@ class Node:
                 await membership.wait_for_change(seen)
         alive = format_count(self._count_alive_members(), "member is", "members are")
         message = f"timed out after {timeout_s:.3g} s: {alive} alive, expected {expect}"
-        for problem in membership.list_problems():
-            raise TimedOut(f"{message}: {problem.message}", problem.hint)
+        if problems := membership.list_problems():
+            raise TimedOut(f"{message}: {problems[0].message}", problems[0].hint)
         raise TimedOut(
             message, "run 'gossipcache members', and check the logs of the missing nodes"
         )
@@ -568,12 +589,17 @@ class Node:
             zone=config.zone,
             roles=",".join(sorted(config.roles)),
         )
-        tasks = store.tasks()
-        complete = sum(task.complete for task in tasks)
-        metrics.set("tasks", complete, state="complete")
-        metrics.set("tasks", len(tasks) - complete, state="partial")
-        metrics.set("store_used_bytes", store.used_bytes)
-        metrics.set("store_quota_bytes", store.quota_bytes)
+        index = store.index
+        partial_count = sum(
+            item.is_current
+            for blob_id in list(index.incomplete_blobs)
+            if not index.has_complete_blob(blob_id)
+            for item in index.list_referrers(blob_id)
+        )
+        metrics.set("tasks", index.task_count - partial_count, state="complete")
+        metrics.set("tasks", partial_count, state="partial")
+        metrics.set("store_used_bytes", store.index.used_bytes)
+        metrics.set("store_quota_bytes", store.quota.limit_bytes)
         members = Counter(member.state for member in services.membership.members())
         for state in get_args(MemberState):
             metrics.set("members", members[state], state=state)
@@ -599,9 +625,9 @@ class Node:
             listen=None if self.address is None else str(self.address),
             roles=tuple(sorted(self._config.roles)),
             members_alive=self._count_alive_members(),
-            tasks=len(services.store.tasks()),
-            store_bytes=services.store.used_bytes,
-            quota_bytes=services.store.quota_bytes,
+            tasks=services.store.index.task_count,
+            store_bytes=services.store.index.used_bytes,
+            quota_bytes=services.store.quota.limit_bytes,
             uptime_s=trio.current_time() - self._started_at,
             pid=0,
             metrics=self.metrics.snapshot(),

@@ -15,9 +15,9 @@ from gossipcache.dht.membership.service import MembershipService, keepalive_loop
 from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
 from gossipcache.dht.records.client import INITIAL_SYNC_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.server import RecordDependencies
-from gossipcache.errors import TaskNotFound, UnsupportedVersion
+from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, NodeId, TaskId
+from gossipcache.model.ids import Address, BlobId, NodeId
 from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
@@ -29,43 +29,31 @@ from gossipcache.node.cluster.health_checks import (
     handle_dial_back_request,
 )
 from gossipcache.node.cluster.policy_sync import PolicyService, load_saved_trust_state
-from gossipcache.node.commands.delete import (
-    handle_delete_copy,
-    tombstone_repair_loop,
-    verify_and_apply_tombstone,
-)
+from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.drain import handle_successor_request
 from gossipcache.node.commands.follow import SubscriptionManager
-from gossipcache.node.content.availability import handle_ask_cause, judge
-from gossipcache.node.content.eviction import drop_if_over, handle_storage_proof
-from gossipcache.node.content.fetch import announce
-from gossipcache.node.content.import_recovery import (
-    note_unpublished,
-    publish_taken,
-    settle_all,
-    settle_unpublished,
-    take_along,
-)
-from gossipcache.node.content.inline_fetch import handle_get_contents
-from gossipcache.node.content.maintenance import keep_in_order, scrub
-from gossipcache.node.content.replication import keep_copies
-from gossipcache.node.content.replication_queue import Deliveries
+from gossipcache.node.commands.sweep import sweep_loop
+from gossipcache.node.content.availability import diagnose_stall, handle_availability_request
+from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.indexes import load_retained_members
+from gossipcache.node.content.inline_fetch import handle_inline_request
+from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
+from gossipcache.node.content.migration import migrate_local_tasks, publish_migrated
+from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.replication import copy_repair_loop
+from gossipcache.node.content.replication_queue import ReplicationQueue
+from gossipcache.node.content.storage_proofs import handle_storage_proof
 from gossipcache.node.context import NodeContext
-from gossipcache.protocol.codec import MAX_PROTOCOL_VERSION
-from gossipcache.protocol.manifest import SignedManifest, verify_tombstone
+from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
     AvailabilityRequest,
     ClockRequest,
     DialBackDatagram,
     DialBackRequest,
 )
-from gossipcache.protocol.messages.replication import (
-    DeleteCopyRequest,
-    StorageProofRequest,
-    SuccessorRequest,
-)
+from gossipcache.protocol.messages.replication import StorageProofRequest, SuccessorRequest
 from gossipcache.protocol.messages.transfer import InlineContentRequest
-from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.server import SchedulerServer
 from gossipcache.system.concurrency import log_errors, supervise
@@ -125,7 +113,6 @@ class NodeServices:
             identity.node_id,
             identity.public_key,
             frozenset(config.roles),
-            MAX_PROTOCOL_VERSION,
             config.listen or Address("localhost", 0),
         )
         transport = LoopbackTransport(pool, me)
@@ -181,8 +168,10 @@ class NodeServices:
                 may_write=trust.may_write,
                 get_quota_invite=trust.quota_group,
                 ensure_policy=policy.ensure_policy,
-                get_holders=lambda task_id, name: self._scheduler.list_copies(task_id, name),
-                on_superseded=lambda task_id: self._scheduler.on_task_superseded(task_id),
+                get_holders=lambda task_id, blob_id: self._scheduler.list_copies(
+                    task_id, BlobId(blob_id)
+                ),
+                on_changed=lambda task_id: self._scheduler.on_record_changed(task_id),
                 on_invalid_signatures=lambda node, count: rate_limiter.penalize(
                     node, count, trio.current_time()
                 ),
@@ -209,8 +198,8 @@ class NodeServices:
             metrics,
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
-            on_deleted=self._on_task_deleted,
-            restore=self._restore_record,
+            on_changed=lambda task_ids: reconciler.schedule(task_ids),
+            on_unknown=lambda task_ids: reconciler.schedule_restore(task_ids),
         )
         limits = TransferLimits(config.transfer)
         downloader = Downloader(
@@ -220,7 +209,7 @@ class NodeServices:
             store,
             metrics,
             limits,
-            lambda *facts: judge(self.services, *facts),
+            lambda *args: diagnose_stall(self.services, *args),
         )
         server = PieceServer(
             identity.node_id,
@@ -232,6 +221,18 @@ class NodeServices:
             self._records.clock.confirmed_time,
         )
         transport.register_channel_handler(server.serve)
+        downloads = DownloadManager(
+            downloader, announcer.open_session, lambda blob_id: reconciler.announce_blob(blob_id)
+        )
+        reconciler: Reconciler = Reconciler(
+            env,
+            store,
+            self._records,
+            announcer,
+            metrics,
+            trust.quota_group,
+            downloads.on_references_changed,
+        )
         self.services = NodeContext(
             env=env,
             config=config,
@@ -244,39 +245,34 @@ class NodeServices:
             records=self._records,
             announcer=announcer,
             store=store,
-            downloads=DownloadManager(
-                downloader,
-                announcer.open_session,
-                lambda task_id: announce(self.services, task_id),
-            ),
+            downloads=downloads,
+            reconciler=reconciler,
+            batcher=Batcher(metrics),
             limits=limits,
         )
-        transport.register_handler(DeleteCopyRequest, partial(handle_delete_copy, self.services))
-        transport.register_handler(
-            StorageProofRequest, partial(handle_storage_proof, self.services)
-        )
-        transport.register_handler(
-            SuccessorRequest, partial(handle_successor_request, self.services)
-        )
-        name_holders = self._scheduler.sample_holders
-        transport.register_handler(
-            InlineContentRequest, partial(handle_get_contents, self.services, name_holders)
-        )
-        transport.register_handler(ClockRequest, partial(handle_clock_request, self.services))
-        transport.register_handler(
-            DialBackRequest, partial(handle_dial_back_request, self.services)
-        )
-        self._membership.register_datagram_handler(
-            DialBackDatagram, partial(handle_dial_back_datagram, self.services)
-        )
-        lost_holders = self._scheduler.list_offline_holders
-        transport.register_handler(
-            AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders)
-        )
-        self._replication_queue = Deliveries(self.services)
+        self._register_handlers()
+        self._replication_queue = ReplicationQueue(self.services)
         self.subscriptions = SubscriptionManager(self.services)
         self._last_live_members: dict[NodeId, Address] = {}
         """The live members as of the last iteration of `_watch_membership`."""
+
+    def _register_handlers(self) -> None:
+        services, scheduler = self.services, self._scheduler
+        register = services.transport.register_handler
+        register(StorageProofRequest, partial(handle_storage_proof, services))
+        register(SuccessorRequest, partial(handle_successor_request, services))
+        register(ClockRequest, partial(handle_clock_request, services))
+        register(DialBackRequest, partial(handle_dial_back_request, services))
+        register(
+            InlineContentRequest, partial(handle_inline_request, services, scheduler.sample_holders)
+        )
+        register(
+            AvailabilityRequest,
+            partial(handle_availability_request, services, scheduler.list_offline_holders),
+        )
+        self._membership.register_datagram_handler(
+            DialBackDatagram, partial(handle_dial_back_datagram, services)
+        )
 
     async def run(
         self,
@@ -290,41 +286,43 @@ class NodeServices:
         """
         services = self.services
         await services.env.workers.run(
-            partial(services.store.forget_tombstones_outside, services.cluster.cluster_id)
+            partial(services.store.index.forget_foreign_deletions, services.cluster.cluster_id)
         )
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port, address)
             await nursery.start(services.announcer.run)
             await nursery.start(services.downloads.run)
+            await nursery.start(services.batcher.run)
             if "scheduler" in self._config.roles:
                 await nursery.start(self._scheduler.run)
             metrics = services.metrics
             self._last_live_members = self._get_live_member_addresses()
-            watch = self._watch_membership
-            nursery.start_soon(supervise, metrics, "membership watcher", watch)
+            nursery.start_soon(supervise, metrics, "membership watcher", self._watch_membership)
             if self._membership.joined.is_set():
                 await self._join_ring(nursery)
             else:
                 nursery.start_soon(self._join_ring, nursery)
-            migrated = await take_along(services)
+            migrated = await migrate_local_tasks(services)
             await self.subscriptions.load_subscriptions()
-            for stored in services.store.tasks():
-                announce(services, stored.task_id)
-            note_unpublished(services)
-            # Wait briefly, so that local users see their tasks as soon as the node is ready. The
-            # rest is recovered in the background.
-            with trio.move_on_after(STARTUP_RECOVERY_WAIT_S):
-                await settle_all(services)
+            await load_retained_members(services)
+            interrupted = services.reconciler.resume_publishes()
+            services.reconciler.announce(services.store.index.list_task_ids())
+            nursery.start_soon(services.reconciler.run)
+            if interrupted:
+                # Wait briefly, so that local users see their tasks as soon as the node is ready.
+                with log_errors(metrics, "import recovery"):
+                    await services.reconciler.reconcile(interrupted, STARTUP_RECOVERY_WAIT_S)
             if migrated:
                 published = trio.Event()
                 nursery.start_soon(self._publish_migrated_tasks, migrated, published)
                 with trio.move_on_after(STARTUP_MIGRATION_WAIT_S):
                     await published.wait()
             for description, loop in (
-                ("import recovery loop", settle_unpublished),
-                ("garbage collection loop", keep_in_order),
-                ("scrub loop", scrub),
-                ("copy repair loop", keep_copies),
+                ("store cleanup loop", cleanup_loop),
+                ("garbage collection loop", gc_loop),
+                ("sweep loop", sweep_loop),
+                ("scrub loop", scrub_loop),
+                ("copy repair loop", copy_repair_loop),
                 ("tombstone repair loop", tombstone_repair_loop),
             ):
                 nursery.start_soon(supervise, metrics, description, partial(loop, services))
@@ -337,7 +335,7 @@ class NodeServices:
         self, migrated: list[SignedManifest], done: trio.Event
     ) -> None:
         with log_errors(self.services.metrics, "publishing migrated tasks"):
-            await publish_taken(self.services, migrated)
+            await publish_migrated(self.services, migrated)
         done.set()
 
     async def start_networking(
@@ -399,10 +397,8 @@ class NodeServices:
         """Notify the other services of ring changes and of members that fail or move."""
         while True:
             seen = self._membership.version
-            before, self._last_live_members = (
-                self._last_live_members,
-                self._get_live_member_addresses(),
-            )
+            before = self._last_live_members
+            self._last_live_members = self._get_live_member_addresses()
             self._records.on_members_changed()
             self.services.announcer.on_ring_change()
             for node, address in before.items():
@@ -445,21 +441,3 @@ class NodeServices:
         nursery.start_soon(run_supervised, self.services.metrics, "record server", run_records)
         nursery.start_soon(activate)
         await attempted.wait()
-
-    async def _on_task_deleted(self, tombstone: Signed, manifest: Signed) -> None:
-        """Apply a deletion reported by a record replica.
-
-        If this node holds a later generation, the replica has lost that record, so restore it.
-        """
-        await verify_and_apply_tombstone(self.services, tombstone, manifest)
-        deletion = verify_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
-        stored = self.services.store.find(deletion.task_id)
-        if stored is not None and stored.generation > deletion.tombstone.generation:
-            await self._restore_record(deletion.task_id)
-
-    async def _restore_record(self, task_id: TaskId) -> None:
-        stored = self.services.store.find(task_id)
-        if stored is None or not stored.published:
-            raise TaskNotFound(f"task {task_id.hex()} is no longer stored on this node")
-        if not await self._records.restore(stored.signed):
-            await drop_if_over(self.services, task_id)

@@ -220,6 +220,8 @@ def _has_unique_encoding(kind: msgspec.inspect.Type) -> bool:
             )
         case msgspec.inspect.VarTupleType():
             return _has_unique_encoding(kind.item_type)
+        case msgspec.inspect.TupleType():
+            return all(map(_has_unique_encoding, kind.item_types))
         case msgspec.inspect.UnionType():
             return all(_has_unique_encoding(member) for member in kind.types)
         case _:

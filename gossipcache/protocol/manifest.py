@@ -2,7 +2,7 @@
 
 The publisher signs the manifest, a later importer signs a renewal, and the deleting node signs the
 tombstone. Each is stored and sent as `Signed`, and its signature is verified before it is decoded.
-A manifest is at most 4 KiB, because it contains only the root of the Merkle tree of piece digests
+A manifest is small, because it contains only the root of the blob's Merkle tree
 (`transfer.merkle`). Holders serve that tree in pages.
 """
 
@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from math import inf
-from typing import Annotated, Literal
+from operator import ge
+from typing import Annotated, Literal, get_args
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -24,22 +25,32 @@ from gossipcache.model.ids import (
     MAX_TAG_BYTES,
     NODE_ID_BYTES,
     TASK_ID_BYTES,
+    BlobId,
     NodeId,
     TaskId,
     derive_task_id,
 )
+from gossipcache.protocol.blob import (
+    MAX_LEAVES,
+    MAX_PIECE_BYTES,
+    MAX_SEGMENTS,
+    MIN_SEGMENT_LEAVES,
+    BlobInfo,
+    choose_piece_size,
+)
 from gossipcache.protocol.codec import MapRecord, decode, encode
 from gossipcache.protocol.signing import Identity, Signed, verify, verify_batched
+from gossipcache.requests import Retention
 
 MANIFEST_DOMAIN = b"gossipcache/manifest/1"
 TOMBSTONE_DOMAIN = b"gossipcache/tombstone/1"
 RENEWAL_DOMAIN = b"gossipcache/renewal/1"
-MAX_MANIFEST_BYTES = 4 * 1024
+MAX_METADATA_BYTES = 4 * 1024
+MAX_MANIFEST_BYTES = 4 * 1024 + MAX_METADATA_BYTES + 19 * MAX_SEGMENTS + 512
 MAX_TOMBSTONE_BYTES = 8 * 1024
 MAX_RENEWAL_BYTES = 2 * 1024
-MAX_REFERRERS = 32
 MAX_PIECES = 2**22
-"""Bounds the size of a task's bitmap. Allows 16 TiB in 4 MiB pieces or 64 TiB in 16 MiB pieces."""
+"""Bounds the size of a piece bitmap."""
 MAX_SMALL_PIECE_COUNT, SMALL_PIECE_THRESHOLD_BYTES = 4096, 64 * 1024
 """Every piece has a fixed overhead, so a task with small pieces may have only a few thousand."""
 MAX_LISTING_BYTES = 64 * 2**20
@@ -52,11 +63,13 @@ Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Copies = Annotated[int, Meta(ge=1, le=1000)]
 Generation = Annotated[int, Meta(ge=1, le=2**63 - 1)]
-ReferrerIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_REFERRERS)]
+BlobIdBytes = Digest
+_MetadataText = Annotated[str, Meta(max_length=MAX_METADATA_BYTES)]
+_RETENTION_ORDER = get_args(Retention)
 
 
 class Manifest(MapRecord, frozen=True, kw_only=True):
-    """The description of a task's content. Sizes are in bytes and times are Unix timestamps."""
+    """The binding of a task to a blob. Sizes are in bytes and times are Unix timestamps."""
 
     version: Literal[1] = 1
     cluster_id: ClusterIdBytes
@@ -64,14 +77,15 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
     cid: Annotated[str, Meta(min_length=1, max_length=MAX_CID_BYTES)]
     tag: Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
     generation: Generation
-    kind: Literal["file", "tree"]
+    kind: Literal["file", "tree", "index"]
+    """An index is a file that lists `sha256:` tasks, such as an OCI manifest or a Hub commit."""
     size: Count
-    """The length of the content. For a tree, this is the listing followed by all files."""
+    """The length of the content. For a tree, this is the listing, all files and padding."""
     listing_size: Count
     """The length of the listing at the start of a tree's content, or 0 for a file."""
-    piece_size: Annotated[int, Meta(ge=1, le=16 * 2**20)]
+    leaf_size: Annotated[int, Meta(ge=1, le=MAX_PIECE_BYTES)]
     root: Digest
-    """The root of the Merkle tree of piece digests."""
+    """The root of the blob's Merkle tree."""
     digest: Annotated[str, Meta(pattern="^(sha256|blake3|tree):[0-9a-f]{64}$")]
     """The content digest. Its scheme is `tree:` for a directory, `sha256:` if the cid is a SHA-256
     digest, and `blake3:` otherwise."""
@@ -83,27 +97,46 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
     """Whether the file is executable. A tree records this per file in its listing."""
     times: bytes = b""
     """Packed file modification times (`transfer.files.mtimes`), or empty if unknown."""
-    needed_by: ReferrerIds | None = None
-    """The tasks that refer to this one, such as image tags. The task may be garbage-collected once
-    all of these references are gone. None exempts it from such collection."""
+    metadata: Annotated[tuple[tuple[_MetadataText, _MetadataText], ...], Meta(max_length=128)] = ()
+    """See `requests.Metadata`."""
+    retention: Retention = "keep"
+    indexed_size: Count = 0
+    """The total size of the tasks that an index lists."""
+    segments: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=MAX_SEGMENTS)] = ()
+    """The offset and size of a tree's largest files, which holders store as separate files."""
+
+    @property
+    def blob(self) -> BlobInfo:
+        return BlobInfo(self.size, self.leaf_size, self.root)
+
+    @property
+    def piece_size(self) -> int:
+        return choose_piece_size(self.size, self.leaf_size)
 
     @property
     def piece_count(self) -> int:
-        """The number of pieces, which is 0 for an empty file."""
-        return -(-self.size // self.piece_size)
+        return self.blob.piece_count
 
     def piece_length(self, index: int) -> int:
-        """Return the length of piece `index`. Only the last can be shorter than `piece_size`."""
-        return min(self.piece_size, self.size - index * self.piece_size)
+        return self.blob.piece_length(index)
 
     @property
-    def retention(self) -> tuple[float, int]:
-        """The expiry time (infinity if there is none) and the desired number of copies."""
-        return (inf if self.expires_at is None else self.expires_at), self.copies
+    def guarantees(self) -> tuple[float, int, int]:
+        """The expiry time, the number of copies and the strength of the retention."""
+        expires_at = inf if self.expires_at is None else self.expires_at
+        return expires_at, self.copies, _RETENTION_ORDER.index(self.retention)
+
+    def outlasts(self, other: Manifest) -> bool:
+        """Return whether none of this manifest's `guarantees` is weaker than those of `other`."""
+        return all(map(ge, self.guarantees, other.guarantees))
+
+    def is_equivalent(self, other: Manifest) -> bool:
+        """Return whether both manifests describe the same file or directory, ignoring metadata."""
+        return (self.blob, self.listing_size) == (other.blob, other.listing_size)
 
     def is_expired(self, now_s: float) -> bool:
         """Return whether the task has expired at the Unix time `now_s`."""
-        return now_s >= self.retention[0]
+        return self.expires_at is not None and now_s >= self.expires_at
 
     @property
     def is_content_addressed(self) -> bool:
@@ -114,14 +147,14 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
 class Renewal(MapRecord, frozen=True, kw_only=True):
     """An amendment to a manifest, signed by a later importer of the same content.
 
-    It can extend the expiry, raise the number of copies or add referrers, but never reduce them.
+    It can raise the manifest's `guarantees`, but never lower them.
     """
 
     version: Literal[1] = 1
-    manifest_name: Digest
+    manifest_hash: Digest
     expires_at: Count | None
     copies: Copies
-    needed_by: ReferrerIds | None = None
+    retention: Retention = "keep"
 
 
 @dataclass(frozen=True)
@@ -142,6 +175,10 @@ class SignedManifest:
         """The manifest hash, which identifies this manifest (see `hash_manifest`)."""
         return hash_manifest(self.signed)
 
+    @cached_property
+    def blob_id(self) -> BlobId:
+        return self.manifest.blob.blob_id
+
     @property
     def task_id(self) -> TaskId:
         return TaskId(self.manifest.task_id)
@@ -155,7 +192,7 @@ class Tombstone(MapRecord, frozen=True, kw_only=True):
     task_id: TaskIdBytes
     generation: Generation
     """The deleted generation. All earlier ones are deleted too."""
-    manifest_name: Digest
+    manifest_hash: Digest
     policy_number: Count
     """The number of the latest policy known to the signer, or 0 if there was none."""
     deleted_at: Count
@@ -200,7 +237,7 @@ def renew_manifest(
     expires_at: int | None,
     copies: int,
     identity: Identity,
-    needed_by: tuple[bytes, ...] | None = (),
+    retention: Retention = "cache",
     *,
     force: bool = False,
 ) -> SignedManifest:
@@ -211,21 +248,18 @@ def renew_manifest(
         expires_at: The earliest acceptable expiry, or None to never expire.
         copies: The minimum number of copies.
         identity: The signer of the renewal.
-        needed_by: Referrers to add, or None to keep the task regardless of referrers.
+        retention: The weakest acceptable retention.
         force: Sign a renewal even if nothing changes, to give the record a new version.
     """
-    existing = current.manifest
-    if existing.expires_at is None or expires_at is None:
-        expires_at = None
-    renewal = Renewal(
-        manifest_name=current.hash,
-        expires_at=None if expires_at is None else max(expires_at, existing.expires_at or 0),
-        copies=max(copies, existing.copies),
-        needed_by=_merge_referrers(existing.needed_by, needed_by),
-    )
-    wanted = (renewal.expires_at, renewal.copies, renewal.needed_by)
-    if wanted == (existing.expires_at, existing.copies, existing.needed_by) and not force:
+    raised = _raise_guarantees(current.manifest, expires_at, copies, retention)
+    if raised == current.manifest and not force:
         return current
+    renewal = Renewal(
+        manifest_hash=current.hash,
+        expires_at=raised.expires_at,
+        copies=raised.copies,
+        retention=raised.retention,
+    )
     return apply_renewal(current, identity.sign(RENEWAL_DOMAIN, encode(renewal)))
 
 
@@ -238,31 +272,27 @@ def verify_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
 def apply_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
     """Apply a renewal whose signature has already been verified."""
     decoded = decode(renewal.payload, Renewal, MAX_RENEWAL_BYTES)
-    if decoded.manifest_name != manifest.hash:
+    if decoded.manifest_hash != manifest.hash:
         raise IntegrityError("renewal belongs to another manifest")
-    existing = manifest.manifest
-    never_expires = existing.expires_at is None or decoded.expires_at is None
-    expires_at = None if never_expires else max(existing.expires_at or 0, decoded.expires_at or 0)
-    renewed = replace(
-        existing,
-        expires_at=expires_at,
-        copies=max(existing.copies, decoded.copies),
-        needed_by=_merge_referrers(existing.needed_by, decoded.needed_by),
+    renewed = _raise_guarantees(
+        manifest.manifest, decoded.expires_at, decoded.copies, decoded.retention
     )
     return SignedManifest(manifest.signed, renewed, renewal)
 
 
-def _merge_referrers(
-    existing: tuple[bytes, ...] | None, added: tuple[bytes, ...] | None
-) -> tuple[bytes, ...] | None:
-    """Merge two referrer lists.
-
-    Returns None if the result would be too long, so that the task is never garbage collected.
-    """
-    if existing is None or added is None:
-        return None
-    merged = tuple(dict.fromkeys((*existing, *added)))
-    return merged if len(merged) <= MAX_REFERRERS else None
+def _raise_guarantees(
+    manifest: Manifest, expires_at: int | None, copies: int, retention: Retention
+) -> Manifest:
+    if manifest.expires_at is None or expires_at is None:
+        expires_at = None
+    else:
+        expires_at = max(manifest.expires_at, expires_at)
+    return replace(
+        manifest,
+        expires_at=expires_at,
+        copies=max(manifest.copies, copies),
+        retention=max(manifest.retention, retention, key=_RETENTION_ORDER.index),
+    )
 
 
 def verify_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest:
@@ -284,23 +314,36 @@ def decode_trusted_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest
 
 def validate_manifest(manifest: Manifest) -> None:
     """Raise `ProtocolError` or `IntegrityError` if `manifest` is inconsistent or over a limit."""
-    max_pieces = (
-        MAX_SMALL_PIECE_COUNT if manifest.piece_size < SMALL_PIECE_THRESHOLD_BYTES else MAX_PIECES
-    )
-    if manifest.piece_count > max_pieces:
+    is_small = manifest.leaf_size < SMALL_PIECE_THRESHOLD_BYTES
+    max_pieces = MAX_SMALL_PIECE_COUNT if is_small else MAX_PIECES
+    if manifest.blob.leaf_count > MAX_LEAVES or manifest.piece_count > max_pieces:
         raise ProtocolError(
-            f"too many pieces: {manifest.piece_count} (limit {max_pieces} for this piece size)",
-            "import the file again with a larger piece size",
+            f"content too large: {manifest.size} bytes", "split it into several files"
         )
+    if (
+        sum(len(f"{name}{value}".encode()) for name, value in manifest.metadata)
+        > MAX_METADATA_BYTES
+    ):
+        raise ProtocolError(f"metadata too large (limit {MAX_METADATA_BYTES} bytes)")
     if manifest.listing_size > MAX_LISTING_BYTES:
         raise ProtocolError(f"directory listing too large: {manifest.listing_size} bytes")
     if (manifest.kind == "tree") != manifest.digest.startswith("tree:"):
         raise ProtocolError("invalid manifest: digest type does not match its kind")
-    if manifest.listing_size > manifest.size or (manifest.kind == "file" and manifest.listing_size):
+    if manifest.listing_size > manifest.size or (manifest.kind != "tree" and manifest.listing_size):
         raise ProtocolError("invalid manifest: listing size is inconsistent with the content")
+    _validate_segments(manifest)
     scheme = manifest.cid.partition(":")[0]
     if is_digest_cid(manifest.cid) and manifest.cid != manifest.digest:
         raise IntegrityError(f"invalid manifest: {scheme} cid does not match the content digest")
+
+
+def _validate_segments(manifest: Manifest) -> None:
+    leaf_size, end = manifest.leaf_size, manifest.listing_size
+    for offset, size in manifest.segments:
+        is_misplaced = offset < end or offset % leaf_size or manifest.kind != "tree"
+        end = offset + size + -size % leaf_size
+        if is_misplaced or size < MIN_SEGMENT_LEAVES * leaf_size or end > manifest.size:
+            raise ProtocolError(f"invalid manifest: bad segment at offset {offset}")
 
 
 def is_digest_cid(cid: str) -> bool:
@@ -322,7 +365,7 @@ def sign_tombstone(
         cluster_id=deleted.manifest.cluster_id,
         task_id=deleted.manifest.task_id,
         generation=deleted.manifest.generation,
-        manifest_name=deleted.hash,
+        manifest_hash=deleted.hash,
         policy_number=policy_number,
         deleted_at=deleted_at,
     )
@@ -341,7 +384,7 @@ def verify_tombstone(signed: Signed, deleted: Signed, cluster_id: bytes) -> Sign
         tombstone.cluster_id != cluster_id
         or tombstone.task_id != manifest.manifest.task_id
         or tombstone.generation != manifest.manifest.generation
-        or tombstone.manifest_name != manifest.hash
+        or tombstone.manifest_hash != manifest.hash
     ):
         raise IntegrityError("tombstone does not match its manifest")
     return SignedTombstone(signed, manifest, tombstone)

@@ -59,6 +59,11 @@ class Signed(CompactRecord, frozen=True):
     signature: SignatureWithProof
 
     @property
+    def encoded_size_bound(self) -> int:
+        """An upper bound on the bytes that this adds to a message, with the fields around it."""
+        return len(self.payload) + len(self.key) + len(self.signature) + 240
+
+    @property
     def signer(self) -> NodeId:
         """The node ID of the claimed signer. Do not trust it until the signature is verified."""
         return derive_node_id(self.key)

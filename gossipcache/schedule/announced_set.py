@@ -8,6 +8,7 @@ own set.
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Iterator
 
 from gossipcache.model.ids import TaskId
@@ -35,6 +36,9 @@ class AnnouncedSet:
     def __contains__(self, task_id: TaskId) -> bool:
         return task_id in self._entries
 
+    def __getitem__(self, task_id: TaskId) -> AnnouncedTask:
+        return self._entries[task_id]
+
     def get(self, task_id: TaskId) -> AnnouncedTask | None:
         return self._entries.get(task_id)
 
@@ -58,8 +62,8 @@ class AnnouncedSet:
 
 
 def _hash_entry(entry: AnnouncedTask) -> int:
-    numbers = entry.pieces.to_bytes(8, "big") + entry.piece_count.to_bytes(8, "big")
-    data = entry.task_id + entry.manifest_name + numbers
+    numbers = struct.pack(">QII?", entry.version, entry.pieces, entry.piece_count, entry.is_current)
+    data = b"".join((entry.task_id, entry.blob_id, numbers, *entry.other_blobs))
     return int.from_bytes(
         hashlib.blake2b(data, digest_size=ANNOUNCED_SET_DIGEST_BYTES).digest(), "big"
     )

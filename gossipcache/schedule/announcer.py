@@ -12,14 +12,19 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import islice
+
+from msgspec.structs import replace
 
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.codec import take_response_page
 from gossipcache.protocol.messages.schedule import (
-    MAX_ANNOUNCE_BATCH_ENTRIES,
+    ENCODED_ID_BYTES,
+    MAX_TASKS_PER_MESSAGE,
     AnnounceBatch,
     AnnouncedTask,
     AnnounceResponse,
-    DeletionProof,
     HeartbeatRequest,
     HeartbeatResponse,
 )
@@ -33,6 +38,10 @@ PROGRESS_INTERVAL_S = 1.0
 """Minimum interval between progress announcements for a partially downloaded task."""
 HEARTBEAT_GRACE_S = 1.0
 """How long a heartbeat may be overdue before the replica's last response counts as stale."""
+CHANGE_PAGE_INTERVAL_S = 0.02
+"""The interval between heartbeats while a replica has more change notices for us."""
+CHANGE_NOTICE_TTL_S = 60.0
+"""How long a notice counts unless it is repeated, because its write may never have committed."""
 REBALANCE_BATCH_SIZE = 2000
 """How many tasks to reassign to new replicas at a time after a ring change."""
 REBALANCE_INTERVAL_S = 0.02
@@ -41,6 +50,8 @@ MAX_BACKOFF_S = 30.0
 INITIAL_REJECTION_BACKOFF_S = 1.0
 MAX_REJECTION_BACKOFF_S = 60.0
 _MAX_BACKOFF_EXPONENT = 10
+_ENTRY_OVERHEAD_BYTES = 22
+"""An upper bound on the encoded size of an `AnnouncedTask` without its IDs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,20 +63,20 @@ class SendToReplica:
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreRecord:
-    """Republish the record of a local task, because a replica is missing it."""
+class ReportUnknown:
+    """Report local tasks for which a replica has no record, or an older one than we know."""
 
-    task_id: TaskId
+    task_ids: tuple[TaskId, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class DropDeletedTask:
-    """Drop a local task after a replica has sent proof of the task's deletion."""
+class ReportChanged:
+    """Report local tasks for which a replica has a newer record than we know."""
 
-    proof: DeletionProof
+    task_ids: tuple[TaskId, ...]
 
 
-AnnouncerEffect = SendToReplica | RestoreRecord | DropDeletedTask
+AnnouncerEffect = SendToReplica | ReportUnknown | ReportChanged
 
 
 class Announcer:
@@ -86,6 +97,8 @@ class Announcer:
         self._local_tasks: dict[TaskId, AnnouncedTask] = {}
         self._replicas: dict[TaskId, tuple[NodeId, ...]] = {}
         self._queues: dict[NodeId, AnnounceQueue] = {}
+        self._changed_at: dict[TaskId, float] = {}
+        """When a replica last reported a newer record than the one in our entry."""
         self._rebalance_queue: deque[TaskId] = deque()
         """Tasks whose replicas must be recomputed after a ring change."""
         self._rebalance_at = float("inf")
@@ -101,11 +114,13 @@ class Announcer:
         if entry == previous:
             return
         self._local_tasks[task_id] = entry
+        if previous is not None and previous.version != entry.version:
+            self._changed_at.pop(task_id, None)
         is_progress = (
             previous is not None
-            and previous.manifest_name == entry.manifest_name
             and not previous.complete
             and not entry.complete
+            and replace(previous, pieces=entry.pieces) == entry
         )
         self._update_replicas(task_id)
         for replica in self._replicas[task_id]:
@@ -119,15 +134,25 @@ class Announcer:
         """Queue the withdrawal of a task that this node no longer holds."""
         if self._local_tasks.pop(task_id, None) is None:
             return
+        self._changed_at.pop(task_id, None)
         for replica in self._replicas.pop(task_id):
             self._withdraw_from(replica, task_id)
+
+    def is_held(self, task_id: TaskId) -> bool:
+        return task_id in self._local_tasks
+
+    def list_replicas(self) -> list[NodeId]:
+        """Return the replicas to which we announce."""
+        return list(self._queues)
 
     def on_members_changed(self, now: float) -> None:
         """Reset the queues of dead replicas, and shorten the backoff of live ones."""
         delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
         for replica, queue in list(self._queues.items()):
             if not self._is_alive(replica):
-                self._queues[replica] = queue.make_reset_copy()
+                self._queues[replica] = AnnounceQueue(
+                    queue.assigned_count, ready=self._list_assigned(replica)
+                )
             else:
                 queue.retry_at = min(queue.retry_at, now + delay)
 
@@ -145,42 +170,57 @@ class Announcer:
         queue = self._queues.get(sent.replica, AnnounceQueue())
         if not queue.finish_request(sent.message):
             return []
-        queue.record_success(now + LEASE_RENEWAL_INTERVAL_S * self._random_jitter())
+        queue.record_success()
         if isinstance(sent.message, AnnounceBatch) and isinstance(response, AnnounceResponse):
-            return self._on_batch_response(queue, sent.message, response, now)
-        if isinstance(response, HeartbeatResponse) and response.resync:
-            queue.resync()
-        return [
-            DropDeletedTask(proof)
-            for proof in response.deleted
-            if TaskId(proof.task_id) in self._local_tasks
-        ]
+            unknown = self._on_batch_response(queue, sent.message, response, now)
+        else:
+            unknown = ()
+        if isinstance(response, HeartbeatResponse):
+            self._on_heartbeat_response(sent.replica, queue, response, now)
+        effects: list[AnnouncerEffect] = [ReportUnknown(unknown)] if unknown else []
+        if changed := self._filter_same_version(queue, response.changed):
+            self._changed_at |= dict.fromkeys(changed, now)
+            effects.append(ReportChanged(changed))
+        return effects
 
     def _on_batch_response(
         self, queue: AnnounceQueue, batch: AnnounceBatch, response: AnnounceResponse, now: float
-    ) -> list[AnnouncerEffect]:
-        proofs = {TaskId(proof.task_id): proof for proof in response.deleted}
-        rejected = dict.fromkeys((*response.refused, *response.mismatched, *proofs))
+    ) -> tuple[TaskId, ...]:
+        """Record what the replica accepted, and return the tasks whose record it lacks."""
+        # Later batches do not postpone the heartbeat, or a busy node would get no change notices.
+        if batch.fresh:
+            queue.heartbeat_at = now + LEASE_RENEWAL_INTERVAL_S * self._random_jitter()
         for held in batch.held:
-            if held.task_id not in rejected:
-                queue.announced.put(held)
-        for task_id in (*batch.withdrawn, *rejected):
+            queue.announced.put(held)
+        for task_id in (*batch.withdrawn, *response.refused):
             queue.announced.remove(TaskId(task_id))
-        needs_retry = {*rejected, *response.unknown}
+        needs_retry = {*response.refused, *response.unknown}
         for held in batch.held:
             if held.task_id in needs_retry:
                 queue.schedule_retry(TaskId(held.task_id), now, self._random_jitter())
             else:
                 queue.rejections.pop(TaskId(held.task_id), None)
-        sent_ids = {held.task_id for held in batch.held}
-        return [
-            *(DropDeletedTask(proof) for task_id, proof in proofs.items() if task_id in sent_ids),
-            *(
-                RestoreRecord(TaskId(task_id))
-                for task_id in (*response.unknown, *response.mismatched)
-                if task_id in sent_ids
-            ),
-        ]
+        return self._filter_same_version(queue, response.unknown)
+
+    def _on_heartbeat_response(
+        self, replica: NodeId, queue: AnnounceQueue, response: HeartbeatResponse, now: float
+    ) -> None:
+        interval_s = CHANGE_PAGE_INTERVAL_S if response.has_more else LEASE_RENEWAL_INTERVAL_S
+        queue.heartbeat_at = now + interval_s * self._random_jitter()
+        if response.resync:
+            queue.resync(self._list_assigned(replica))
+
+    def _filter_same_version(
+        self, queue: AnnounceQueue, task_ids: Iterable[bytes]
+    ) -> tuple[TaskId, ...]:
+        """Return the local tasks that still have the version that the replica responded to."""
+        return tuple(
+            task_id
+            for task_id in map(TaskId, task_ids)
+            if (held := self._local_tasks.get(task_id)) is not None
+            and (announced := queue.announced.get(task_id)) is not None
+            and announced.version == held.version
+        )
 
     def on_failure(self, sent: SendToReplica, now: float) -> None:
         """Handle a failed request by scheduling a retry with exponential backoff.
@@ -224,11 +264,13 @@ class Announcer:
         )
 
     def is_recently_acknowledged(self, task_id: TaskId, now: float) -> bool:
-        """Return whether a replica that has the task's record has accepted our copy.
+        """Return whether a replica that has the task's record has confirmed our version.
 
         The replica must have responded recently. Otherwise this node may have been suspended or
-        partitioned, and may have missed a deletion.
+        partitioned, and may have missed a change.
         """
+        if now < self._changed_at.get(task_id, float("-inf")) + CHANGE_NOTICE_TTL_S:
+            return False
         held = self._local_tasks.get(task_id)
         return held is not None and any(
             queue.announced.get(task_id) == held
@@ -253,29 +295,32 @@ class Announcer:
             due = queue.next_send_at
             if due is not None and due <= now:
                 effects += self._start_next_request(replica, queue, now)
-            if not (queue.assigned or queue.announced or queue.in_flight):
+            if not (queue.assigned_count or queue.announced or queue.in_flight):
                 del self._queues[replica]
         return effects
 
     def _update_replicas(self, task_id: TaskId) -> bool:
         """Move the task to the queues of its current replicas, and return whether they changed."""
         previous = self._replicas.get(task_id, ())
-        replicas = self._replicas_of(task_id)
+        replicas = _intern_replicas(self._replicas_of(task_id))
         self._replicas[task_id] = replicas
         for replica in previous:
             if replica not in replicas:
                 self._withdraw_from(replica, task_id)
         for replica in replicas:
-            queue = self._queues.setdefault(replica, AnnounceQueue())
-            if task_id not in queue.assigned:
-                queue.assigned[task_id] = None
+            if replica not in previous:
+                queue = self._queues.setdefault(replica, AnnounceQueue())
+                queue.assigned_count += 1
                 queue.ready[task_id] = None
         return replicas != previous
+
+    def _list_assigned(self, replica: NodeId) -> dict[TaskId, None]:
+        return {task_id: None for task_id, nodes in self._replicas.items() if replica in nodes}
 
     def _withdraw_from(self, replica: NodeId, task_id: TaskId) -> None:
         queue = self._queues.get(replica)
         if queue is not None:
-            queue.assigned.pop(task_id, None)
+            queue.assigned_count -= 1
             queue.rejections.pop(task_id, None)
             queue.ready[task_id] = None
 
@@ -293,40 +338,57 @@ class Announcer:
         if not self._is_alive(replica):
             queue.back_off(now, self._random_jitter())
             return []
-        queue.in_flight = self._build_batch(queue)
-        if queue.in_flight is None and queue.announced and queue.heartbeat_at <= now:
+        is_heartbeat_due = bool(queue.announced) and queue.heartbeat_at <= now
+        # A failed batch goes first, because the digests differ if the replica did apply it.
+        if queue.failures or not is_heartbeat_due:
+            queue.in_flight = self._build_batch(replica, queue)
+        if queue.in_flight is None and is_heartbeat_due:
             queue.in_flight = HeartbeatRequest(
                 entries=len(queue.announced), set_digest=queue.announced.digest
             )
         return [] if queue.in_flight is None else [SendToReplica(replica, queue.in_flight)]
 
-    def _build_batch(self, queue: AnnounceQueue) -> AnnounceBatch | None:
+    def _build_batch(self, replica: NodeId, queue: AnnounceQueue) -> AnnounceBatch | None:
         held: list[AnnouncedTask] = []
         withdrawn: list[TaskId] = []
-        while queue.ready and len(held) + len(withdrawn) < MAX_ANNOUNCE_BATCH_ENTRIES:
-            task_id = next(iter(queue.ready))
-            del queue.ready[task_id]
-            announced = queue.announced.get(task_id)
-            if task_id not in queue.assigned:
-                if announced is not None:
-                    withdrawn.append(task_id)
-            elif announced != self._local_tasks[task_id] or task_id in queue.rejections:
-                held.append(self._local_tasks[task_id])
+        while queue.ready and not held and not withdrawn:
+            ready = islice(queue.ready, MAX_TASKS_PER_MESSAGE)
+            for task_id in take_response_page(ready, self._estimate_entry_size):
+                del queue.ready[task_id]
+                announced = queue.announced.get(task_id)
+                if replica not in self._replicas.get(task_id, ()):
+                    if announced is not None:
+                        withdrawn.append(task_id)
+                elif announced != self._local_tasks[task_id] or task_id in queue.rejections:
+                    held.append(self._local_tasks[task_id])
+        if not queue.ready:
+            queue.ready.clear()  # Deleting keys does not shrink a dict.
         if not held and not withdrawn:
             return None
         fresh, queue.needs_reset = queue.needs_reset, False
         return AnnounceBatch(fresh=fresh, held=tuple(held), withdrawn=tuple(withdrawn))
 
+    def _estimate_entry_size(self, task_id: TaskId) -> int:
+        held = self._local_tasks.get(task_id)
+        id_count = 1 if held is None else 2 + len(held.other_blobs)
+        return _ENTRY_OVERHEAD_BYTES + id_count * ENCODED_ID_BYTES
+
     def _random_jitter(self) -> float:
         return 0.8 + 0.4 * self._rng.random()
+
+
+@lru_cache(maxsize=4096)
+def _intern_replicas(replicas: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+    """Return a shared tuple, because many tasks have the same replicas."""
+    return replicas
 
 
 @dataclass(slots=True)
 class AnnounceQueue:
     """This node's announcement state for one replica."""
 
-    assigned: dict[TaskId, None] = field(default_factory=dict)
-    """The local tasks that the ring assigns to this replica."""
+    assigned_count: int = 0
+    """The number of local tasks that the ring assigns to this replica."""
     announced: AnnouncedSet = field(default_factory=AnnouncedSet)
     ready: dict[TaskId, None] = field(default_factory=dict)
     """Tasks to consider for the next batch."""
@@ -368,21 +430,16 @@ class AnnounceQueue:
         task_ids = (*(held.task_id for held in batch.held), *batch.withdrawn)
         self.ready = {TaskId(task_id): None for task_id in task_ids} | self.ready
 
-    def resync(self) -> None:
+    def resync(self, assigned: dict[TaskId, None]) -> None:
         """Queue every task again, because the replica's copy of our set is out of sync."""
         self.needs_reset = True
         self.announced = AnnouncedSet()
-        self.ready = dict(self.assigned)
+        self.ready = assigned
 
-    def make_reset_copy(self) -> AnnounceQueue:
-        """Return a new queue that has the same tasks, with none of them marked as announced."""
-        return AnnounceQueue(assigned=self.assigned, ready=dict(self.assigned))
-
-    def record_success(self, heartbeat_at: float) -> None:
-        """Reset the backoff and schedule the next heartbeat."""
+    def record_success(self) -> None:
+        """Reset the backoff."""
         self.failures = 0
         self.retry_at = float("-inf")
-        self.heartbeat_at = heartbeat_at
 
     def back_off(self, now: float, jitter: float) -> None:
         """Delay the next request with exponential backoff. `jitter` is a factor close to 1."""

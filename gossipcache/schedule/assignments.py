@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.messages.schedule import AnnouncedTask
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.schedule.holder_index import HolderIndex
 from gossipcache.schedule.outliers import compute_straggler_threshold
 from gossipcache.schedule.parent_selection import ParentCandidate, ParentScores, choose_parents
-from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwarm
+from gossipcache.schedule.swarm_state import ChildSession, ClusterState, SwarmKey, TaskSwarm
 from gossipcache.schedule.zone_stripes import ZoneStripes
 
 MAX_PARENTS_PER_CHILD = 5
@@ -69,13 +69,13 @@ class ParentAssigner:
         self._cluster = cluster
         self._holder_index = holder_index
         self._rng = rng
-        self._children_by_parent: dict[NodeId, dict[tuple[NodeId, TaskId], None]] = {}
-        self._zone_stripes: dict[tuple[TaskId, str], ZoneStripes] = {}
-        """Keyed by task and zone."""
+        self._children_by_parent: dict[NodeId, dict[ChildSession, None]] = {}
+        self._zone_stripes: dict[tuple[SwarmKey, str], ZoneStripes] = {}
+        """Keyed by swarm and zone."""
         self.scores = ParentScores()
 
-    def get_children(self, parent: NodeId) -> tuple[tuple[NodeId, TaskId], ...]:
-        """Return the (node ID, task ID) of every session that downloads from `parent`."""
+    def get_children(self, parent: NodeId) -> tuple[ChildSession, ...]:
+        """Return every session that downloads from `parent`."""
         return tuple(self._children_by_parent.get(parent, ()))
 
     def count_free_slots(self, parent: NodeId) -> int:
@@ -91,7 +91,7 @@ class ParentAssigner:
             self._find_candidates(child, swarm, now), child.zone
         )
         preempted = self._rebalance_stripes(child, same_zone, other_zones, now)
-        zone_stripes = self._zone_stripes.get((child.task_id, child.zone))
+        zone_stripes = self._zone_stripes.get((child.swarm_key, child.zone))
         stripes = zone_stripes.get_stripe_mask(child) if zone_stripes is not None else 0
         choose = partial(self._choose_parents, child, swarm, now)
         chosen = choose(
@@ -121,7 +121,7 @@ class ParentAssigner:
     def remove_child(self, child: ChildSession) -> None:
         """Release the parent slots and stripes held by `child`."""
         self.set_parents(child, ())
-        key = child.task_id, child.zone
+        key = child.swarm_key, child.zone
         if (zone_stripes := self._zone_stripes.get(key)) is not None:
             zone_stripes.remove(child)
             if zone_stripes.is_empty:
@@ -129,14 +129,13 @@ class ParentAssigner:
 
     def set_parents(self, child: ChildSession, parents: tuple[NodeId, ...]) -> None:
         """Replace a child's parents and update the reverse index."""
-        key = (child.node_id, child.task_id)
         for parent in child.parents:
             children = self._children_by_parent.get(parent, {})
-            children.pop(key, None)
+            children.pop(child, None)
             if not children:
                 self._children_by_parent.pop(parent, None)
         for parent in parents:
-            self._children_by_parent.setdefault(parent, {})[key] = None
+            self._children_by_parent.setdefault(parent, {})[child] = None
         child.parents = parents
 
     def _count_extra_parents(self, child: ChildSession, swarm: TaskSwarm, now: float) -> int:
@@ -156,16 +155,12 @@ class ParentAssigner:
         If many nodes falsely claim to have the content, random sampling may never find a real
         holder.
         """
-        record = self._cluster.record_of(child.task_id)
-        if (
-            now < child.last_progress_at + PUBLISHER_FALLBACK_DELAY_S
-            or record is None
-            or record.manifest is None
-        ):
+        if now < child.last_progress_at + PUBLISHER_FALLBACK_DELAY_S:
             return ()
-        publisher = record.manifest.publisher
-        holders = self._holder_index.list_copies(child.task_id, child.manifest_name)
-        is_usable = publisher in holders and not child.has_banned(publisher, now)
+        publisher = child.publisher
+        holders = self._holder_index.iter_holders(child.task_id, child.blob_id)
+        has_blob = any(node_id == publisher and held.complete for node_id, held in holders)
+        is_usable = has_blob and not child.has_banned(publisher, now)
         return (publisher,) if is_usable and publisher != child.node_id else ()
 
     def _choose_cross_zone_parents(
@@ -242,7 +237,7 @@ class ParentAssigner:
 
         Returns the relays that lost stripes to it.
         """
-        key = child.task_id, child.zone
+        key = child.swarm_key, child.zone
         if any(
             coverage == 1.0
             and self.count_free_slots(parent) > 0
@@ -264,17 +259,14 @@ class ParentAssigner:
         missing_count = missing.bit_count()
         if not missing_count:
             return {}
-        coverage = dict.fromkeys(
-            self._cluster.list_previous_publishers(child.task_id, child.manifest_name), 0.5
-        )
-        for parent in child.previous_parents:
-            if self._cluster.is_alive(parent):
-                coverage[parent] = 0.5
         holders = self._list_holders(child)
+        presumed = child.previous_parents
+        if not (self._is_current(child) or any(held.complete for _, held in holders)):
+            presumed = (*presumed, child.publisher)
+        coverage = dict.fromkeys(filter(self._cluster.is_alive, presumed), 0.5)
         current_parents = (holder for holder in holders if holder[0] in child.parents)
         for parent, held in self._sample(holders, current_parents):
-            if held.manifest_name == child.manifest_name:
-                coverage[parent] = held.pieces / max(1, held.piece_count)
+            coverage[parent] = held.pieces / max(1, held.piece_count)
         for other in self._sample_uploaders(child, swarm):
             fraction = (other.have & missing).bit_count() / missing_count
             announced = coverage.get(other.node_id, 0.0)
@@ -290,9 +282,13 @@ class ParentAssigner:
         )
         return {parent: coverage[parent] for parent in kept}
 
+    def _is_current(self, child: ChildSession) -> bool:
+        current = self._cluster.get_manifest(child.task_id)
+        return current is not None and current.blob_id == child.blob_id
+
     def _list_holders(self, child: ChildSession) -> list[tuple[NodeId, AnnouncedTask]]:
         """Return the complete holders in the child's zone, or all holders if there are none."""
-        holders = list(self._holder_index.iter_holders(child.task_id))
+        holders = list(self._holder_index.iter_holders(child.task_id, child.blob_id))
         same_zone = [
             (parent, held)
             for parent, held in holders
@@ -307,7 +303,7 @@ class ParentAssigner:
         for other in dict.fromkeys(
             [*own, *self._sample(same_zone), *self._sample_all_zones(swarm, same_zone)]
         ):
-            if other.manifest_name == child.manifest_name and self._cluster.is_alive(other.node_id):
+            if self._cluster.is_alive(other.node_id):
                 yield other
 
     def _sample_all_zones(

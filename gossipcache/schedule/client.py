@@ -2,38 +2,55 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from collections import Counter
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.protocol.codec import take_response_page
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
+    ENCODED_ID_BYTES,
+    MIN_COPIES_LIMIT,
     AnnounceBatch,
     AnnouncedTask,
     AnnounceResponse,
     AssignParents,
-    DeletionProof,
+    CopiesRequest,
+    CopiesResponse,
+    Eviction,
     EvictRequest,
     EvictResponse,
     HeartbeatResponse,
     HoldersRequest,
     HoldersResponse,
+    SampleKind,
+    SampleTasksRequest,
+    SampleTasksResponse,
     SessionResponse,
 )
-from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, ParentSource, PieceReport
 from gossipcache.schedule.announcer import (
     Announcer,
     AnnouncerEffect,
-    DropDeletedTask,
-    RestoreRecord,
+    ReportChanged,
+    ReportUnknown,
     SendToReplica,
 )
 from gossipcache.schedule.session import SendSessionRequest, SessionState
@@ -52,14 +69,8 @@ SLOW_REPLICA_FLUSH_WAIT_S = 0.1
 SLOW_REPLICA_QUORUM_WAIT_S = 0.05
 """How long a lookup keeps waiting once a majority has responded and every piece has a holder."""
 MAX_REPLICAS_PER_LOOKUP = 9
-MAX_CONCURRENT_RESTORES = 4
-MAX_CONCURRENT_DELETIONS = 16
-DeletionHandler = Callable[[Signed, Signed], Awaitable[None]]
-"""Called with an unverified tombstone and its manifest.
-
-If the tombstone applies, the handler drops the task and calls `SchedulerClient.withdraw`.
-"""
-Job = Callable[[], Awaitable[None]]
+QUERY_BATCH_SIZE = 256
+"""Bounds how long one request blocks a replica, which decodes the record of each task."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +99,11 @@ class SchedulerClient:
     It announces local tasks, looks up holders, and runs the sessions of downloads.
 
     Args:
-        on_deleted: Called when a replica reports that a local task was deleted.
-        restore: Called when a replica is missing the record of a local task.
+        on_changed: Called with local tasks whose record is newer than the announced version.
+        on_unknown: Called with local tasks that are announced as current, but whose record is
+            missing or older on a replica.
+
+    Both callbacks are repeated until the cause is gone.
     """
 
     def __init__(
@@ -102,8 +116,8 @@ class SchedulerClient:
         *,
         ring: Callable[[], RingView],
         is_alive: Callable[[NodeId], bool],
-        on_deleted: DeletionHandler,
-        restore: Callable[[TaskId], Awaitable[None]],
+        on_changed: Callable[[Sequence[TaskId]], None],
+        on_unknown: Callable[[Sequence[TaskId]], None],
     ) -> None:
         self._env = env
         self._identity = identity
@@ -112,14 +126,11 @@ class SchedulerClient:
         self._metrics = metrics
         self._ring = ring
         self._is_alive = is_alive
-        self._on_deleted = on_deleted
-        self._restore_record = restore
+        self._on_changed = on_changed
+        self._on_unknown = on_unknown
         self._announcer = Announcer(self._get_replicas, is_alive, env.rng)
         self._wakeup = Wakeup()
         self._request_finished = trio.Event()
-
-        self._restore_queue = WorkQueue(MAX_CONCURRENT_RESTORES, metrics)
-        self._drop_queue = WorkQueue(MAX_CONCURRENT_DELETIONS, metrics)
         self._sessions: dict[int, SchedulerSession] = {}
         self._last_session_id = 0
         self._epoch: bytes | None = None
@@ -139,12 +150,9 @@ class SchedulerClient:
             self._apply_effects(nursery, self._announcer.handle_timeout(now))
             await self._wakeup.wait_until(self._announcer.next_timeout())
 
-    def announce(
-        self, task_id: TaskId, manifest_name: bytes, pieces_have: int, piece_count: int
-    ) -> None:
-        """Announce in the background that this node has `pieces_have` pieces of a task."""
-        held = AnnouncedTask(task_id, manifest_name, pieces_have, piece_count)
-        self._announcer.announce(held, trio.current_time())
+    def announce(self, entry: AnnouncedTask) -> None:
+        """Announce in the background what this node holds of a task."""
+        self._announcer.announce(entry, trio.current_time())
         self._wakeup.notify()
 
     def withdraw(self, task_id: TaskId) -> None:
@@ -165,9 +173,9 @@ class SchedulerClient:
             session.on_ring_changed()
 
     def is_confirmed(self, task_id: TaskId) -> bool:
-        """Return whether a replica that has the task's record has recently accepted our copy.
+        """Return whether a replica that has the task's record has recently confirmed our version.
 
-        Until then, the task may have been deleted while this node was offline.
+        Otherwise the task may have been replaced or deleted.
         """
         return self._announcer.is_recently_acknowledged(task_id, trio.current_time())
 
@@ -189,13 +197,18 @@ class SchedulerClient:
                 task_id: None for task_id in pending if not announcer.is_update_delivered(task_id)
             }:
                 if all(announcer.is_announced(task_id) for task_id in pending):
-                    straggler_deadline = trio.current_time() + SLOW_REPLICA_FLUSH_WAIT_S
-                    scope.deadline = min(scope.deadline, straggler_deadline)
+                    _shorten_deadline(scope, SLOW_REPLICA_FLUSH_WAIT_S)
                 await self._request_finished.wait()
         return frozenset(task_id for task_id in pending if not announcer.is_announced(task_id))
 
-    async def find_holders(self, task_id: TaskId, timeout_s: float) -> HolderLookup:
-        """Query the task's replicas for its holders. Raises `NodeUnreachable` if none responds."""
+    async def find_holders(
+        self, task_id: TaskId, timeout_s: float, blob_id: BlobId | None = None
+    ) -> HolderLookup:
+        """Query the task's replicas for the holders of a blob, by default the current one.
+
+        Raises `NodeUnreachable` if no replica responds.
+        """
+        request = HoldersRequest(task_id=task_id, blob_id=blob_id)
         replicas = [replica for replica in self._get_replicas(task_id) if self._is_alive(replica)]
         found: dict[NodeId, HolderInfo] = {}
         queried: dict[NodeId, None] = {}
@@ -206,7 +219,7 @@ class SchedulerClient:
             nonlocal response_count, covered
             try:
                 response = await self._transport.request(
-                    replica, HoldersRequest(task_id=task_id), HoldersResponse, timeout_s
+                    replica, request, HoldersResponse, timeout_s
                 )
             except GossipcacheError:
                 return
@@ -218,12 +231,11 @@ class SchedulerClient:
             for entry in response.holders:
                 info = HolderInfo(NodeId(entry.node_id), entry.pieces, entry.complete)
                 known = found.get(info.node_id)
-                if known is None or known.pieces < info.pieces:
+                if known is None or (known.complete, known.pieces) < (info.complete, info.pieces):
                     found[info.node_id] = info
             has_quorum = covered and response_count > len(replicas) // 2
             wait_s = SLOW_REPLICA_QUORUM_WAIT_S if has_quorum else SLOW_REPLICA_WAIT_S
-            scope = nursery.cancel_scope
-            scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
+            _shorten_deadline(nursery.cancel_scope, wait_s)
 
         def query_all(nodes: Iterable[NodeId]) -> None:
             for node in nodes:
@@ -243,40 +255,149 @@ class SchedulerClient:
             tuple(node for node in found if not self._is_alive(node)),
         )
 
-    async def request_eviction(
-        self, task_id: TaskId, others: Sequence[NodeId], timeout_s: float
-    ) -> bool:
-        """Request permission to evict our complete copy within the next 30 seconds.
+    async def find_copies(
+        self, task_ids: Iterable[TaskId], timeout_s: float
+    ) -> dict[TaskId, list[NodeId]]:
+        """Return the nodes that have a copy of each task, sorted by ID.
 
-        A majority of the replicas must confirm that all of `others` are alive, have a complete
-        copy, and hold no eviction grant themselves. A replica that does not respond counts as a
-        refusal.
+        Long lists are truncated, but keep the publisher. Tasks for which no replica responded are
+        omitted. The timeout applies to each request.
         """
-        replicas = self._get_replicas(task_id)
-        request = EvictRequest(task_id=task_id, others=tuple(others))
-        granted = 0
+        replicas = {task_id: self._get_replicas(task_id) for task_id in task_ids}
+        rows: dict[TaskId, list[tuple[bytes, ...]]] = {}
+        without_quorum = set(replicas)
 
-        async def query_replica(replica: NodeId) -> None:
-            nonlocal granted
-            try:
-                response = await self._transport.request(replica, request, EvictResponse, timeout_s)
-            except GossipcacheError:
-                return
-            granted += response.granted
+        async def query_batch(replica: NodeId, batch: Sequence[TaskId]) -> int:
+            request = CopiesRequest(task_ids=tuple(batch))
+            response = await self._transport.request(replica, request, CopiesResponse, timeout_s)
+            for task_id, row in zip(batch, response.copies, strict=False):
+                if row is not None:
+                    rows.setdefault(task_id, []).append(row)
+                    if any(rows[task_id]) and len(rows[task_id]) > len(replicas[task_id]) // 2:
+                        without_quorum.discard(task_id)
+            return len(response.copies)
+
+        def get_wait_s() -> float:
+            if len(rows) < len(replicas):
+                return inf
+            return SLOW_REPLICA_WAIT_S if without_quorum else SLOW_REPLICA_QUORUM_WAIT_S
+
+        await self._query_in_batches(replicas, query_batch, get_wait_s)
+        return {
+            task_id: self._merge_copies(rows[task_id]) for task_id in replicas if task_id in rows
+        }
+
+    def _merge_copies(self, rows: Sequence[tuple[bytes, ...]]) -> list[NodeId]:
+        # The head of each row goes first, because it may be the publisher.
+        ranked = [row[0] for row in rows if row] + sorted(node for row in rows for node in row)
+        alive = [node for node in map(NodeId, dict.fromkeys(ranked)) if self._is_alive(node)]
+        return sorted(alive[: max(MIN_COPIES_LIMIT, *map(len, rows))])
+
+    async def request_evictions(
+        self, others: Mapping[TaskId, Sequence[NodeId]], timeout_s: float
+    ) -> list[TaskId]:
+        """Return the tasks whose copy we may evict within the next 30 seconds.
+
+        A majority of a task's replicas must confirm that all of its `others` have a copy and hold
+        no eviction grant themselves. A replica that does not respond counts as a refusal, and so
+        does an empty list of `others`.
+        """
+        replicas = {task_id: self._get_replicas(task_id) for task_id in others if others[task_id]}
+        votes, grants = Counter[TaskId](), Counter[TaskId]()
+        without_quorum, not_granted = set(replicas), set(replicas)
+
+        async def query_batch(replica: NodeId, batch: Sequence[TaskId]) -> int:
+            page = take_response_page(
+                batch, lambda task_id: 4 + ENCODED_ID_BYTES * (1 + len(others[task_id]))
+            )
+            request = EvictRequest(
+                evictions=tuple(Eviction(task_id, tuple(others[task_id])) for task_id in page)
+            )
+            response = await self._transport.request(replica, request, EvictResponse, timeout_s)
+            granted = set(response.granted)
+            for task_id in page:
+                votes[task_id] += 1
+                grants[task_id] += task_id in granted
+                if votes[task_id] > len(replicas[task_id]) // 2:
+                    without_quorum.discard(task_id)
+                if grants[task_id] > len(replicas[task_id]) // 2:
+                    not_granted.discard(task_id)
+            return len(page)
+
+        def get_wait_s() -> float:
+            if without_quorum:
+                return inf
+            return SLOW_REPLICA_WAIT_S if not_granted else SLOW_REPLICA_QUORUM_WAIT_S
+
+        # One deadline for all batches, so that the first grants are still valid when we return.
+        with trio.move_on_after(timeout_s):
+            await self._query_in_batches(replicas, query_batch, get_wait_s)
+        return [task_id for task_id in replicas if task_id not in not_granted]
+
+    async def _query_in_batches(
+        self,
+        replicas: Mapping[TaskId, Sequence[NodeId]],
+        query_batch: Callable[[NodeId, Sequence[TaskId]], Awaitable[int]],
+        get_wait_s: Callable[[], float],
+    ) -> None:
+        """Query all live replicas concurrently, one batch at a time, until each is done or fails.
+
+        Args:
+            replicas: The replicas of each task.
+            query_batch: Sends one request and returns how many of the leading tasks it covered.
+            get_wait_s: Returns how much longer to wait for slow replicas after a response.
+        """
+        tasks_by_replica: dict[NodeId, list[TaskId]] = {}
+        for task_id, nodes in replicas.items():
+            for replica in nodes:
+                tasks_by_replica.setdefault(replica, []).append(task_id)
+
+        async def query_replica(replica: NodeId, task_ids: list[TaskId]) -> None:
+            with suppress(GossipcacheError):
+                while task_ids and (
+                    count := await query_batch(replica, task_ids[:QUERY_BATCH_SIZE])
+                ):
+                    del task_ids[:count]
+                    _shorten_deadline(nursery.cancel_scope, get_wait_s())
 
         async with trio.open_nursery() as nursery:
-            for replica in replicas:
+            for replica, task_ids in tasks_by_replica.items():
+                if self._is_alive(replica):
+                    nursery.start_soon(query_replica, replica, task_ids)
+
+    async def sample_spare(self, timeout_s: float) -> list[TaskId]:
+        """Return a random sample of our tasks that have spare copies or whose record changed."""
+        task_ids, _ = await self._sample_tasks("spare", timeout_s)
+        return task_ids
+
+    async def sample_under_replicated(self, timeout_s: float) -> tuple[list[TaskId], int]:
+        """Return a random sample of the tasks that this node should repair, and their total."""
+        return await self._sample_tasks("under_replicated", timeout_s)
+
+    async def _sample_tasks(self, kind: SampleKind, timeout_s: float) -> tuple[list[TaskId], int]:
+        request = SampleTasksRequest(kind=kind)
+        sampled: list[TaskId] = []
+        totals: list[int] = []
+
+        async def query_replica(replica: NodeId) -> None:
+            with suppress(GossipcacheError):
+                response = await self._transport.request(
+                    replica, request, SampleTasksResponse, timeout_s
+                )
+                sampled.extend(map(TaskId, response.task_ids))
+                totals.append(response.total)
+                _shorten_deadline(nursery.cancel_scope, SLOW_REPLICA_WAIT_S)
+
+        async with trio.open_nursery() as nursery:
+            for replica in filter(self._is_alive, self._announcer.list_replicas()):
                 nursery.start_soon(query_replica, replica)
-        return granted > len(replicas) // 2
+        return list(filter(self._announcer.is_held, dict.fromkeys(sampled))), sum(totals)
 
     @asynccontextmanager
     async def open_session(
         self, manifest: SignedManifest, have: Collection[int]
     ) -> AsyncIterator[ParentSource]:
-        """Open a scheduler session for a download that already has the pieces in `have`.
-
-        If the task turns out to be deleted, its local pieces are removed on exit.
-        """
+        """Open a scheduler session for a download that already has the pieces in `have`."""
         if self._nursery is None:
             raise RuntimeError("the scheduler client is not running")
         self._last_session_id = session_id = max(
@@ -299,9 +420,6 @@ class SchedulerClient:
         finally:
             del self._sessions[session_id]
             scope.cancel()
-            if session.deletion_proof is not None:
-                with trio.CancelScope(shield=True):
-                    await self._drop_deleted_task(session.deletion_proof)
 
     def _get_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
         return self._ring().replicas(task_id)
@@ -316,13 +434,10 @@ class SchedulerClient:
             match effect:
                 case SendToReplica():
                     nursery.start_soon(self._send_and_handle_response, nursery, effect)
-                case RestoreRecord(task_id):
-                    self._restore_queue.add(
-                        nursery, task_id, partial(self._restore_record, task_id)
-                    )
-                case DropDeletedTask(proof):
-                    drop = partial(self._drop_deleted_task, proof)
-                    self._drop_queue.add(nursery, TaskId(proof.task_id), drop)
+                case ReportUnknown(task_ids):
+                    self._on_unknown(task_ids)
+                case ReportChanged(task_ids):
+                    self._on_changed(task_ids)
 
     async def _send_and_handle_response(self, nursery: trio.Nursery, sent: SendToReplica) -> None:
         with log_errors(self._metrics, "announcement"), suppress(GossipcacheError):
@@ -347,11 +462,9 @@ class SchedulerClient:
         )
         return await self._transport.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
 
-    async def _drop_deleted_task(self, proof: DeletionProof) -> None:
-        try:
-            await self._on_deleted(proof.tombstone, proof.manifest)
-        except (GossipcacheError, OSError):  # The next heartbeat response triggers a retry.
-            self._metrics.count("deletions_failed")
+
+def _shorten_deadline(scope: trio.CancelScope, wait_s: float) -> None:
+    scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
 
 
 def make_announce_timeout_error() -> TimedOut:
@@ -396,15 +509,10 @@ class SchedulerSession:
         )
         self._assignment_changed = trio.Event()
 
-    @property
-    def deletion_proof(self) -> DeletionProof | None:
-        """Proof that the task was deleted, if a replica has sent one."""
-        return self._state.deletion
-
     async def next_parents(self) -> tuple[NodeId, ...]:
-        while self._assignment == self._last_returned and self.deletion_proof is None:
+        while self._assignment == self._last_returned and not self._state.is_deleted:
             await self._assignment_changed.wait()
-        if self.deletion_proof is not None:
+        if self._state.is_deleted:
             raise TaskNotFound(f"{self._cid!r} was deleted", "import it again to restore it")
         self._last_returned = self._assignment
         return self._state.parents or ()
@@ -433,7 +541,7 @@ class SchedulerSession:
 
     async def run(self) -> None:
         """Register and send reports until cancelled or until the task is deleted."""
-        while self.deletion_proof is None:
+        while not self._state.is_deleted:
             request = self._state.next_request(trio.current_time())
             if request is not None:
                 await self._send_request(request)
@@ -470,10 +578,10 @@ class SchedulerSession:
 
     def _notify_waiters(self) -> None:
         """Wake callers of `next_parents` if the assignment changed or the task was deleted."""
-        if self._assignment != self._last_returned or self.deletion_proof is not None:
+        if self._assignment != self._last_returned or self._state.is_deleted:
             self._assignment_changed.set()
             self._assignment_changed = trio.Event()
-        if self.deletion_proof is not None:
+        if self._state.is_deleted:
             self._wakeup.notify()
 
 
@@ -484,45 +592,3 @@ async def _run_session(
         await supervise(metrics, "download session", session.run)
     with trio.move_on_after(LEAVE_TIMEOUT_S):
         await run_and_log_errors(metrics, "leaving a download session", session.leave)
-
-
-class WorkQueue:
-    """A job queue with bounded concurrency and at most one job per task ID.
-
-    Waiting jobs are queue entries rather than Trio tasks, so a large backlog is cheap.
-    """
-
-    def __init__(self, max_workers: int, metrics: Metrics) -> None:
-        self._max_workers, self._metrics = max_workers, metrics
-        self._worker_count = 0
-        self._queue: deque[tuple[TaskId, Job]] = deque()
-        self._active_ids: set[TaskId] = set()
-        """Task IDs with a queued or running job."""
-
-    def add(self, nursery: trio.Nursery, task_id: TaskId, job: Job) -> None:
-        """Queue `job`, unless one is already queued or running for `task_id`."""
-        if task_id in self._active_ids:
-            return
-        self._active_ids.add(task_id)
-        self._queue.append((task_id, job))
-        if self._worker_count < self._max_workers:
-            self._worker_count += 1
-            nursery.start_soon(self._run_worker)
-
-    async def _run_worker(self) -> None:
-        try:
-            while self._queue:
-                task_id, job = self._queue.popleft()
-                try:
-                    with log_errors(self._metrics, "announcement repair"):
-                        await self._run_job(job)
-                finally:
-                    self._active_ids.discard(task_id)
-        finally:
-            self._worker_count -= 1
-
-    async def _run_job(self, job: Job) -> None:
-        try:
-            await job()
-        except (GossipcacheError, OSError):
-            self._metrics.count("announcement_repairs_failed")

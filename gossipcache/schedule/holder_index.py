@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Collection, Iterator
+import random
+from collections import OrderedDict, deque
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 
-from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.codec import encode_unchecked
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.messages.schedule import (
-    MAX_TOMBSTONES_PER_MESSAGE,
+    MAX_TASKS_PER_MESSAGE,
     AnnounceBatch,
     AnnouncedTask,
     AnnounceResponse,
-    DeletionProof,
     HeartbeatRequest,
     HeartbeatResponse,
 )
@@ -30,20 +30,26 @@ EVICTION_GRANT_TTL_S = 30.0
 MAX_TASKS_WITH_OFFLINE_HOLDERS = 100_000
 MAX_OFFLINE_HOLDERS_PER_TASK = 8
 """Prevents a member with many keys from exhausting our memory."""
-MAX_DELETION_PROOFS_BYTES = 24 * 1024
-"""The size limit for the tombstones in one response, which leaves space for its task IDs."""
+SPARE_SAMPLE_SIZE = 256
+UNDER_REPLICATED_SAMPLE_SIZE = 512
+RECOUNT_BATCH_SIZE = 256
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _HolderLease:
-    """The tasks that one node has announced, and the time at which they expire.
+    """The tasks that one node has announced, and the time at which they expire."""
 
-    The lease also tracks which of those tasks have since been deleted.
-    """
-
-    announced: AnnouncedSet = field(default_factory=AnnouncedSet)
-    deleted_tasks: dict[TaskId, None] = field(default_factory=dict)
+    node_id: NodeId
     expires_at: float = 0.0
+    announced: AnnouncedSet = field(default_factory=AnnouncedSet)
+    changed: dict[TaskId, None] = field(default_factory=dict)
+    """Tasks whose record is newer than the announced version."""
+    unsent_changes: list[TaskId] = field(default_factory=list)
+    """The rest of a snapshot of `changed` that heartbeats are paging through."""
+    spare: dict[TaskId, None] = field(default_factory=dict)
+    """Tasks with more copies than required, of which this node has one."""
+    under_replicated: dict[TaskId, None] = field(default_factory=dict)
+    """Tasks with fewer copies than required, among whose holders this node has the lowest ID."""
 
 
 class HolderIndex:
@@ -52,18 +58,23 @@ class HolderIndex:
     The number of entries per node is limited, and a node's entries expire with its lease.
     """
 
-    def __init__(self, node_id: NodeId, cluster: ClusterState) -> None:
+    def __init__(self, node_id: NodeId, cluster: ClusterState, rng: random.Random) -> None:
         self._node_id = node_id
         self._cluster = cluster
+        self._rng = rng
         self._leases: OrderedDict[NodeId, _HolderLease] = OrderedDict()
         """Ordered by expiry time."""
-        self._holders: dict[TaskId, dict[NodeId, AnnouncedTask]] = {}
+        self._holders: dict[TaskId, tuple[_HolderLease, ...]] = {}
+        """Tuples, because most tasks have few holders and a dict is four times as large."""
+        self._recount_queue: deque[TaskId] = deque()
+        """Tasks that lost a holder. Counting needs the record, and decoding all of a node's records
+        in one step would block the event loop."""
         self._entry_count = 0
         """Total number of (node, task) entries."""
         self._eviction_grants: OrderedDict[tuple[TaskId, NodeId], float] = OrderedDict()
         """The expiry time of each eviction grant, in ascending order."""
-        self._offline_holders: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
-        """For each task, the nodes that had a complete copy when they went offline."""
+        self._offline_holders: OrderedDict[TaskId, tuple[tuple[NodeId, bytes], ...]] = OrderedDict()
+        """For each task, the nodes that had a copy when they went offline, and its blob ID."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Apply a batch of announcements. Raises `NotReady` if `sender` is not a live member."""
@@ -72,8 +83,8 @@ class HolderIndex:
             self._remove_node(sender)
         lease = self._renew_lease(sender, now)
         for task_id in batch.withdrawn:
-            self._withdraw_entry(sender, lease, TaskId(task_id))
-        return self._add_entries(sender, lease, batch)
+            self._withdraw_entry(lease, TaskId(task_id))
+        return self._add_entries(lease, batch.held)
 
     def on_heartbeat(
         self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
@@ -87,45 +98,92 @@ class HolderIndex:
         if lease is None or not _matches_heartbeat(lease.announced, heartbeat):
             return HeartbeatResponse(resync=True)
         self._renew_lease(sender, now)
-        return HeartbeatResponse(deleted=self._collect_deletion_proofs(lease.deleted_tasks))
+        unsent = lease.unsent_changes or list(lease.changed)
+        page, lease.unsent_changes = unsent[:MAX_TASKS_PER_MESSAGE], unsent[MAX_TASKS_PER_MESSAGE:]
+        return HeartbeatResponse(
+            changed=tuple(task_id for task_id in page if task_id in lease.changed),
+            has_more=bool(lease.unsent_changes),
+        )
 
-    def iter_holders(self, task_id: TaskId) -> Iterator[tuple[NodeId, AnnouncedTask]]:
-        """Yield the live nodes that have announced the task's current manifest."""
-        current = self._cluster.get_manifest_hash_and_piece_count(task_id)
-        if current is None and self._cluster.get_deletion_proof(task_id) is not None:
+    def on_record_changed(self, task_id: TaskId) -> None:
+        """Flag the holders that know an older version, and count the task's copies again."""
+        if task_id not in self._holders and task_id not in self._offline_holders:
             return
-        for node_id, held in self._holders.get(task_id, {}).items():
-            # An announcement may predate the record, so it has to be checked again here.
-            is_current = current in (None, (held.manifest_name, held.piece_count))
-            if is_current and self._cluster.is_alive(node_id):
-                yield node_id, held
+        record = self._cluster.record_of(task_id)
+        if record is not None and record.manifest is None:
+            self._offline_holders.pop(task_id, None)
+        for lease in self._holders.get(task_id, ()):
+            is_changed = record is not None and record.version > lease.announced[task_id].version
+            _set_flag(lease.changed, task_id, is_changed)
+        self._recount(task_id)
 
-    def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
-        """Return the live nodes that have announced a complete copy of the given manifest."""
-        return [
-            node_id
-            for node_id, held in self._holders.get(task_id, {}).items()
-            if held.complete
-            and held.manifest_name == manifest_name
-            and self._cluster.is_alive(node_id)
-        ]
+    def iter_holders(
+        self, task_id: TaskId, blob_id: BlobId | None = None
+    ) -> Iterator[tuple[NodeId, AnnouncedTask]]:
+        """Yield the live nodes that have pieces of a blob, each with an entry for that blob.
+
+        The default is the task's current blob. Without a record, we take each holder's word for it.
+        """
+        if blob_id is None and (record := self._cluster.record_of(task_id)) is not None:
+            if record.manifest is None:
+                return
+            blob_id = record.manifest.blob_id
+        signed = None if blob_id is None else self._cluster.find_manifest(task_id, blob_id)
+        for lease in self._holders.get(task_id, ()):
+            if not self._cluster.is_alive(lease.node_id):
+                continue
+            held = lease.announced[task_id]
+            if held.blob_id == blob_id or (blob_id is None and held.is_current):
+                if signed is None or held.piece_count == signed.manifest.piece_count:
+                    yield lease.node_id, held
+            elif blob_id is not None and blob_id in held.other_blobs:
+                # Only the manifest has the piece count, but any count marks the blob as complete.
+                count = 1 if signed is None else signed.manifest.piece_count
+                other = AnnouncedTask(task_id, held.version, blob_id, count, count, False)
+                yield lease.node_id, other
+
+    def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
+        """Return the live nodes that have announced the blob as complete and current."""
+        holders = self.iter_holders(task_id, BlobId(blob_id))
+        return [node_id for node_id, held in holders if held.is_current and held.complete]
+
+    def sample_spare(self, node_id: NodeId) -> tuple[TaskId, ...]:
+        """Return a random sample of the node's tasks that are spare or whose record has changed."""
+        lease = self._leases.get(node_id) or _HolderLease(node_id)
+        return tuple(islice(self._iter_shuffled(lease.spare | lease.changed), SPARE_SAMPLE_SIZE))
+
+    def sample_under_replicated(self, node_id: NodeId) -> tuple[tuple[TaskId, ...], int]:
+        """Return a random sample of the tasks that the node should repair, and their total number.
+
+        Only a task's first live replica reports it, so that replicas with different views do not
+        make several holders repair the same task. The total is extrapolated if the sample is full.
+        """
+        flagged = (self._leases.get(node_id) or _HolderLease(node_id)).under_replicated
+        sample: list[TaskId] = []
+        for drawn, task_id in enumerate(self._iter_shuffled(flagged), start=1):
+            if self._is_first_live_replica(task_id):
+                sample.append(task_id)
+            if len(sample) == UNDER_REPLICATED_SAMPLE_SIZE:
+                return tuple(sample), len(flagged) * len(sample) // drawn
+        return tuple(sample), len(sample)
 
     def grant_eviction(
         self, task_id: TaskId, sender: NodeId, now: float, others: Collection[NodeId]
     ) -> bool:
-        """Allow `sender` to evict its copy if all of `others` have a complete one.
+        """Allow `sender` to evict its copy if all of `others` have one.
 
         Nodes that hold a grant themselves do not count, so two holders can never rely on each
         other.
         """
         while self._eviction_grants and next(iter(self._eviction_grants.values())) <= now:
             self._eviction_grants.popitem(last=False)
+        current = self._cluster.get_manifest(task_id)
+        if current is None:
+            return False
         remaining = {
             node_id
-            for node_id, held in self.iter_holders(task_id)
-            if held.complete
-            and node_id != sender
-            and (task_id, node_id) not in self._eviction_grants
+            for node_id in self.list_copies(task_id, current.blob_id)
+            if node_id != sender and (task_id, node_id) not in self._eviction_grants
         }
         granted = remaining.issuperset(others)
         if granted:
@@ -134,53 +192,36 @@ class HolderIndex:
         return granted
 
     def mark_offline(self, node_id: NodeId) -> None:
-        """Remove a node's entries, and remember which complete copies it had."""
-        for task_id in self._remove_node(node_id):
-            lost = self._offline_holders.setdefault(task_id, {})
-            if len(lost) < MAX_OFFLINE_HOLDERS_PER_TASK:
-                lost[node_id] = None
-            self._offline_holders.move_to_end(task_id)
+        """Remove a node's entries, and remember which copies it had."""
+        lease = self._remove_node(node_id)
+        for task_id in lease.announced:
+            held = lease.announced[task_id]
+            is_deleted = task_id in lease.changed and self._cluster.get_manifest(task_id) is None
+            if is_deleted or not (held.complete and held.is_current):
+                continue
+            offline = (*self._offline_holders.pop(task_id, ()), (node_id, held.blob_id))
+            self._offline_holders[task_id] = offline[:MAX_OFFLINE_HOLDERS_PER_TASK]
         while len(self._offline_holders) > MAX_TASKS_WITH_OFFLINE_HOLDERS:
             self._offline_holders.popitem(last=False)
 
-    def _remove_node(self, node_id: NodeId) -> list[TaskId]:
-        """Remove a node's entries, and return the tasks for which it had a complete copy."""
-        complete: list[TaskId] = []
-        lease = self._leases.pop(node_id, None) or _HolderLease()
-        for task_id in lease.announced:
-            held = self._holders.get(task_id, {}).get(node_id)
-            if held is not None and held.complete and task_id not in lease.deleted_tasks:
-                complete.append(task_id)
-            self._remove_holder(task_id, node_id)
-        return complete
-
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        """Return the nodes that had a complete copy of the task when they went offline."""
-        return tuple(self._offline_holders.get(task_id, ()))
+        """Return the nodes that had a copy of the task's current blob when they went offline."""
+        record = self._cluster.record_of(task_id)
+        return tuple(
+            node_id
+            for node_id, blob_id in self._offline_holders.get(task_id, ())
+            if record is None or (record.manifest and record.manifest.blob_id == blob_id)
+        )
 
-    def on_task_deleted(self, task_id: TaskId) -> None:
-        """Flag the task's entries, so that each holder is notified on its next heartbeat.
-
-        Offline holders are forgotten, because their copies would not match a later import.
-        """
-        self._offline_holders.pop(task_id, None)
-        for node_id in self._holders.get(task_id, {}):
-            self._leases[node_id].deleted_tasks[task_id] = None
-
-    def on_task_replaced(self, task_id: TaskId) -> None:
-        """Remove entries for superseded manifests, and forget offline holders.
-
-        On its next heartbeat, each affected holder sees a digest mismatch, resyncs, and learns that
-        its manifest is out of date.
-        """
-        self._offline_holders.pop(task_id, None)
-        current = self._cluster.get_manifest_hash_and_piece_count(task_id)
-        for node_id, held in list(self._holders.get(task_id, {}).items()):
-            if current != (held.manifest_name, held.piece_count):
-                self._withdraw_entry(node_id, self._leases[node_id], task_id)
+    def recount_next_batch(self) -> None:
+        """Count the copies of some of the tasks that have lost a holder."""
+        for _ in range(min(RECOUNT_BATCH_SIZE, len(self._recount_queue))):
+            self._recount(self._recount_queue.popleft())
 
     def next_timeout(self) -> float | None:
-        """Return the time at which the next lease expires, if any."""
+        """Return the time at which a lease expires or `recount_next_batch` is due, if any."""
+        if self._recount_queue:
+            return float("-inf")
         return next((lease.expires_at for lease in self._leases.values()), None)
 
     def list_expired(self, now: float) -> tuple[NodeId, ...]:
@@ -193,45 +234,33 @@ class HolderIndex:
         return tuple(expired)
 
     def _renew_lease(self, sender: NodeId, now: float) -> _HolderLease:
-        lease = self._leases.setdefault(sender, _HolderLease())
+        lease = self._leases.setdefault(sender, _HolderLease(sender))
         lease.expires_at = now + LEASE_TTL_S
         self._leases.move_to_end(sender)
         return lease
 
     def _add_entries(
-        self, sender: NodeId, lease: _HolderLease, batch: AnnounceBatch
+        self, lease: _HolderLease, entries: Iterable[AnnouncedTask]
     ) -> AnnounceResponse:
         refused: list[TaskId] = []
         unknown: list[TaskId] = []
-        mismatched: list[TaskId] = []
-        deleted_tasks: dict[TaskId, None] = {}
-        for held in batch.held:
+        changed: list[TaskId] = []
+        for held in entries:
             task_id = TaskId(held.task_id)
-            current = self._cluster.get_manifest_hash_and_piece_count(task_id)
             if held.pieces > held.piece_count or not self._can_add_entry(lease, task_id):
                 refused.append(task_id)
-            elif current is None and self._cluster.get_deletion_proof(task_id) is not None:
-                deleted_tasks[task_id] = None
-            elif current not in (None, (held.manifest_name, held.piece_count)):
-                mismatched.append(task_id)
-            else:
-                if current is None:
-                    unknown.append(task_id)
-                lease.announced.put(held)
-                holders = self._holders.setdefault(task_id, {})
-                self._entry_count += sender not in holders
-                holders[sender] = held
-                self._forget_offline_holder(task_id, sender)
+                self._withdraw_entry(lease, task_id)
                 continue
-            self._withdraw_entry(sender, lease, task_id)
-        deleted = self._collect_deletion_proofs(deleted_tasks)
-        proven = {proof.task_id for proof in deleted}
-        refused.extend(task_id for task_id in deleted_tasks if task_id not in proven)
+            self._put_entry(lease, held)
+            record = self._cluster.record_of(task_id)
+            is_changed = record is not None and record.version > held.version
+            _set_flag(lease.changed, task_id, is_changed)
+            if is_changed:
+                changed.append(task_id)
+            elif held.is_current and (record is None or record.version < held.version):
+                unknown.append(task_id)
         return AnnounceResponse(
-            refused=tuple(refused),
-            unknown=tuple(unknown),
-            mismatched=tuple(mismatched),
-            deleted=deleted,
+            refused=tuple(refused), unknown=tuple(unknown), changed=tuple(changed)
         )
 
     def _can_add_entry(self, lease: _HolderLease, task_id: TaskId) -> bool:
@@ -242,38 +271,86 @@ class HolderIndex:
             limit = min(limit, MAX_TOTAL_ENTRIES // len(self._leases))
         return task_id in lease.announced or len(lease.announced) < limit
 
-    def _withdraw_entry(self, sender: NodeId, lease: _HolderLease, task_id: TaskId) -> None:
+    def _put_entry(self, lease: _HolderLease, held: AnnouncedTask) -> None:
+        task_id = TaskId(held.task_id)
+        holders = self._holders.get(task_id, ())
+        if holders and (first := holders[0].announced[task_id]) == held:
+            held = first  # Most holders announce equal entries, so sharing them saves memory.
+        previous = lease.announced.get(task_id)
+        lease.announced.put(held)
+        if previous is None:
+            self._holders[task_id] = (*holders, lease)
+            self._entry_count += 1
+        self._forget_offline_holder(task_id, lease.node_id)
+        if held.complete or (previous is not None and previous.complete):
+            self._recount(task_id)
+
+    def _withdraw_entry(self, lease: _HolderLease, task_id: TaskId) -> None:
+        self._forget_offline_holder(task_id, lease.node_id)
+        if task_id not in lease.announced:
+            return
         lease.announced.remove(task_id)
-        lease.deleted_tasks.pop(task_id, None)
-        self._forget_offline_holder(task_id, sender)
-        self._remove_holder(task_id, sender)
+        for flags in (lease.changed, lease.spare, lease.under_replicated):
+            _set_flag(flags, task_id, False)
+        self._remove_holder(task_id, lease)
+        self._recount(task_id)
+
+    def _remove_node(self, node_id: NodeId) -> _HolderLease:
+        """Remove a node's entries from the index and return its lease."""
+        lease = self._leases.pop(node_id, None) or _HolderLease(node_id)
+        for task_id in lease.announced:
+            self._remove_holder(task_id, lease)
+        self._recount_queue += (task_id for task_id in lease.announced if task_id in self._holders)
+        self.recount_next_batch()
+        return lease
+
+    def _remove_holder(self, task_id: TaskId, lease: _HolderLease) -> None:
+        self._entry_count -= 1
+        if others := tuple(other for other in self._holders[task_id] if other is not lease):
+            self._holders[task_id] = others
+        else:
+            del self._holders[task_id]
 
     def _forget_offline_holder(self, task_id: TaskId, node_id: NodeId) -> None:
-        """Stop listing `node_id` as an offline holder of the task."""
-        lost = self._offline_holders.get(task_id)
-        if lost is not None:
-            lost.pop(node_id, None)
-            if not lost:
-                del self._offline_holders[task_id]
+        offline = self._offline_holders.get(task_id, ())
+        if others := tuple(holder for holder in offline if holder[0] != node_id):
+            self._offline_holders[task_id] = others
+        else:
+            self._offline_holders.pop(task_id, None)
 
-    def _remove_holder(self, task_id: TaskId, node_id: NodeId) -> None:
-        holders = self._holders.get(task_id, {})
-        self._entry_count -= holders.pop(node_id, None) is not None
-        if not holders:
-            self._holders.pop(task_id, None)
+    def _recount(self, task_id: TaskId) -> None:
+        """Count the task's copies, and flag it as spare or under-replicated for its holders."""
+        holders = self._holders.get(task_id)
+        if holders is None:
+            return
+        current = self._cluster.get_manifest(task_id)
+        copies = dict.fromkeys(self.list_copies(task_id, current.blob_id) if current else ())
+        surplus = 0 if current is None else len(copies) - current.manifest.copies
+        repairer = min(copies, default=None) if surplus < 0 else None
+        for lease in holders:
+            _set_flag(lease.spare, task_id, surplus > 0 and lease.node_id in copies)
+            _set_flag(lease.under_replicated, task_id, lease.node_id == repairer)
 
-    def _collect_deletion_proofs(self, task_ids: dict[TaskId, None]) -> tuple[DeletionProof, ...]:
-        proofs: list[DeletionProof] = []
-        size = 0
-        for task_id in task_ids:
-            proof = self._cluster.get_deletion_proof(task_id)
-            if proof is None:
-                continue
-            size += len(encode_unchecked(proof))
-            if len(proofs) == MAX_TOMBSTONES_PER_MESSAGE or size > MAX_DELETION_PROOFS_BYTES:
-                break
-            proofs.append(proof)
-        return tuple(proofs)
+    def _is_first_live_replica(self, task_id: TaskId) -> bool:
+        live = filter(self._cluster.is_alive, self._cluster.replicas_of(task_id))
+        return next(live, None) == self._node_id
+
+    def _iter_shuffled(self, task_ids: Iterable[TaskId]) -> Iterator[TaskId]:
+        """Yield the tasks in random order, shuffling only as many as the caller consumes."""
+        remaining = list(task_ids)
+        while remaining:
+            index = self._rng.randrange(len(remaining))
+            remaining[index], remaining[-1] = remaining[-1], remaining[index]
+            yield remaining.pop()
+
+
+def _set_flag(flags: dict[TaskId, None], task_id: TaskId, value: bool) -> None:
+    if value:
+        flags[task_id] = None
+    elif task_id in flags:
+        del flags[task_id]
+        if not flags:
+            flags.clear()  # Deleting keys does not shrink a dict.
 
 
 def _matches_heartbeat(announced: AnnouncedSet, heartbeat: HeartbeatRequest) -> bool:

@@ -17,17 +17,22 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from gossipcache.errors import Busy, ProtocolError
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import full_bitmap, runs_to_bitmap
 from gossipcache.protocol.codec import encode_unchecked, take_response_page
 from gossipcache.protocol.messages.diagnostics import MAX_LISTED_TRANSFERS, RunningTransfer
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.schedule import (
+    ENCODED_ID_BYTES,
     MAX_HOLDERS_PER_MESSAGE,
+    MIN_COPIES_LIMIT,
     AnnounceBatch,
     AnnounceResponse,
     AssignParents,
+    CopiesRequest,
+    CopiesResponse,
     EvictRequest,
+    EvictResponse,
     HeartbeatRequest,
     HeartbeatResponse,
     HolderEntry,
@@ -35,12 +40,14 @@ from gossipcache.protocol.messages.schedule import (
     LeaveTask,
     RegisterPeerRequest,
     ReportPiecesRequest,
+    SampleTasksRequest,
+    SampleTasksResponse,
     SessionResponse,
 )
 from gossipcache.schedule.assignments import MAX_PARENTS_PER_CHILD, ParentAssigner
 from gossipcache.schedule.holder_index import LEASE_TTL_S, HolderIndex
 from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
-from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwarm
+from gossipcache.schedule.swarm_state import ChildSession, ClusterState, SwarmKey, TaskSwarm
 
 REASSIGN_INTERVAL_S = 1.0
 INITIAL_PARENT_BAN_S = 5.0
@@ -50,6 +57,8 @@ STALL_TIMEOUT_S = 300.0
 PARENTS_KEPT_ON_STALL = 2
 STALLED_PARENT_BAN_S = 3600.0
 """How long a parent that delivered nothing to a stalled child is banned for that child."""
+SURPLUS_COPIES_LISTED = 8
+"""How many copies a replica lists beyond the number that the record requires."""
 
 M = TypeVar("M", AssignParents, SessionResponse)
 
@@ -91,24 +100,25 @@ class Scheduler:
         self._node_id = node_id
         self._cluster = cluster
         self._rng = rng
-        self._holder_index = HolderIndex(node_id, cluster)
+        self._holder_index = HolderIndex(node_id, cluster, rng)
         self._assigner = ParentAssigner(cluster, self._holder_index, rng)
         self._sessions = SessionTable()
-        self._reassignments: list[tuple[float, NodeId, TaskId]] = []
+        self._reassignments: list[tuple[float, NodeId, SwarmKey]] = []
         """A heap of scheduled reassignments. Entries that disagree with `reassign_at` are stale."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Apply a batch of announcements, and reschedule children that could use the sender."""
         response = self._holder_index.on_announce(batch, sender, now)
-        deleted = (proof.task_id for proof in response.deleted)
-        rejected = {*response.refused, *response.mismatched, *deleted}
-        accepted = [TaskId(held.task_id) for held in batch.held if held.task_id not in rejected]
-        for task_id in (*accepted, *batch.withdrawn):
-            child = self._sessions.get_child(sender, TaskId(task_id))
-            if child is not None and child.is_complete:
-                self._close_session(child)
-        for task_id in accepted:
-            self._on_new_uploader(task_id, sender, now)
+        refused = set(response.refused)
+        accepted = [held for held in batch.held if held.task_id not in refused]
+        for task_id in (*(held.task_id for held in accepted), *batch.withdrawn):
+            for swarm in self._sessions.list_swarms(TaskId(task_id)):
+                child = swarm.children.get(sender)
+                if child is not None and child.is_complete:
+                    self._close_session(child)
+        for held in accepted:
+            for blob_id in (held.blob_id, *held.other_blobs):
+                self._on_new_uploader((TaskId(held.task_id), BlobId(blob_id)), sender, now)
         return response
 
     def on_heartbeat(
@@ -116,29 +126,34 @@ class Scheduler:
     ) -> HeartbeatResponse:
         return self._holder_index.on_heartbeat(heartbeat, sender, now)
 
-    def find_holders(self, task_id: TaskId) -> HoldersResponse:
-        """Return the live nodes that have pieces of a task, including those still downloading."""
+    def find_holders(self, task_id: TaskId, blob_id: BlobId | None = None) -> HoldersResponse:
+        """Return the live nodes that have pieces of a blob, including those still downloading.
+
+        The default is the task's current blob.
+        """
         if not self._is_replica(task_id):
             return HoldersResponse(holders=(), replicas=self._cluster.replicas_of(task_id))
         missing_everywhere = -1
         found = {
             node_id: HolderEntry(node_id, held.pieces, held.complete)
-            for node_id, held in self._holder_index.iter_holders(task_id)
+            for node_id, held in self._holder_index.iter_holders(task_id, blob_id)
         }
-        current = self._cluster.get_manifest_hash_and_piece_count(task_id)
-        for child in self._sessions.get_swarm(task_id).uploaders.values():
-            is_current = current in (None, (child.manifest_name, child.piece_count))
-            if not is_current or not self._cluster.is_alive(child.node_id):
+        if blob_id is None:
+            signed = self._cluster.get_manifest(task_id)
+            blob_id = None if signed is None else signed.blob_id
+        else:
+            signed = self._cluster.find_manifest(task_id, blob_id)
+        for child in self._sessions.iter_uploaders(task_id, blob_id):
+            is_valid = signed is None or signed.manifest.piece_count == child.piece_count
+            if not is_valid or not self._cluster.is_alive(child.node_id):
                 continue
             known = found.get(child.node_id)
             missing_everywhere &= child.missing_pieces
             pieces = child.have.bit_count()
-            if known is None or known.pieces < pieces:
+            if known is None or (not known.complete and known.pieces < pieces):
                 complete = pieces == child.piece_count
                 found[child.node_id] = HolderEntry(child.node_id, pieces, complete)
-        record = self._cluster.record_of(task_id)
-        manifest = None if record is None else record.manifest
-        publisher = b"" if manifest is None else manifest.publisher
+        publisher = b"" if signed is None else signed.publisher
         # Rank the publisher high, so that false claims cannot push it out of the truncated list.
         ranked = sorted(
             found.values(),
@@ -146,6 +161,30 @@ class Scheduler:
         )
         covered = missing_everywhere == 0 or any(entry.complete for entry in ranked)
         return HoldersResponse(holders=tuple(ranked[:MAX_HOLDERS_PER_MESSAGE]), covered=covered)
+
+    def find_copies(self, message: CopiesRequest) -> CopiesResponse:
+        """Return the copies of as many of the requested tasks as fit in one response."""
+        rows = (self._rank_copies(TaskId(task_id)) for task_id in message.task_ids)
+        return CopiesResponse(
+            copies=take_response_page(rows, lambda row: 3 + ENCODED_ID_BYTES * len(row or ()))
+        )
+
+    def _rank_copies(self, task_id: TaskId) -> tuple[NodeId, ...] | None:
+        if not self._is_replica(task_id):
+            return None
+        current = self._cluster.get_manifest(task_id)
+        if current is None:
+            return ()
+        copies = self.list_copies(task_id, current.blob_id)
+        copies.sort(key=lambda node_id: (node_id != current.publisher, node_id))
+        limit = max(MIN_COPIES_LIMIT, current.manifest.copies + SURPLUS_COPIES_LISTED)
+        return tuple(copies[: min(limit, MAX_HOLDERS_PER_MESSAGE)])
+
+    def sample_tasks(self, message: SampleTasksRequest, sender: NodeId) -> SampleTasksResponse:
+        if message.kind == "spare":
+            return SampleTasksResponse(task_ids=self._holder_index.sample_spare(sender))
+        task_ids, total = self._holder_index.sample_under_replicated(sender)
+        return SampleTasksResponse(task_ids=task_ids, total=total)
 
     def list_transfers(self) -> tuple[RunningTransfer, ...]:
         """Return as many active downloads as fit in one response."""
@@ -156,10 +195,11 @@ class Scheduler:
 
     def _iter_transfers(self) -> Iterator[RunningTransfer]:
         for child in self._sessions.iter_sessions():
-            record = self._cluster.record_of(child.task_id)
-            if child.is_complete or record is None or record.manifest is None:
+            signed = self._cluster.find_manifest(child.task_id, child.blob_id)
+            signed = signed or self._cluster.get_manifest(child.task_id)
+            if child.is_complete or signed is None:
                 continue
-            manifest = record.manifest.manifest
+            manifest = signed.manifest
             yield RunningTransfer(
                 TaskName(manifest.cid, manifest.tag),
                 manifest.size,
@@ -169,12 +209,12 @@ class Scheduler:
                 child.piece_count,
             )
 
-    def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
-        return self._holder_index.list_copies(task_id, manifest_name)
+    def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
+        return self._holder_index.list_copies(task_id, blob_id)
 
     def list_complete_holders(self, task_id: TaskId) -> list[NodeId]:
         """Return the nodes that have every piece, or an empty list if we are not a replica."""
-        if self._is_replica(task_id) and not self._sessions.get_swarm(task_id).uploaders:
+        if self._is_replica(task_id) and not self._sessions.list_swarms(task_id):
             return [
                 node for node, held in self._holder_index.iter_holders(task_id) if held.complete
             ]
@@ -184,17 +224,21 @@ class Scheduler:
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         return self._holder_index.list_offline_holders(task_id)
 
-    def grant_eviction(self, message: EvictRequest, sender: NodeId, now: float) -> bool:
-        """Return whether `sender` may evict its copy; see `HolderIndex.grant_eviction`.
+    def grant_evictions(self, message: EvictRequest, sender: NodeId, now: float) -> EvictResponse:
+        """Decide which copies `sender` may evict; see `HolderIndex.grant_eviction`.
 
         Raises `NotReady` if `sender` is not a live member.
         """
         self._cluster.require_live_member(sender)
-        task_id = TaskId(message.task_id)
-        if not self._is_replica(task_id):
-            return False
-        others = [NodeId(node_id) for node_id in message.others]
-        return self._holder_index.grant_eviction(task_id, sender, now, others)
+        granted = []
+        for eviction in message.evictions:
+            task_id = TaskId(eviction.task_id)
+            others = [NodeId(node_id) for node_id in eviction.others]
+            if self._is_replica(task_id) and self._holder_index.grant_eviction(
+                task_id, sender, now, others
+            ):
+                granted.append(task_id)
+        return EvictResponse(granted=tuple(granted))
 
     def on_register(
         self, message: RegisterPeerRequest, sender: NodeId, now: float
@@ -207,16 +251,16 @@ class Scheduler:
             ProtocolError: The piece count does not match the manifest.
         """
         self._cluster.require_live_member(sender)
-        task_id = TaskId(message.task_id)
-        refusal = self._build_refusal(task_id)
+        task_id, blob_id = key = _get_swarm_key(message)
+        refusal = self._build_refusal(task_id, message.generation)
         if refusal is not None:
             return refusal
-        match self._cluster.get_manifest_hash_and_piece_count(task_id):
-            case (message.manifest_name, pieces) if pieces != message.piece_count:
-                raise ProtocolError(
-                    f"invalid piece count: expected {pieces}, got {message.piece_count}"
-                )
-        previous = self._sessions.get_child(sender, task_id)
+        signed = self._cluster.find_manifest(task_id, blob_id)
+        if signed is not None and (pieces := signed.manifest.piece_count) != message.piece_count:
+            raise ProtocolError(
+                f"invalid piece count: expected {pieces}, got {message.piece_count}"
+            )
+        previous = self._sessions.get_child(sender, key)
         if previous is not None:
             self._close_session(previous)
         while (
@@ -226,8 +270,10 @@ class Scheduler:
         child = ChildSession(
             node_id=sender,
             task_id=task_id,
+            blob_id=blob_id,
+            generation=message.generation,
+            publisher=NodeId(message.publisher),
             session=message.session,
-            manifest_name=message.manifest_name,
             piece_count=message.piece_count,
             have=runs_to_bitmap(message.have, message.piece_count),
             lease_until=now + LEASE_TTL_S,
@@ -242,22 +288,20 @@ class Scheduler:
         self._sessions.add(child)
         self._assign_parents(child, now)
         if child.have:
-            self._on_new_uploader(task_id, sender, now)
+            self._on_new_uploader(child.swarm_key, sender, now)
         return _build_assignment(SessionResponse, child, status="assigned")
 
     def on_report(
         self, message: ReportPiecesRequest, sender: NodeId, now: float
     ) -> SessionResponse:
         """Record a child's progress and parent failures, and renew its lease."""
-        task_id = TaskId(message.task_id)
-        child = self._find_session(task_id, sender, message.session)
-        refusal = self._build_refusal(task_id)
-        if refusal is not None:
-            if child is not None:
-                self._close_session(child)
-            return refusal
+        child = self._find_session(message, sender)
         if child is None:
             return SessionResponse(status="unregistered")
+        refusal = self._build_refusal(child.task_id, child.generation)
+        if refusal is not None:
+            self._close_session(child)
+            return refusal
         child.lease_until = now + LEASE_TTL_S
         for report in message.reports:
             parent = NodeId(report.parent)
@@ -278,8 +322,8 @@ class Scheduler:
         if child.have != before:
             child.last_progress_at = now
         if had_none and child.have:
-            self._sessions.get_swarm(task_id).add_uploader(child)
-            self._on_new_uploader(task_id, sender, now)
+            self._sessions.get_swarm(child.swarm_key).add_uploader(child)
+            self._on_new_uploader(child.swarm_key, sender, now)
         return _build_assignment(SessionResponse, child, status="assigned")
 
     def on_leave(self, message: LeaveTask, sender: NodeId, now: float) -> None:
@@ -288,20 +332,20 @@ class Scheduler:
         A child that finished its download stays listed as a holder for one more lease period, to
         give its announcement time to arrive.
         """
-        child = self._find_session(TaskId(message.task_id), sender, message.session)
+        child = self._find_session(message, sender)
         if child is None:
             return
         if not message.complete:
             self._close_session(child)
             return
         child.have = full_bitmap(child.piece_count)
-        self._sessions.get_swarm(child.task_id).add_uploader(child)
+        self._sessions.get_swarm(child.swarm_key).add_uploader(child)
         child.is_complete = True
         child.depth = 0
         child.lease_until = now + LEASE_TTL_S
         self._assigner.remove_child(child)
         self._schedule_reassignment(child, child.lease_until)
-        self._on_new_uploader(child.task_id, child.node_id, now)
+        self._on_new_uploader(child.swarm_key, child.node_id, now)
 
     def on_member_down(self, node_id: NodeId, now: float) -> list[SchedulerEffect]:
         """Remove a member that died or left, and reassign its children."""
@@ -311,30 +355,16 @@ class Scheduler:
             self._close_session(child)
         return self._reassign_children(self._assigner.get_children(node_id), now)
 
-    def on_task_superseded(self, task_id: TaskId) -> list[SchedulerEffect]:
-        """Handle the deletion or replacement of a task.
-
-        A deletion closes all sessions and notifies their children. A replacement drops the
-        announcements for the old manifest.
-        """
-        proof = self._cluster.get_deletion_proof(task_id)
-        if proof is None:
-            self._holder_index.on_task_replaced(task_id)
-            return []
-        self._holder_index.on_task_deleted(task_id)
-        effects: list[SchedulerEffect] = []
-        for child in tuple(self._sessions.get_swarm(task_id).children.values()):
-            self._close_session(child)
-            message = AssignParents(
-                task_id=task_id,
-                session=child.session,
-                version=child.version,
-                parents=(),
-                deleted=proof,
-            )
-            if not child.is_complete:
-                effects.append(PushAssignment(child.node_id, message))
-        return effects
+    def on_record_changed(self, task_id: TaskId) -> list[SchedulerEffect]:
+        """Queue change notices for the task's holders, and end the sessions of deleted versions."""
+        self._holder_index.on_record_changed(task_id)
+        return [
+            effect
+            for swarm in self._sessions.list_swarms(task_id)
+            for child in tuple(swarm.children.values())
+            if self._cluster.is_deleted(task_id, child.generation)
+            for effect in self._close_deleted_session(child)
+        ]
 
     def next_timeout(self) -> float | None:
         """Return the monotonic time at which to call `handle_timeout`, if any."""
@@ -347,6 +377,7 @@ class Scheduler:
     def handle_timeout(self, now: float) -> list[SchedulerEffect]:
         """Expire leases and run the reassignments that are due."""
         effects: list[SchedulerEffect] = []
+        self._holder_index.recount_next_batch()
         for node_id in self._holder_index.list_expired(now):
             self._holder_index.mark_offline(node_id)
             effects += self._reassign_children(self._assigner.get_children(node_id), now)
@@ -356,8 +387,8 @@ class Scheduler:
                 continue
             if child.lease_until <= now:
                 self._close_session(child)
-            elif self._cluster.get_deletion_proof(child.task_id) is not None:
-                effects += self.on_task_superseded(child.task_id)
+            elif self._cluster.is_deleted(child.task_id, child.generation):
+                effects += self._close_deleted_session(child)
             elif not child.is_complete:
                 effects += self._reassign_child(child, now)
         return effects
@@ -365,20 +396,32 @@ class Scheduler:
     def _is_replica(self, task_id: TaskId) -> bool:
         return self._node_id in self._cluster.replicas_of(task_id)
 
-    def _build_refusal(self, task_id: TaskId) -> SessionResponse | None:
+    def _build_refusal(self, task_id: TaskId, generation: int) -> SessionResponse | None:
         if not self._is_replica(task_id):
             replicas = self._cluster.replicas_of(task_id)
             return SessionResponse(status="not_replica", replicas=replicas)
-        proof = self._cluster.get_deletion_proof(task_id)
-        return SessionResponse(status="deleted", deleted=proof) if proof is not None else None
+        if self._cluster.is_deleted(task_id, generation):
+            return SessionResponse(status="deleted")
+        return None
 
-    def _find_session(self, task_id: TaskId, sender: NodeId, session: int) -> ChildSession | None:
-        child = self._sessions.get_child(sender, task_id)
-        return (
-            child
-            if child is not None and child.session == session and not child.is_complete
-            else None
+    def _find_session(
+        self, message: ReportPiecesRequest | LeaveTask, sender: NodeId
+    ) -> ChildSession | None:
+        child = self._sessions.get_child(sender, _get_swarm_key(message))
+        if child is None or child.session != message.session or child.is_complete:
+            return None
+        return child
+
+    def _close_deleted_session(self, child: ChildSession) -> list[SchedulerEffect]:
+        self._close_session(child)
+        message = AssignParents(
+            task_id=child.task_id,
+            session=child.session,
+            version=child.version,
+            parents=(),
+            deleted=True,
         )
+        return [] if child.is_complete else [PushAssignment(child.node_id, message)]
 
     def _close_session(self, child: ChildSession) -> None:
         self._assigner.remove_child(child)
@@ -409,7 +452,7 @@ class Scheduler:
         for parent in idle[PARENTS_KEPT_ON_STALL:]:
             child.ban(parent, now, STALLED_PARENT_BAN_S)
 
-    def _on_new_uploader(self, task_id: TaskId, uploader: NodeId, now: float) -> None:
+    def _on_new_uploader(self, key: SwarmKey, uploader: NodeId, now: float) -> None:
         """Bring forward the reassignment of children that could use `uploader` as a parent.
 
         Children in its zone that have no parent are reassigned immediately, up to its number of
@@ -419,7 +462,7 @@ class Scheduler:
             self._assigner.count_free_slots(uploader),
             self._cluster.zone_of(uploader),
         )
-        for child in self._sessions.get_swarm(task_id).children.values():
+        for child in self._sessions.get_swarm(key).children.values():
             if child.is_complete or len(child.parents) >= MAX_PARENTS_PER_CHILD:
                 continue
             earliest = child.last_assigned_at + MIN_REPORT_INTERVAL_S
@@ -432,21 +475,17 @@ class Scheduler:
     def _schedule_reassignment(self, child: ChildSession, at: float) -> None:
         if at != child.reassign_at:
             child.reassign_at = at
-            heapq.heappush(self._reassignments, (at, child.node_id, child.task_id))
+            heapq.heappush(self._reassignments, (at, child.node_id, child.swarm_key))
 
-    def _get_scheduled_child(self, entry: tuple[float, NodeId, TaskId]) -> ChildSession | None:
-        at, node_id, task_id = entry
-        child = self._sessions.get_child(node_id, task_id)
+    def _get_scheduled_child(self, entry: tuple[float, NodeId, SwarmKey]) -> ChildSession | None:
+        at, node_id, key = entry
+        child = self._sessions.get_child(node_id, key)
         return child if child is not None and child.reassign_at == at else None
 
     def _reassign_children(
-        self, children: Iterable[tuple[NodeId, TaskId]], now: float
+        self, children: Iterable[ChildSession], now: float
     ) -> list[SchedulerEffect]:
-        effects: list[SchedulerEffect] = []
-        for node_id, task_id in children:
-            child = self._sessions.get_child(node_id, task_id)
-            effects += self._reassign_child(child, now) if child is not None else []
-        return effects
+        return [effect for child in children for effect in self._reassign_child(child, now)]
 
     def _reassign_child(self, child: ChildSession, now: float) -> list[SchedulerEffect]:
         if not self._assign_parents(child, now):
@@ -461,14 +500,14 @@ class Scheduler:
         child.last_assigned_at = now
         self._ban_stalled_parents(child, now)
         self._schedule_reassignment(child, now + REASSIGN_INTERVAL_S)
-        current = self._cluster.get_manifest_hash_and_piece_count(child.task_id)
-        is_replaced = current is not None and current[0] != child.manifest_name
-        if is_replaced and any(map(self._cluster.is_alive, child.parents)):
-            return False  # Keep them, because few other nodes have the superseded version.
-        result = self._assigner.assign(child, self._sessions.get_swarm(child.task_id), now)
+        result = self._assigner.assign(child, self._sessions.get_swarm(child.swarm_key), now)
         for other in result.preempted:
             self._schedule_reassignment(other, now)
         return result.changed
+
+
+def _get_swarm_key(message: RegisterPeerRequest | ReportPiecesRequest | LeaveTask) -> SwarmKey:
+    return TaskId(message.task_id), BlobId(message.blob_id)
 
 
 def _build_assignment(message_type: Callable[..., M], child: ChildSession, **fields: Any) -> M:
@@ -487,24 +526,36 @@ class SessionTable:
     """A size-limited table of a scheduler's sessions, indexed by task and by peer."""
 
     def __init__(self) -> None:
-        self._by_task: dict[TaskId, TaskSwarm] = {}
-        self._by_peer: dict[NodeId, dict[TaskId, ChildSession]] = {}
+        self._by_task: dict[TaskId, dict[BlobId, TaskSwarm]] = {}
+        self._by_peer: dict[NodeId, dict[SwarmKey, ChildSession]] = {}
         self._pieces_by_peer: Counter[NodeId] = Counter()
         self._total_pieces = 0
 
-    def get_swarm(self, task_id: TaskId) -> TaskSwarm:
-        """Return the task's swarm, or a temporary empty one if it has no sessions."""
-        return self._by_task.get(task_id) or TaskSwarm()
+    def get_swarm(self, key: SwarmKey) -> TaskSwarm:
+        """Return a swarm, or a temporary empty one if it has no sessions."""
+        task_id, blob_id = key
+        return self._by_task.get(task_id, {}).get(blob_id) or TaskSwarm()
+
+    def list_swarms(self, task_id: TaskId) -> list[TaskSwarm]:
+        """Return a swarm for each of the task's blobs that is being downloaded."""
+        return list(self._by_task.get(task_id, {}).values())
+
+    def iter_uploaders(self, task_id: TaskId, blob_id: BlobId | None) -> Iterator[ChildSession]:
+        """Yield the children that have pieces of a blob, or of any blob if it is None."""
+        for swarm_blob_id, swarm in self._by_task.get(task_id, {}).items():
+            if blob_id in (None, swarm_blob_id):
+                yield from swarm.uploaders.values()
 
     def iter_sessions(self) -> Iterator[ChildSession]:
-        for swarm in self._by_task.values():
-            yield from swarm.children.values()
+        for swarms in self._by_task.values():
+            for swarm in swarms.values():
+                yield from swarm.children.values()
 
     def get_peer_sessions(self, node_id: NodeId) -> tuple[ChildSession, ...]:
         return tuple(self._by_peer.get(node_id, {}).values())
 
-    def get_child(self, node_id: NodeId, task_id: TaskId) -> ChildSession | None:
-        return self._by_peer.get(node_id, {}).get(task_id)
+    def get_child(self, node_id: NodeId, key: SwarmKey) -> ChildSession | None:
+        return self._by_peer.get(node_id, {}).get(key)
 
     def choose_session_to_evict(self, node_id: NodeId, piece_count: int) -> ChildSession | None:
         """Return the session to evict before adding a new one, or None if there is capacity.
@@ -525,22 +576,25 @@ class SessionTable:
         return next(iter(self._by_peer[heaviest_peer].values()))
 
     def add(self, child: ChildSession) -> None:
-        """Add a session. The peer must not already have one for the same task."""
+        """Add a session. The peer must not already have one in the same swarm."""
         self._update_piece_counts(child, 1)
-        swarm = self._by_task.setdefault(child.task_id, TaskSwarm())
+        swarm = self._by_task.setdefault(child.task_id, {}).setdefault(child.blob_id, TaskSwarm())
         swarm.children[child.node_id] = child
-        self._by_peer.setdefault(child.node_id, {})[child.task_id] = child
+        self._by_peer.setdefault(child.node_id, {})[child.swarm_key] = child
         if child.have:
             swarm.add_uploader(child)
 
     def remove(self, child: ChildSession) -> None:
         self._update_piece_counts(child, -1)
-        swarm = self._by_task[child.task_id]
+        swarms = self._by_task[child.task_id]
+        swarm = swarms[child.blob_id]
         swarm.remove(child)
         if not swarm.children:
+            del swarms[child.blob_id]
+        if not swarms:
             del self._by_task[child.task_id]
         sessions = self._by_peer[child.node_id]
-        del sessions[child.task_id]
+        del sessions[child.swarm_key]
         if not sessions:
             del self._by_peer[child.node_id]
             del self._pieces_by_peer[child.node_id]

@@ -9,13 +9,15 @@ from functools import partial
 import trio
 
 from gossipcache.errors import GossipcacheError, IntegrityError
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.diagnostics import ListTransfersRequest, ListTransfersResponse
 from gossipcache.protocol.messages.schedule import (
     AnnounceRequest,
     AnnounceResponse,
+    CopiesRequest,
+    CopiesResponse,
     EvictRequest,
     EvictResponse,
     HeartbeatRequest,
@@ -25,6 +27,8 @@ from gossipcache.protocol.messages.schedule import (
     LeaveTask,
     RegisterPeerRequest,
     ReportPiecesRequest,
+    SampleTasksRequest,
+    SampleTasksResponse,
     SessionResponse,
 )
 from gossipcache.protocol.messages.transfer import MAX_SUGGESTED_HOLDERS
@@ -70,6 +74,8 @@ class SchedulerServer:
         transport.register_handler(AnnounceRequest, self._on_announce)
         transport.register_handler(HeartbeatRequest, self._on_heartbeat)
         transport.register_handler(HoldersRequest, self._on_holders_request)
+        transport.register_handler(CopiesRequest, self._on_copies_request)
+        transport.register_handler(SampleTasksRequest, self._on_sample_request)
         transport.register_handler(EvictRequest, self._on_evict_request)
         transport.register_handler(RegisterPeerRequest, self._on_register)
         transport.register_handler(ReportPiecesRequest, self._on_report)
@@ -101,18 +107,19 @@ class SchedulerServer:
         self._outbox += self._scheduler.on_member_down(node_id, trio.current_time())
         self._wakeup.notify()
 
-    def on_task_superseded(self, task_id: TaskId) -> None:
-        """Notify the children and holders of a task that was deleted or replaced."""
-        self._outbox += self._scheduler.on_task_superseded(task_id)
-        self._wakeup.notify()
+    def on_record_changed(self, task_id: TaskId) -> None:
+        """Notify the holders and children of a task whose record was written."""
+        if effects := self._scheduler.on_record_changed(task_id):
+            self._outbox += effects
+            self._wakeup.notify()
 
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a complete copy of the task when they went offline."""
         return self._scheduler.list_offline_holders(task_id)
 
-    def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
-        """Return the live nodes that have announced a complete copy of the given manifest."""
-        return self._scheduler.list_copies(task_id, manifest_name)
+    def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
+        """Return the live nodes that have announced the blob as complete and current."""
+        return self._scheduler.list_copies(task_id, blob_id)
 
     def sample_holders(self, task_id: TaskId, requester: NodeId) -> tuple[NodeId, ...]:
         """Return a random sample of complete holders, preferring the requester's zone.
@@ -150,12 +157,19 @@ class SchedulerServer:
         return self._scheduler.on_heartbeat(message, peer.node_id, trio.current_time())
 
     async def _on_holders_request(self, peer: Peer, message: HoldersRequest) -> HoldersResponse:
-        return self._scheduler.find_holders(TaskId(message.task_id))
+        blob_id = None if message.blob_id is None else BlobId(message.blob_id)
+        return self._scheduler.find_holders(TaskId(message.task_id), blob_id)
+
+    async def _on_copies_request(self, peer: Peer, message: CopiesRequest) -> CopiesResponse:
+        return self._scheduler.find_copies(message)
+
+    async def _on_sample_request(
+        self, peer: Peer, message: SampleTasksRequest
+    ) -> SampleTasksResponse:
+        return self._scheduler.sample_tasks(message, peer.node_id)
 
     async def _on_evict_request(self, peer: Peer, message: EvictRequest) -> EvictResponse:
-        now = trio.current_time()
-        granted = self._scheduler.grant_eviction(message, peer.node_id, now)
-        return EvictResponse(granted=granted)
+        return self._scheduler.grant_evictions(message, peer.node_id, trio.current_time())
 
     async def _on_register(self, peer: Peer, message: RegisterPeerRequest) -> SessionResponse:
         self._wakeup.notify()

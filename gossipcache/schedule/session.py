@@ -11,7 +11,6 @@ import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.protocol.bitmap import (
@@ -21,12 +20,11 @@ from gossipcache.protocol.bitmap import (
     runs_to_bitmap,
     split_runs_for_message,
 )
-from gossipcache.protocol.manifest import SignedManifest, verify_tombstone
+from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
     MAX_PARENT_REPORTS,
     MAX_PARENTS_PER_MESSAGE,
     AssignParents,
-    DeletionProof,
     LeaveTask,
     ParentFailure,
     ParentReport,
@@ -44,7 +42,6 @@ FIRST_ATTEMPT_TIMEOUT_S = 0.5
 INITIAL_BACKOFF_S = 0.25
 """Delay before retrying a replica that failed. It doubles with each failure."""
 MAX_BACKOFF_S = 10.0
-INVALID_DELETION_PROOF_BACKOFF_S = 60.0
 MAX_REDIRECTS = 2
 MAX_FAILURE_REASON_LENGTH = 200
 
@@ -109,8 +106,8 @@ class SessionState:
         """The latest assignment, best parent first, or None before the first one."""
         self.cross_zone_plan = NO_CROSS_ZONE_PLAN
         """The parents in other zones and the stripes to fetch from them."""
-        self.deletion: DeletionProof | None = None
-        """Verified proof that the task was deleted. Once set, no more requests are sent."""
+        self.is_deleted = False
+        """Whether a replica reported the task as deleted. Once set, no more requests are sent."""
 
     # Local events
 
@@ -143,7 +140,10 @@ class SessionState:
             return None
         complete = self._have == full_bitmap(self._piece_count)
         return self._replica, LeaveTask(
-            task_id=self.task_id, session=self._session_id, complete=complete
+            task_id=self.task_id,
+            blob_id=self._manifest.blob_id,
+            session=self._session_id,
+            complete=complete,
         )
 
     # Messages from replicas
@@ -152,8 +152,8 @@ class SessionState:
         """Apply a pushed assignment or deletion, if it comes from the current replica."""
         if sender != self._replica:
             return
-        if message.deleted is not None:
-            self._accept_deletion_proof(message.deleted)
+        if message.deleted:
+            self.is_deleted = True
         else:
             self._apply_assignment(message)
 
@@ -184,7 +184,7 @@ class SessionState:
 
         Returns None while a request is in flight or after the task was deleted.
         """
-        if self._in_flight is not None or self.deletion is not None:
+        if self._in_flight is not None or self.is_deleted:
             return None
         return (
             self._next_report_time() if self._select_replica_at is None else self._select_replica_at
@@ -192,7 +192,7 @@ class SessionState:
 
     def next_request(self, now: float) -> SendSessionRequest | None:
         """Return the request to send now, if any. At most one is in flight at a time."""
-        if self._in_flight is not None or self.deletion is not None:
+        if self._in_flight is not None or self.is_deleted:
             return None
         if self._select_replica_at is not None and self._select_replica_at <= now:
             best = self._select_replica(now)
@@ -228,13 +228,11 @@ class SessionState:
         ends = [backoff.until for backoff in backoffs if backoff is not None]
         return min(ends, default=now + LEASE_RENEWAL_INTERVAL_S)
 
-    def _back_off(
-        self, replica: NodeId, now: float, min_delay_s: float = INITIAL_BACKOFF_S
-    ) -> None:
+    def _back_off(self, replica: NodeId, now: float) -> None:
         """Stop using `replica`, and apply exponential backoff with jitter before retrying it."""
         backoff = self._backoffs.get(replica)
         doubled_s = 0.0 if backoff is None else min(MAX_BACKOFF_S, 2 * backoff.delay_s)
-        delay_s = max(min_delay_s, doubled_s)
+        delay_s = max(INITIAL_BACKOFF_S, doubled_s)
         until = now + delay_s * (0.75 + 0.5 * self._rng.random())
         self._backoffs[replica] = _Backoff(until, delay_s)
         self._clear_current_replica()
@@ -259,7 +257,9 @@ class SessionState:
         )
         message = RegisterPeerRequest(
             task_id=self.task_id,
-            manifest_name=self._manifest.hash,
+            blob_id=self._manifest.blob_id,
+            generation=self._manifest.manifest.generation,
+            publisher=self._manifest.publisher,
             session=self._session_id,
             piece_count=self._piece_count,
             have=have,
@@ -273,6 +273,7 @@ class SessionState:
         self._in_flight_pieces = runs_to_bitmap(have, self._piece_count)
         message = ReportPiecesRequest(
             task_id=self.task_id,
+            blob_id=self._manifest.blob_id,
             session=self._session_id,
             have=have,
             reports=tuple(self._reports.values())[:MAX_PARENT_REPORTS],
@@ -291,8 +292,7 @@ class SessionState:
                 self._redirect_count = 0
                 self._apply_assignment(response)
             case "deleted":
-                if response.deleted is None or not self._accept_deletion_proof(response.deleted):
-                    self._back_off(replica, now, INVALID_DELETION_PROOF_BACKOFF_S)
+                self.is_deleted = True
             case "not_replica":
                 self._back_off(replica, now)
                 self._redirect_count += 1
@@ -313,21 +313,6 @@ class SessionState:
         self.cross_zone_plan = CrossZonePlan(
             tuple(NodeId(parent) for parent in assignment.far), assignment.shares
         )
-
-    def _accept_deletion_proof(self, proof: DeletionProof) -> bool:
-        """Verify and store a deletion proof, and return whether it was accepted.
-
-        The proof must apply to the generation being downloaded or to a later one.
-        """
-        manifest = self._manifest.manifest
-        try:
-            verified = verify_tombstone(proof.tombstone, proof.manifest, manifest.cluster_id)
-        except (IntegrityError, ProtocolError):
-            return False
-        if verified.task_id != self.task_id or verified.tombstone.generation < manifest.generation:
-            return False
-        self.deletion = proof
-        return True
 
     def _merge_report(self, report: PieceReport) -> None:
         previous = self._reports.get(report.parent, ParentReport(report.parent, 0, 0, 0))

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from gossipcache.errors import NotReady
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import full_bitmap
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
-from gossipcache.protocol.messages.records import RecordRevision
-from gossipcache.protocol.messages.schedule import DeletionProof
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 
 MAX_BANS_PER_CHILD = 64
 STARVATION_TIMEOUT_S = 30.0
 """How long a parent or zone relay may deliver nothing before it stops counting as a source."""
+
+SwarmKey = tuple[TaskId, BlobId]
 
 
 class RecordView(Protocol):
@@ -31,8 +31,12 @@ class RecordView(Protocol):
         """The tombstone, if the task has been deleted."""
 
     @property
-    def history(self) -> Sequence[RecordRevision]:
-        """Recent versions, oldest first."""
+    def previous(self) -> SignedManifest | None:
+        """The manifest that the current one replaced."""
+
+    @property
+    def version(self) -> int:
+        """A number that increases with every write."""
 
 
 class RingView(Protocol):
@@ -65,34 +69,22 @@ class ClusterState:
         if not self.is_alive(node_id):
             raise NotReady("the scheduler does not know this node yet")
 
-    def get_manifest_hash_and_piece_count(self, task_id: TaskId) -> tuple[bytes, int] | None:
-        """Return the current manifest's hash and piece count, if we have the task's record."""
+    def get_manifest(self, task_id: TaskId) -> SignedManifest | None:
+        """Return the task's current manifest, unless its record is missing or deleted."""
         record = self.record_of(task_id)
-        if record is None or record.manifest is None:
-            return None
-        return record.manifest.hash, record.manifest.manifest.piece_count
+        return None if record is None else record.manifest
 
-    def list_previous_publishers(self, task_id: TaskId, manifest_name: bytes) -> tuple[NodeId, ...]:
-        """Return the live publishers that may still serve a superseded manifest.
-
-        A publisher retains replaced content for a while. The result is empty if the manifest is
-        still current.
-        """
+    def find_manifest(self, task_id: TaskId, blob_id: BlobId) -> SignedManifest | None:
+        """Return the task's current or previous manifest, whichever has the given blob."""
         record = self.record_of(task_id)
-        if record is None or record.manifest is None or record.manifest.hash == manifest_name:
-            return ()
-        publishers = (NodeId(revision.publisher) for revision in reversed(record.history))
-        return tuple(filter(self.is_alive, dict.fromkeys(publishers)))
+        known = () if record is None else (record.manifest, record.previous)
+        return next((signed for signed in known if signed and signed.blob_id == blob_id), None)
 
-    def get_deletion_proof(self, task_id: TaskId) -> DeletionProof | None:
-        """Return proof of the task's deletion, or None if it is not deleted."""
+    def is_deleted(self, task_id: TaskId, generation: int) -> bool:
+        """Return whether the task has a tombstone that applies to `generation`."""
         record = self.record_of(task_id)
-        if record is None or record.manifest is not None or record.tombstone is None:
-            return None
-        tombstone = record.tombstone
-        return DeletionProof(
-            task_id=task_id, tombstone=tombstone.signed, manifest=tombstone.manifest.signed
-        )
+        deletion = None if record is None else record.tombstone
+        return deletion is not None and deletion.tombstone.generation >= generation
 
 
 @dataclass(slots=True)
@@ -105,12 +97,14 @@ class ParentBan:
 
 @dataclass(slots=True, eq=False)
 class ChildSession:
-    """The scheduler's state for one node that is downloading one task."""
+    """The scheduler's state for one node that is downloading one blob of a task."""
 
     node_id: NodeId
     task_id: TaskId
+    blob_id: BlobId
+    generation: int
+    publisher: NodeId
     session: int
-    manifest_name: bytes
     piece_count: int
     have: int
     """Bitmap of the pieces that the child has."""
@@ -136,6 +130,10 @@ class ChildSession:
     banned: dict[NodeId, ParentBan] = field(default_factory=dict)
 
     @property
+    def swarm_key(self) -> SwarmKey:
+        return self.task_id, self.blob_id
+
+    @property
     def missing_pieces(self) -> int:
         """Bitmap of the pieces that the child still needs."""
         return ~self.have & full_bitmap(self.piece_count)
@@ -158,7 +156,7 @@ class ChildSession:
 
 @dataclass(slots=True)
 class TaskSwarm:
-    """All sessions that are downloading one task."""
+    """All sessions that are downloading one blob of a task."""
 
     children: dict[NodeId, ChildSession] = field(default_factory=dict)
     uploaders: dict[NodeId, ChildSession] = field(default_factory=dict)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -104,6 +104,30 @@ async def for_each_concurrent(
             nursery.start_soon(worker)
 
 
+async def map_concurrent(
+    items: Sequence[T], run: Callable[[T], Awaitable[R]], *, limit: int
+) -> list[R]:
+    """Call `run` on every item like `for_each_concurrent`, and return the results in order.
+
+    The first `GossipcacheError` cancels the other calls and is raised without an exception group.
+    """
+    results: dict[int, R] = {}
+    failures: list[GossipcacheError] = []
+
+    async def run_one(index: int) -> None:
+        try:
+            results[index] = await run(items[index])
+        except GossipcacheError as error:
+            failures.append(error)
+            scope.cancel()
+
+    with trio.CancelScope() as scope:
+        await for_each_concurrent(range(len(items)), run_one, limit=min(limit, len(items)))
+    if failures:
+        raise failures[0]
+    return [results[index] for index in range(len(items))]
+
+
 async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
     """Run `work` and return its result. Return a `GossipcacheError` instead of raising it.
 
@@ -149,6 +173,26 @@ def unwrap_single_error(error: BaseException) -> BaseException:
     """Return the exception inside a group if there is exactly one, or else the group itself."""
     first, *others = leaf_exceptions(error)
     return error if others else first
+
+
+class BackgroundTasks:
+    """A nursery for work that outlives the request that starts it. Failures are only logged."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Accept work until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            task_status.started()
+            await trio.sleep_forever()
+
+    def start_soon(
+        self, description: str, work: Callable[..., Awaitable[object]], *args: object
+    ) -> None:
+        assert self._nursery is not None, "`run` has not been started"
+        self._nursery.start_soon(run_and_log_errors, self._metrics, description, work, *args)
 
 
 class Wakeup:

@@ -21,7 +21,7 @@ from functools import cache
 from pathlib import PurePath
 from typing import Literal
 
-from gossipcache.errors import IntegrityError, NoSpace
+from gossipcache.errors import DISK_FULL_ERRNOS, IntegrityError, NoSpace
 from gossipcache.system.filesystem import (
     Buffer,
     DirHandle,
@@ -50,7 +50,6 @@ _ACL_USER, _ACL_GROUP, _ACL_MASK, _ACL_OTHER = 1, 4, 16, 32
 _FICLONE = 0x40049409
 _MFD_CLOEXEC = 1
 _CHMOD_UNSUPPORTED_ERRNOS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
-_DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
 _CLONE_UNSUPPORTED_ERRNOS = frozenset(
     (errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY, errno.ENOSYS, errno.ETXTBSY)
 )
@@ -627,7 +626,7 @@ class _OsErrorTranslator:
         if not isinstance(error, OSError):
             return
         path = self._path / self._name
-        if error.errno in _DISK_FULL_ERRNOS:
+        if error.errno in DISK_FULL_ERRNOS:
             raise NoSpace(f"cannot write {path}: {error.strerror}") from error
         error.filename = str(path)
 

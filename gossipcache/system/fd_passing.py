@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable
 
 FD_ANCILLARY_BYTES = socket.CMSG_SPACE(array("i").itemsize)
 """The ancillary buffer size that recvmsg(2) needs for one file descriptor."""
+MAX_ANCILLARY_BYTES = socket.CMSG_SPACE(253 * array("i").itemsize)
+"""The size for as many as one message can carry (SCM_MAX_FD)."""
 
 AncillaryMessage = tuple[int, int, bytes]
 
@@ -19,9 +21,9 @@ def get_peer_uid(getsockopt: Callable[[int, int, int], bytes]) -> int:
     return array("I", getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[1]
 
 
-def pack_fd(fd: int) -> list[AncillaryMessage]:
-    """Build the SCM_RIGHTS ancillary data that passes `fd` through sendmsg(2)."""
-    return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [fd]).tobytes())]
+def pack_fds(*fds: int) -> list[AncillaryMessage]:
+    """Build the SCM_RIGHTS ancillary data that passes `fds` through sendmsg(2)."""
+    return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", fds).tobytes())]
 
 
 def unpack_fds(ancillary: Iterable[AncillaryMessage]) -> list[int]:

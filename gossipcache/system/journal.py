@@ -46,6 +46,7 @@ _ENTRY_PREFIX_BYTES = _ENTRY_PREFIX.size
 _BODY_HEADER = struct.Struct(">BH")
 _BODY_HEADER_BYTES = _BODY_HEADER.size
 _MAX_BODY_BYTES = _BODY_HEADER.size + MAX_KEY_BYTES + MAX_VALUE_BYTES
+_SPAN_LENGTH_BITS = (_ENTRY_PREFIX_BYTES + _MAX_BODY_BYTES).bit_length()
 _PUT, _DELETE = 0, 1
 MAX_READ_ATTEMPTS = 3
 """The log is treated as corrupt after this many reads fail with EIO."""
@@ -78,8 +79,8 @@ class Journal:
         self._file = file
         self._end = len(_FILE_HEADER)
         self._durable = len(_FILE_HEADER)
-        self._spans: dict[bytes, tuple[int, int]] = {}
-        """The (offset, end) of each key's latest entry, in file order."""
+        self._spans: dict[bytes, int] = {}
+        """The span of each key's latest entry (see `_pack_span`), in file order."""
         self._live_bytes = 0
         self._must_rewrite = False
         """Set when a failed sync has left the on-disk state unknown."""
@@ -160,7 +161,7 @@ class Journal:
         span = self._spans.get(key)
         if span is None:
             return None
-        offset, end = span
+        offset, end = _unpack_span(span)
         return self._parse_entry_or_raise(
             self._file.read_at(offset, end - offset), offset, key
         ).value
@@ -196,7 +197,13 @@ class Journal:
         if batch:
             self._append(blob)
         if sync and end > self._durable:
-            self._sync_to(end)
+            try:
+                self._sync_to(end)
+            except (NoSpace, OSError):
+                # The entries are in the page cache, where the next process would find them.
+                with suppress(NoSpace, OSError):
+                    self._file.truncate(self._end)
+                raise
         self._end = end
         for (key, value), (offset, entry_end) in zip(batch, spans, strict=True):
             self._update_index(key, None if value is None else (offset, entry_end))
@@ -326,9 +333,10 @@ class Journal:
         # Pop before inserting so that the dict stays in file order.
         old = self._spans.pop(key, None)
         if old is not None:
-            self._live_bytes -= old[1] - old[0]
+            offset, end = _unpack_span(old)
+            self._live_bytes -= end - offset
         if span is not None:
-            self._spans[key] = span
+            self._spans[key] = _pack_span(*span)
             self._live_bytes += span[1] - span[0]
 
     def _replay_log(self, on_change: Callable[[bytes, bytes | None], None]) -> None:
@@ -381,26 +389,37 @@ class Journal:
 
     def _iter_live_entries(self) -> Iterator[tuple[_Entry, bytes]]:
         window, base = b"", 0
-        for key, (offset, end) in self._spans.items():
+        for key, span in self._spans.items():
+            offset, end = _unpack_span(span)
             if end > base + len(window):
                 window = self._file.read_at(offset, max(_IO_CHUNK_BYTES, end - offset))
                 base = offset
             raw = window[offset - base : end - base]
             yield self._parse_entry_or_raise(raw, offset, key), raw
 
-    def _copy_live_entries(self, file: DiskFile) -> tuple[dict[bytes, tuple[int, int]], int]:
-        spans: dict[bytes, tuple[int, int]] = {}
+    def _copy_live_entries(self, file: DiskFile) -> tuple[dict[bytes, int], int]:
+        spans: dict[bytes, int] = {}
         pending, start = bytearray(_FILE_HEADER), 0
-        for entry, _ in self._iter_live_entries():
+        for key, (entry, _) in zip(self._spans, self._iter_live_entries(), strict=True):
             offset = start + len(pending)
             # Re-encode the entry because `durable` is an offset into the old file.
             pending += _encode_entry(entry.key, entry.value, 0)
-            spans[entry.key] = (offset, start + len(pending))
+            spans[key] = _pack_span(offset, start + len(pending))
             if len(pending) >= _IO_CHUNK_BYTES:
                 file.write_at(start, pending)
                 start, pending = start + len(pending), bytearray()
         file.write_at(start, pending)
         return spans, start + len(pending)
+
+
+def _pack_span(offset: int, end: int) -> int:
+    """Combine two offsets into one integer, which takes a quarter of the memory of a tuple."""
+    return offset << _SPAN_LENGTH_BITS | end - offset
+
+
+def _unpack_span(span: int) -> tuple[int, int]:
+    offset, length = divmod(span, 2**_SPAN_LENGTH_BITS)
+    return offset, offset + length
 
 
 def _append_suffix(path: PurePath, suffix: str) -> PurePath:

@@ -270,23 +270,18 @@ METRICS = (
     MetricDefinition("counter", "record_journal_failures", "Failed writes to the record journal."),
     MetricDefinition(
         "counter",
+        "record_restores_failed",
+        "Failed attempts to restore a record that a replica had lost.",
+    ),
+    MetricDefinition(
+        "counter",
         "deletions_restored",
         "Deletions that this node republished after all of their record replicas had lost them.",
     ),
     MetricDefinition(
         "counter",
-        "deletions_failed",
-        "Deletion notifications that this node could not apply.",
-    ),
-    MetricDefinition(
-        "counter",
         "announcement_invalid_signatures",
         "Announcements with an invalid or misused signature.",
-    ),
-    MetricDefinition(
-        "counter",
-        "announcement_repairs_failed",
-        "Failed attempts by this node to restore a record that the schedulers had lost.",
     ),
     MetricDefinition(
         "counter",
@@ -355,10 +350,9 @@ METRICS = (
     ),
     # Gateways
     MetricDefinition(
-        "counter", "gateway_blobs_collected", "Unreferenced gateway blobs deleted to free space."
-    ),
-    MetricDefinition(
-        "counter", "gateway_gc_failures", "Failed attempts to delete an unreferenced gateway blob."
+        "counter",
+        "members_swept",
+        "Model files and image layers deleted as unused.",
     ),
 )
 

@@ -107,13 +107,16 @@ class BandwidthLimiter:
         self._node_bucket = TokenBucket(rate, _compute_burst_bytes(rate))
         self._task_buckets: WeakValueDictionary[TaskId, TokenBucket] = WeakValueDictionary()
 
-    def create_limiter(self, task_id: TaskId) -> RateLimiter:
-        """Create the limiter for a new transfer of `task_id`."""
+    def create_limiter(self, *task_ids: TaskId) -> RateLimiter:
+        """Create the limiter for a new transfer, which counts against each of `task_ids`."""
+        return RateLimiter(self._node_bucket, *map(self._get_task_bucket, task_ids))
+
+    def _get_task_bucket(self, task_id: TaskId) -> TokenBucket:
         bucket = self._task_buckets.get(task_id)
         if bucket is None:
             rate = self.get_task_rate(task_id)
             bucket = self._task_buckets[task_id] = TokenBucket(rate, _compute_burst_bytes(rate))
-        return RateLimiter(self._node_bucket, bucket)
+        return bucket
 
     def set_rate(self, rate: int | None, now: float) -> None:
         """Set the node-wide limit, including for transfers in progress."""

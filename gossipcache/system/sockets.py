@@ -23,6 +23,7 @@ from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.env import EMPTY_BUFFER, ByteStream, DatagramRefused, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.fork_safety import close_in_forked_children
+from gossipcache.system.segmented_file import split_range
 
 R = TypeVar("R")
 _TCP_NOTSENT_LOWAT = 25
@@ -195,21 +196,23 @@ class TcpStream(ByteStream):
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
         with self._send_guard:
             await trio.lowlevel.checkpoint_if_cancelled()
-            descriptor = file.fileno()
-            end = offset + count
             self.set_unsent_limit(MAX_UNSENT_BYTES)
             if head and (unsent_head := head[self._write_nonblocking(head) :]):
                 await self._stream.send_all(unsent_head)
-            if descriptor is not None:
-                offset = await self._sendfile(descriptor, offset, end)
-            while offset < end:
-                chunk = await trio.to_thread.run_sync(
-                    file.read_at, offset, min(READ_CHUNK_BYTES, end - offset)
-                )
-                if not chunk:
-                    raise _make_unexpected_eof_error(offset, end)
-                await self._stream.send_all(chunk)
-                offset += len(chunk)
+            for source, start, size in split_range(file, offset, count):
+                await self._send_range(source, start, start + size)
+
+    async def _send_range(self, file: DiskFile, offset: int, end: int) -> None:
+        if (descriptor := file.fileno()) is not None:
+            offset = await self._sendfile(descriptor, offset, end)
+        while offset < end:
+            chunk = await trio.to_thread.run_sync(
+                file.read_at, offset, min(READ_CHUNK_BYTES, end - offset)
+            )
+            if not chunk:
+                raise _make_unexpected_eof_error(offset, end)
+            await self._stream.send_all(chunk)
+            offset += len(chunk)
 
     def send_nowait(self, data: bytes | bytearray) -> int:
         with self._send_guard:

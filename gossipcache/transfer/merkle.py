@@ -1,11 +1,11 @@
-"""A Merkle tree over the piece digests of a task, with a fan-out of 1024.
+"""The Merkle tree of a blob, with a fan-out of 1024.
 
-Level 0 is the list of piece digests (BLAKE3-256), split into pages of 1024 digests. Level n + 1
+Level 0 is the list of leaf digests (BLAKE3-256), split into pages of 1024 digests. Level n + 1
 holds the digests of the pages of level n. The top level has a single page, whose digest is the root
 in the manifest.
 
 A page digest includes the level, so a page cannot be substituted for one from another level. The
-piece count in the signed manifest determines the number and size of the pages.
+sizes in the signed manifest determine the number and size of the pages.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from functools import lru_cache
 from blake3 import blake3
 
 from gossipcache.errors import IntegrityError
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import Buffer
 
 DIGEST_BYTES = 32
@@ -24,14 +25,14 @@ MAX_PAGE_BYTES = FANOUT * DIGEST_BYTES
 _PAGE_HASH_DOMAIN = b"gossipcache/digest-tree/1"
 
 
-def hash_piece(data: Buffer) -> bytes:
-    """Return the BLAKE3-256 digest of a piece."""
+def hash_leaf(data: Buffer) -> bytes:
+    """Return the BLAKE3-256 digest of a leaf."""
     return blake3(data).digest()
 
 
 @lru_cache(maxsize=4)
 def _hash_zeros(size: int) -> bytes:
-    return hash_piece(bytes(size))
+    return hash_leaf(bytes(size))
 
 
 def hash_page(level: int, page: bytes) -> bytes:
@@ -39,33 +40,33 @@ def hash_page(level: int, page: bytes) -> bytes:
     return blake3(_PAGE_HASH_DOMAIN + bytes([level]) + page).digest()
 
 
-def count_levels(piece_count: int) -> int:
-    """Return the height of a tree with `piece_count` leaves, which is at least 1."""
-    levels, pages = 1, count_pages(piece_count, 0)
+def count_levels(leaf_count: int) -> int:
+    """Return the height of a tree with `leaf_count` leaves, which is at least 1."""
+    levels, pages = 1, count_pages(leaf_count, 0)
     while pages > 1:
         levels, pages = levels + 1, -(-pages // FANOUT)
     return levels
 
 
-def count_pages(piece_count: int, level: int) -> int:
+def count_pages(leaf_count: int, level: int) -> int:
     """Return the number of pages in `level`. An empty file has one empty page."""
-    pages = piece_count
+    pages = leaf_count
     for _ in range(level + 1):
         pages = -(-pages // FANOUT)
     return max(pages, 1)
 
 
-def compute_page_size(piece_count: int, level: int, index: int) -> int:
+def compute_page_size(leaf_count: int, level: int, index: int) -> int:
     """Return the expected size of page `index` of `level`."""
-    digests = piece_count if level == 0 else count_pages(piece_count, level - 1)
+    digests = leaf_count if level == 0 else count_pages(leaf_count, level - 1)
     return min(FANOUT, digests - index * FANOUT) * DIGEST_BYTES
 
 
 class DigestTree:
-    """The complete Merkle tree of one task."""
+    """The complete Merkle tree of one blob."""
 
     def __init__(self, digests: bytes) -> None:
-        """Build the tree from the concatenated piece digests."""
+        """Build the tree from the concatenated leaf digests."""
         self._levels = [digests]
         while len(self._levels[-1]) > MAX_PAGE_BYTES:
             level, below = len(self._levels) - 1, self._levels[-1]
@@ -78,7 +79,7 @@ class DigestTree:
         self.root = hash_page(len(self._levels) - 1, self._levels[-1])
 
     @property
-    def piece_count(self) -> int:
+    def leaf_count(self) -> int:
         return len(self._levels[0]) // DIGEST_BYTES
 
     @property
@@ -88,33 +89,52 @@ class DigestTree:
 
     @property
     def digests(self) -> bytes:
-        """The concatenated piece digests."""
+        """The concatenated leaf digests."""
         return self._levels[0]
 
-    def get_piece_digest(self, index: int) -> bytes:
-        """Return the digest of piece `index`, or raise `IndexError`."""
-        if not 0 <= index < self.piece_count:
-            raise IndexError(f"piece {index} is out of range ({self.piece_count} pieces)")
+    def get_leaf_digest(self, index: int) -> bytes:
+        """Return the digest of leaf `index`, or raise `IndexError`."""
+        if not 0 <= index < self.leaf_count:
+            raise IndexError(f"leaf {index} is out of range ({self.leaf_count} leaves)")
         return self._levels[0][index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
 
     def get_page(self, level: int, index: int) -> bytes:
         """Return page `index` of `level` (at most 32 KiB), or raise `IndexError`."""
         if not 0 <= level < self.level_count or not 0 <= index < count_pages(
-            self.piece_count, level
+            self.leaf_count, level
         ):
             raise IndexError(f"no page {index} at level {level}")
         return self._levels[level][index * MAX_PAGE_BYTES : (index + 1) * MAX_PAGE_BYTES]
 
-    def find_zero_pieces(self, piece_size: int) -> list[int]:
+    def find_zero_pieces(self, blob: BlobInfo) -> list[int]:
         """Return the indexes of the full-size pieces that contain only zeros."""
-        zeros = _hash_zeros(piece_size)
+        zeros = _hash_zeros(blob.leaf_size) * (blob.piece_size // blob.leaf_size)
         if zeros not in self.digests:
             return []
-        return [index for index in range(self.piece_count) if self.get_piece_digest(index) == zeros]
+        return [
+            i for i in range(blob.piece_count) if self.digests.startswith(zeros, i * len(zeros))
+        ]
 
-    def verify_piece(self, index: int, data: Buffer) -> bool:
-        """Return whether `data` matches the digest of piece `index`."""
-        return hash_piece(data) == self.get_piece_digest(index)
+    def count_zero_leaves(self, blob: BlobInfo, leaves: range) -> int:
+        """Return how many of `leaves` contain only zeros."""
+        start, stop = leaves.start * DIGEST_BYTES, leaves.stop * DIGEST_BYTES
+        return self.digests.count(_hash_zeros(blob.leaf_size), start, stop)
+
+    def verify_piece(self, blob: BlobInfo, index: int, data: Buffer) -> bool:
+        """Return whether `data` matches the leaf digests of piece `index`."""
+        leaves = blob.get_leaves(index)
+        expected = self.digests[leaves.start * DIGEST_BYTES : leaves.stop * DIGEST_BYTES]
+        return _hash_each_leaf(data, blob.leaf_size) == expected
+
+
+def hash_leaves(data: Buffer, leaf_size: int) -> DigestTree:
+    """Build the tree of content that is in memory."""
+    return DigestTree(_hash_each_leaf(data, leaf_size))
+
+
+def _hash_each_leaf(data: Buffer, leaf_size: int) -> bytes:
+    view = memoryview(data)
+    return b"".join(hash_leaf(view[at : at + leaf_size]) for at in range(0, len(view), leaf_size))
 
 
 class DigestTreeBuilder:
@@ -123,14 +143,14 @@ class DigestTreeBuilder:
     Fetch `missing_pages()` and pass each page to `add_page()`. Repeat until `tree` is set.
     """
 
-    def __init__(self, root: bytes, piece_count: int) -> None:
-        self._piece_count = piece_count
-        self._level = count_levels(piece_count) - 1
+    def __init__(self, root: bytes, leaf_count: int) -> None:
+        self._leaf_count = leaf_count
+        self._level = count_levels(leaf_count) - 1
         self._expected = [root]
         self._pages: list[bytes | None] = [None]
         self.tree: DigestTree | None = None
         """The complete tree, or None while pages are missing."""
-        if piece_count == 0:
+        if leaf_count == 0:
             self.add_page(0, 0, b"")
 
     def missing_pages(self) -> tuple[tuple[int, int], ...]:
@@ -148,7 +168,7 @@ class DigestTreeBuilder:
         if self.tree is not None or level != self._level or not 0 <= index < len(self._pages):
             return
         if (
-            len(page) != compute_page_size(self._piece_count, level, index)
+            len(page) != compute_page_size(self._leaf_count, level, index)
             or hash_page(level, page) != self._expected[index]
         ):
             raise IntegrityError(f"digest mismatch for tree page {index} at level {level}")

@@ -14,9 +14,8 @@ from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, UsageError
 from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult, ProgressCallback
-from gossipcache.node.commands.export import Provided
+from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.import_ import Source
-from gossipcache.node.commands.import_batch import SINGLES_AT_ONCE
 from gossipcache.node.node import Node
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, FetchRequest, ImportRequest
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
@@ -30,6 +29,9 @@ from gossipcache.transfer.files.mtimes import pack_mtimes
 
 OutcomeCallback = Callable[[int, BatchItemResult], None]
 
+MAX_CONCURRENT_FILES = 4
+"""How many of the files that are too large to batch are transferred concurrently."""
+
 
 class SimNode(Node):
     """A node with a built-in client that shares its disk."""
@@ -39,11 +41,12 @@ class SimNode(Node):
         request: ImportRequest,
         source: Source | None = None,
         *,
+        finalize: Callable[[], ImportRequest] | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
         """Import `source`, or the file or directory at `request.path` if it is None."""
         if source is not None:
-            return await super().import_file(request, source, progress=progress)
+            return await super().import_file(request, source, finalize=finalize, progress=progress)
         disk, run = self.services.env.disk, self.services.env.workers.run
         assert request.path is not None
         path, stat = await run(partial(resolve_and_stat, disk, request.path))
@@ -90,12 +93,19 @@ class SimNode(Node):
             on_outcome(index, await result_or_error(lambda: self.import_file(requests[index])))
 
         others = [index for index in range(len(requests)) if index not in small]
-        await for_each_concurrent(others, import_single, limit=SINGLES_AT_ONCE)
+        await for_each_concurrent(others, import_single, limit=MAX_CONCURRENT_FILES)
 
     async def export(
         self, request: ExportRequest, *, progress: ProgressCallback | None = None
     ) -> ExportResult:
         """Export a task to `request.path`."""
+        result, _ = await self.export_version(request, progress=progress)
+        return result
+
+    async def export_version(
+        self, request: ExportRequest, *, progress: ProgressCallback | None = None
+    ) -> tuple[ExportResult, int]:
+        """Export a task like `export`, and also return the version that was written."""
         started, run = trio.current_time(), self.services.env.workers.run
         fetch_request = _to_fetch_request(request)
         try:
@@ -108,14 +118,14 @@ class SimNode(Node):
             try:
                 spare_file = await run(staging.create_scratch_file)
                 handle = await self.open_export(fetch_request, spare_file, progress=progress)
-                return await self._materialize(request, handle, started)
+                return await self._materialize(request, handle, started), handle.result.version
             finally:
                 with trio.CancelScope(shield=True):
                     await run(staging.close)
-        return await self._materialize(request, handle, started)
+        return await self._materialize(request, handle, started), handle.result.version
 
     async def _materialize(
-        self, request: ExportRequest, handle: Provided, started: float
+        self, request: ExportRequest, handle: ExportHandle, started: float
     ) -> ExportResult:
         content, result = handle.content, handle.result
         token = self.services.env.entropy(8).hex()
@@ -165,7 +175,7 @@ class SimNode(Node):
             on_outcome(index, await result_or_error(lambda: self.export(requests[index])))
 
         others = [index for index in range(len(requests)) if index not in small]
-        await for_each_concurrent(others, export_single, limit=SINGLES_AT_ONCE)
+        await for_each_concurrent(others, export_single, limit=MAX_CONCURRENT_FILES)
 
 
 def _to_fetch_request(request: ExportRequest) -> FetchRequest:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, closing
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
 import trio
 
+from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError, NotReady
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import derive_task_id
@@ -22,11 +23,14 @@ from gossipcache.model.results import (
     Progress,
     StatResult,
 )
-from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import CopyRequest, DeleteRequest, ExportRequest, ImportRequest, TaskQuery
+from gossipcache.transfer.store.rows import Blob
 from sim.cluster.client import SimNode
 from sim.cluster.error_log import format_error
 from sim.cluster.event_log import OperationEvent
 from sim.cluster.fleet import HOME, PIECE_BYTES, PORT, Fleet, Violation
+from sim.cluster.invariants.history import Mutation
 from sim.cluster.invariants.oracle import ExportOutput, TaskKey, Tree, write_tree
 from sim.cluster.machine import DATA_DIR
 
@@ -52,11 +56,7 @@ class SimCluster(Fleet):
             self.add_machine(**overrides)  # type: ignore[arg-type]
         await self.start_all(self.machines)
         await self.wait_converged(count)
-        await self.expect_eventually(
-            "all schedulers on the ring",
-            lambda: all(self._count_schedulers(name) == count for name in self.running_names()),
-            within_s=60.0,
-        )
+        await self.expect_eventually("all schedulers on the ring", self.has_full_ring, 60.0)
 
     async def start_all(self, names: Iterable[str]) -> None:
         """Start the named nodes concurrently."""
@@ -102,7 +102,7 @@ class SimCluster(Fleet):
 
     @property
     def expected_contents(self) -> dict[TaskKey, bytes]:
-        """The expected content of every imported task."""
+        """The content that was last imported under each name."""
         return self.oracle.model.contents
 
     # Client operations
@@ -139,11 +139,36 @@ class SimCluster(Fleet):
         self._import_count += 1
         path = self.machines[name].write_user_file(f"import-{self._import_count}", content)
         request = ImportRequest(path=path, cid=cid, tag=tag, **options)  # type: ignore[arg-type]
-        self.oracle.begin_import((cid, tag), content)
-        result = await self._run_operation(
-            name, "import", cid, lambda node: node.import_file(request)
-        )
-        self.oracle.acknowledge_import((cid, tag))
+        write = self.oracle.begin_import((cid, tag), content)
+        return await self._run_write(name, "import", cid, write, lambda n: n.import_file(request))
+
+    async def copy(self, name: str, source: str, cid: str, *, move: bool = False) -> ImportResult:
+        """Run `cp --replace` or `mv --replace` on the named node."""
+        request = CopyRequest(TaskQuery(source), cid, replace=True, move=move)
+        write = self.oracle.begin_write((cid, ""), (source, ""))
+        if not move:
+            return await self._run_write(name, "cp", cid, write, lambda node: node.copy(request))
+        with self.oracle.track_mutation(self.oracle.begin_delete((source, ""))) as delete:
+            result = await self._run_write(name, "mv", cid, write, lambda node: node.copy(request))
+            self.oracle.acknowledge_delete((source, ""), delete, set())
+        return result
+
+    async def rollback(self, name: str, cid: str) -> ImportResult:
+        """Run `rollback` on the named node."""
+        write, query = self.oracle.begin_write((cid, "")), TaskQuery(cid)
+        return await self._run_write(name, "rollback", cid, write, lambda n: n.rollback(query))
+
+    async def _run_write(
+        self,
+        name: str,
+        operation: str,
+        cid: str,
+        write: Mutation,
+        work: Callable[[SimNode], Awaitable[ImportResult]],
+    ) -> ImportResult:
+        with self.oracle.track_mutation(write):
+            result = await self._run_operation(name, operation, cid, work)
+            self.oracle.acknowledge_write(write, result)
         return result
 
     async def import_stream(
@@ -161,10 +186,8 @@ class SimCluster(Fleet):
             async with aclosing(chunks()) as stream:
                 return await node.import_file(ImportRequest(path=None, cid=cid), stream)
 
-        self.oracle.begin_import((cid, ""), content)
-        result = await self._run_operation(name, "import", cid, work)
-        self.oracle.acknowledge_import((cid, ""))
-        return result
+        write = self.oracle.begin_import((cid, ""), content)
+        return await self._run_write(name, "import", cid, write, work)
 
     async def import_tree(self, name: str, cid: str, tree: Tree) -> ImportResult:
         """Write `tree` to the node's disk and import it as a directory."""
@@ -174,10 +197,8 @@ class SimCluster(Fleet):
         result = await self._run_operation(
             name, "import", cid, lambda node: node.import_file(request)
         )
-        self.oracle.record_tree_import(
-            (cid, ""), tree, *await self.run_on_node(name, partial(_read_tree, cid))
-        )
-        self.oracle.acknowledge_import((cid, ""))
+        tar, stored = await self.run_on_node(name, partial(_read_tree, cid))
+        self.oracle.record_tree_import(result, tree, tar, stored)
         return result
 
     async def stat(self, name: str, cid: str, *, timeout_s: float = 10.0) -> StatResult:
@@ -194,11 +215,12 @@ class SimCluster(Fleet):
         *,
         timeout_s: float = EXPORT_TIMEOUT_S,
         sync: bool = False,
+        link: bool = False,
         progress: Callable[[Progress], None] | None = None,
     ) -> ExportResult:
         """Export `cid` on the named node and verify the output.
 
-        A successful export must produce the imported content, and a failed one must leave no
+        A successful export must produce a current version, and a failed one must leave no
         output. If `sync` is set, wait until the node's copy is durable.
         """
         self._export_count += 1
@@ -206,21 +228,67 @@ class SimCluster(Fleet):
         machine = self.machines[name]
         with machine.disk.suspend_faults():
             machine.disk.make_dirs(DATA_DIR)
-        request = ExportRequest(task=TaskQuery(cid), path=path, timeout_s=timeout_s, sync=sync)
+        request = ExportRequest(TaskQuery(cid), path, link=link, timeout_s=timeout_s, sync=sync)
+        check_version = self._begin_read(name, cid)
         with self.oracle.track_output(name, path, (cid, "")) as output:
             try:
-                result = await self._run_operation(
-                    name, "export", cid, lambda node: node.export(request, progress=progress)
+                result, version = await self._run_operation(
+                    name, "export", cid, lambda n: n.export_version(request, progress=progress)
                 )
             except GossipcacheError:
                 if self.oracle.verify_output(output, machine.disk):
                     self.report_violation(f"failed export of {cid} on {name} left output behind")
                 raise
+            check_version(version, result.digest)
+            output.digest = result.digest
             if not self.oracle.verify_output(output, machine.disk):
                 self.report_violation(f"successful export of {cid} on {name} produced no output")
         with machine.disk.suspend_faults():
             machine.disk.remove(path)
         return result
+
+    async def read_ranges(
+        self,
+        name: str,
+        cid: str,
+        ranges: Sequence[tuple[float, int]],
+        *,
+        pause_s: float = 0.0,
+        timeout_s: float = EXPORT_TIMEOUT_S,
+        on_open: Callable[[SignedManifest], None] = lambda signed: None,
+    ) -> None:
+        """Read ranges through one reader, and check that all belong to one current version.
+
+        Each range is a position, as a fraction of the size, and a length in bytes. The reader
+        pauses before each of them, and downloads only the pieces that it needs.
+        """
+        check_version = self._begin_read(name, cid)
+
+        async def read(node: SimNode) -> None:
+            query = TaskQuery(cid)
+            async with node.open_reader(query, prefetch=False, timeout_s=timeout_s) as reader:
+                on_open(reader.signed)
+                content = check_version(reader.signed.manifest.generation, reader.digest)
+                for position, count in ranges:
+                    await trio.sleep(pause_s)
+                    offset = int(position * reader.size)
+                    data = await reader.read(offset, count)
+                    if content is not None and data != content[offset : offset + count]:
+                        self.report_violation(f"a read of {cid!r} on {name} returned wrong bytes")
+
+        await self._run_operation(name, "read", cid, read)
+
+    def _begin_read(self, name: str, cid: str) -> Callable[[int, str], bytes | None]:
+        """Return a function that checks the version and digest that a read starting now reports."""
+        floor = self.oracle.model.histories[cid, ""].floor
+        # A node that gets no response from the schedulers in time falls back to its own copy.
+        cut_off_at = self.clock.now + self.machines[name].config.records.request_timeout_s
+
+        def check_version(version: int, digest: str) -> bytes | None:
+            lowest = floor if self.clock.now < cut_off_at else 0
+            return self.oracle.check_version((cid, ""), "a read", version, digest, lowest)
+
+        return check_version
 
     async def import_many(
         self, name: str, cids: Sequence[str], size: int
@@ -230,18 +298,20 @@ class SimCluster(Fleet):
         Returns the per-item results, keyed by cid.
         """
         requests: list[ImportRequest] = []
+        writes: list[Mutation] = []
         for cid in cids:
             content = self._generate_content(cid, "", size)
             self._import_count += 1
             path = self.machines[name].write_user_file(f"import-{self._import_count}", content)
-            self.oracle.begin_import((cid, ""), content)
+            writes.append(self.oracle.begin_import((cid, ""), content))
             requests.append(ImportRequest(path=path, cid=cid))
         outcomes: dict[str, BatchItemResult] = {}
 
         def on_outcome(number: int, outcome: BatchItemResult) -> None:
             outcomes[cids[number]] = outcome
-            if not isinstance(outcome, GossipcacheError):
-                self.oracle.acknowledge_import((cids[number], ""))
+            with self.oracle.track_mutation(writes[number]) as write:
+                if isinstance(outcome, ImportResult):
+                    self.oracle.acknowledge_write(write, outcome)
 
         description = f"{len(cids)} tasks"
         await self._run_operation(
@@ -286,12 +356,12 @@ class SimCluster(Fleet):
         request = DeleteRequest(task=TaskQuery(cid), **options)  # type: ignore[arg-type]
         if request.local:
             return await self._run_operation(name, "drop", cid, lambda node: node.delete(request))
-        self.oracle.begin_delete((cid, ""))
-        result = await self._run_operation(name, "delete", cid, lambda node: node.delete(request))
+        with self.oracle.track_mutation(self.oracle.begin_delete((cid, ""))) as delete:
+            result = await self._run_operation(name, "delete", cid, lambda n: n.delete(request))
         keys = Counter(machine.identity.node_id.hex() for machine in self.machines.values())
         # If two machines share a key, we cannot tell which of them confirmed.
         confirmed = {self.name_of(node) for node in result.confirmed if keys[node] == 1}
-        self.oracle.acknowledge_delete((cid, ""), confirmed)
+        self.oracle.acknowledge_delete((cid, ""), delete, confirmed)
         return result
 
     def _generate_content(self, cid: str, tag: str, size: int) -> bytes:
@@ -309,6 +379,34 @@ class SimCluster(Fleet):
             return owner, replicas, others
 
         return await self.run_on_node(name, query_ring)
+
+    def find_blob(self, name: str, cid: str, tag: str = "") -> Blob | None:
+        """Return the blob that the named node stores as the current version of a task."""
+        index = self.node(name).services.store.index
+        reference = index.find_current(derive_task_id(cid, tag))
+        return None if reference is None else index.get_blob(reference.blob_id)
+
+    def find_newest_record(self, cid: str, tag: str = "") -> TaskRecord | None:
+        """Return the newest record that any running replica has accepted for a task."""
+        task_id = derive_task_id(cid, tag)
+        records = [
+            self.node(name).services.records.get_local(task_id) for name in self.serving_names()
+        ]
+        return max(filter(None, records), key=lambda record: record.version, default=None)
+
+    def list_holders(self, signed: SignedManifest) -> list[str]:
+        """Return the running nodes that have a durable copy of this version, under its name."""
+        indexes = {name: self.node(name).services.store.index for name in self.serving_names()}
+        return [
+            name
+            for name, index in indexes.items()
+            if index.is_referenced(signed.blob_id, signed.task_id)
+            and index.get_blob(signed.blob_id).state == "complete"
+        ]
+
+    def serving_names(self) -> list[str]:
+        """Return the running nodes that have finished starting."""
+        return [name for name, machine in self.machines.items() if machine.has_started]
 
     def alive_members(self, name: str) -> set[str]:
         """Return the names of the members that the given node considers alive."""
@@ -342,8 +440,11 @@ class SimCluster(Fleet):
         """Sum a counter over all running nodes."""
         return sum(self.node(name).metrics.value(metric) for name in self.running_names())
 
-    def _count_schedulers(self, name: str) -> int:
-        return len(self.node(name).services.membership.ring().members)
+    def has_full_ring(self) -> bool:
+        """Return whether every running node has all running nodes on its ring."""
+        names = self.running_names()
+        rings = (self.node(name).services.membership.ring() for name in names)
+        return all(len(ring.members) == len(names) for ring in rings)
 
     async def wait_for(
         self,
@@ -402,8 +503,5 @@ async def _read_tree(cid: str, node: SimNode) -> tuple[bytes, bytes]:
     """Return a directory task's tar archive and the stored bytes that its pieces cover."""
     async with node.open_reader(TaskQuery(cid), local=True) as reader:
         tar = b"".join([chunk async for chunk in reader.iter_chunks()])
-    store = node.services.store
-    file = store.open_data(store.require(derive_task_id(cid, "")).signed)
-    stored = file.read_at(0, file.size())
-    file.close()
-    return tar, stored
+        with closing(node.services.store.open(reader.signed.blob_id)) as file:
+            return tar, file.read_at(0, file.size())

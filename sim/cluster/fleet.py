@@ -86,7 +86,7 @@ class Fleet:
         self.view_listeners: list[Callable[[str, str, Member], None]] = []
         """Called with (viewer name, member name, member) on every membership change."""
         self.metrics: dict[str, float] = {}
-        self.oracle = Oracle(self.report_violation)
+        self.oracle = Oracle(self.report_violation, lambda: clock.now)
         self._nursery = nursery
         self.authority = SimAuthority(streams.get("cluster"))
         self.event_log = event_log
@@ -119,7 +119,7 @@ class Fleet:
             listen=Address(ip, PORT),
             join=tuple(Address(other.ip, PORT) for other in list(self.machines.values())[:3]),
             roles=roles,
-            transfer=TransferConfig(piece_size_bytes=PIECE_BYTES),
+            transfer=TransferConfig(leaf_size_bytes=PIECE_BYTES),
         )
         rng = self.streams.get(f"node/{name}")
         identity = Identity(rng.randbytes(SEED_BYTES))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any, TypeVar
@@ -83,6 +83,8 @@ class NodeInstance:
         """True once the scenario has stopped the node. Later errors are not violations."""
         self.has_served = False
         """True if startup succeeded. After that, disk faults must not crash the node."""
+        self.inherited_files: set[int] = set()
+        """The numbers of the content files that earlier processes left on the disk."""
         self.byzantine_handlers: list[ChannelHandler] = []
         """Handlers through which a Byzantine node serves bad pieces."""
         self._nursery: trio.Nursery | None = None
@@ -271,8 +273,15 @@ class SimMachine:
         node = SimNode(env, self.config, self.identity, credentials, security, services)
         self.instance = NodeInstance(self.name, host, self.disk, node)
         self.instance.process.entropy = stream
+        self.instance.inherited_files = self._list_content_files()
         self.apply_cpu_slowdown()
         return self.instance
+
+    def _list_content_files(self) -> set[int]:
+        with self.disk.suspend_faults(), suppress(OSError):
+            names = self.disk.list_dir(self.config.home / "store" / "content")
+            return {int(name) for name in names if name.isdecimal()}
+        return set()
 
     def apply_cpu_slowdown(self) -> None:
         """Apply the current `step_delays_s` to the node process."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import struct
+from collections.abc import Callable
 from typing import Protocol, TextIO
 
 from blake3 import blake3
@@ -29,6 +30,11 @@ class Trace:
         self._state = blake3()
         self._closed = False
         self.events = 0
+        self._alarms: dict[int, Callable[[], None]] = {}
+
+    def call_after(self, event_count: int, callback: Callable[[], None]) -> None:
+        """Call `callback` when `event_count` more events have been recorded."""
+        self._alarms[self.events + event_count] = callback
 
     def record_delivery(self, kind: str, where: str, data: bytes, sent_s: float) -> None:
         """Record the delivery of `data` and notify the traffic observer."""
@@ -41,6 +47,8 @@ class Trace:
         if self._closed:
             return
         self.events += 1
+        if self._alarms and (alarm := self._alarms.pop(self.events, None)):
+            alarm()
         now = self._clock.now
         head = f"{kind}\0{where}\0{len(data)}\0".encode()
         self._state.update(struct.pack("<d", now) + head).update(data)

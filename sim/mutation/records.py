@@ -17,8 +17,8 @@ RECORD_MUTANTS = (
         name="conflict-not-seen",
         breaks="two conflicting imports under the same name both succeed",
         module="gossipcache.dht.records.mutations",
-        old="        if not condition:\n",
-        new="        if condition is None:\n",
+        old='    if condition not in ("any", old.digest,',
+        new='    if condition not in ("", "any", old.digest,',
         scenarios=("rival-imports",),
     ),
 )

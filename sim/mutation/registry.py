@@ -10,6 +10,7 @@ from sim.mutation.ring import RING_MUTANTS
 from sim.mutation.schedule import SCHEDULER_MUTANTS
 from sim.mutation.store import STORE_MUTANTS
 from sim.mutation.transfer import TRANSFER_MUTANTS
+from sim.mutation.versions import VERSION_MUTANTS
 
 MUTANTS: dict[str, Mutant] = {
     mutant.name: mutant
@@ -21,6 +22,7 @@ MUTANTS: dict[str, Mutant] = {
         SCHEDULER_MUTANTS,
         TRANSFER_MUTANTS,
         STORE_MUTANTS,
+        VERSION_MUTANTS,
     )
     for mutant in group
 }

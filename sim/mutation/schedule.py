@@ -41,8 +41,8 @@ SCHEDULER_MUTANTS = (
         name="record-not-restored",
         breaks="a task is lost with its replicas, even though complete copies exist",
         module="gossipcache.schedule.holder_index",
-        old="                    unknown.append(task_id)\n",
-        new="                    pass\n",
+        old="unknown.append(task_id)",
+        new="pass",
         scenarios=("replicas-die",),
     ),
     Mutant(
@@ -65,9 +65,8 @@ SCHEDULER_MUTANTS = (
         name="deletion-not-told-to-returning-holder",
         breaks="a node keeps and lists tasks that were deleted while it was offline",
         module="gossipcache.schedule.announcer",
-        old="            *(DropDeletedTask(proof) for task_id, proof in proofs.items() "
-        "if task_id in sent_ids),\n",
-        new="",
+        old="effects.append(ReportChanged(changed))",
+        new="pass",
         scenarios=("delete-dead-holder",),
     ),
     Mutant(

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from sim.mutation.mutant import install_mutant
+from sim.mutation.mutant import MutantError, install_mutant
 from sim.mutation.registry import MUTANTS
 
 CPU_LIMIT_S = 300.0
@@ -102,6 +102,8 @@ def _run_scenario(scenario: str, seed: int, shrink_s: float) -> RunOutcome:
         violations = run_scenario(
             find_scenario(scenario), seed, stop=StopCondition(on_violation=lambda _: True)
         ).violations
+    except MutantError:
+        raise  # A mutant that does not apply has not been detected.
     except Exception as error:
         violations = [f"{type(error).__name__}: {error_message(error)}"]
     violation = violations[0].split(" s: ", 1)[-1] if violations else None

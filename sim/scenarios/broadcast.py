@@ -171,7 +171,7 @@ class _BroadcastTrial:
             self._ctx.nodes,
             schedulers=min(SCHEDULER_COUNT, self._ctx.nodes),
             zones=self._zones,
-            transfer=TransferConfig(piece_size_bytes=PIECE_BYTES),
+            transfer=TransferConfig(leaf_size_bytes=PIECE_BYTES),
         )
         set_link_rates(cluster, self._rates)
         await trio.sleep(WARMUP_S)

@@ -73,6 +73,8 @@ async def delete_storm(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     storm = await _plan_storm(ctx, rng)
     names = [*storm.healthy, *storm.faulty]
+    if storm.cid == "report":  # The deletion must remove the previous version too.
+        await cluster.import_content(names[-1], storm.cid, FILE_BYTES, copies=2)
     await _import_next_generation(storm, rng.choice(names))
     for holder in names:
         if rng.random() < 0.5:
@@ -124,7 +126,9 @@ async def _import_next_generation(storm: _DeleteStormState, name: str) -> None:
     """Import the next generation of the task, always with the same content."""
     storm.is_deleted = False
     with suppress(NodeKilled):
-        await storm.cluster.import_content(name, storm.cid, FILE_BYTES, content=storm.content)
+        await storm.cluster.import_content(
+            name, storm.cid, FILE_BYTES, content=storm.content, replace=True
+        )
         storm.is_reimported = name in storm.healthy
 
 
@@ -139,7 +143,8 @@ async def _delete_and_reimport(storm: _DeleteStormState) -> None:
             await cluster.delete(name, storm.cid, timeout_s=DELETE_TIMEOUT_S)
         except GossipcacheError:
             continue  # The deletion was not acknowledged, so it guarantees nothing.
-        storm.deleted_generation = cluster.node(name).services.store.dead_generation(storm.task_id)
+        index = cluster.node(name).services.store.index
+        storm.deleted_generation = index.get_deleted_generation(storm.task_id)
         storm.is_deleted = True
         await trio.sleep(rng.uniform(0.0, 4.0))
         if rng.random() < 0.4 and not storm.has_rolled_back_node():
@@ -234,9 +239,9 @@ async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
 async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
     """Check that a node neither stores nor finds a deleted generation after recovery."""
     cluster = storm.cluster
-    stored = cluster.node(name).services.store.find(storm.task_id)
-    if stored is not None and stored.generation <= storm.deleted_generation:
-        cluster.report_violation(f"{name} still holds generation {stored.generation}")
+    for stored in cluster.node(name).services.store.index.get_references(storm.task_id):
+        if stored.generation <= storm.deleted_generation:
+            cluster.report_violation(f"{name} still holds generation {stored.generation}")
     try:
         await cluster.stat(name, storm.cid)
     except (TaskNotFound, NodeUnreachable) as error:

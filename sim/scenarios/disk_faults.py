@@ -10,7 +10,7 @@ from pathlib import PurePath
 import trio
 
 from gossipcache.errors import NoSpace
-from gossipcache.model.config import StoreConfig
+from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.requests import ExportRequest, TaskQuery
 from sim.cluster.cluster import HOME, PIECE_BYTES
 from sim.cluster.invariants import final_checks
@@ -102,7 +102,8 @@ async def child_killed_after_export(ctx: ScenarioContext) -> None:
 async def child_power_loss_midway(ctx: ScenarioContext) -> None:
     """Cut a child's power during an export; every checkpointed piece must be on disk."""
     cluster = ctx.cluster
-    await cluster.start_cluster(ctx.nodes)
+    transfer = TransferConfig(leaf_size_bytes=PIECE_BYTES, checkpoint_interval_s=1.0)
+    await cluster.start_cluster(ctx.nodes, transfer=transfer)
     await cluster.import_content("n0", CID, FILE_BYTES)
     await ctx.faults.inject(BandwidthCap(node="n0", bytes_per_s=FILE_BYTES / 4, for_s=60.0))
 
@@ -111,7 +112,8 @@ async def child_power_loss_midway(ctx: ScenarioContext) -> None:
             await cluster.export("n1", CID)
 
     def has_durable_pieces() -> bool:
-        return any(task.durable.count for task in cluster.node("n1").services.store.tasks())
+        blob = cluster.find_blob("n1", CID)
+        return blob is not None and blob.durable.count > 0
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(export)
@@ -180,6 +182,8 @@ async def quota_keeps_last_copy(ctx: ScenarioContext) -> None:
         "the replicated task is evicted", lambda: len(node.list_tasks()) <= 1, within_s=30.0
     )
     await trio.sleep(20.0)
+    # The periodic collection considers only the copies that the schedulers report as spare.
+    await cluster.run_on_node(full, lambda node: node.gc())
     for cid in ("alone", "shared"):
         await cluster.export("n2", cid)
 

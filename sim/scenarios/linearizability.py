@@ -8,6 +8,7 @@ from functools import partial
 
 import trio
 
+from gossipcache.dht.records.client import ManifestWrite
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import derive_task_id
@@ -127,7 +128,7 @@ async def _write_record(node: SimNode, cid: str, content: str) -> None:
             kind="file",
             size=1,
             listing_size=0,
-            piece_size=1,
+            leaf_size=1,
             root=bytes(32),
             digest=f"blake3:{content:0>64}",
             created_at=0,
@@ -137,6 +138,7 @@ async def _write_record(node: SimNode, cid: str, content: str) -> None:
     before = await _read_record(node, cid)
     seen = 0 if before is None else before.version
     first = sign(services.records.next_version(seen))
-    await services.records.publish(
-        first, sign, condition="any", seen_version=seen, timeout_s=OPERATION_TIMEOUT_S
-    )
+    write = ManifestWrite(first, sign, "any", seen)
+    (outcome,) = await services.records.publish([write], OPERATION_TIMEOUT_S)
+    if isinstance(outcome, GossipcacheError):
+        raise outcome

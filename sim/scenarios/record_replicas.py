@@ -100,9 +100,11 @@ async def _monitor_unpublished_tasks_hidden(cluster: SimCluster, name: str) -> N
     """Check continuously that a node lists no task whose record is unpublished."""
     node = cluster.node(name)
     while True:
-        listed = {task.task_id for task in node.list_tasks()}
-        for stored in node.services.store.tasks(unpublished=True):
-            if not stored.published and stored.task_id.hex() in listed:
+        for task in node.list_tasks():
+            references = node.services.store.index.get_references(
+                derive_task_id(task.cid, task.tag)
+            )
+            if all(item.state == "unpublished" for item in references):
                 cluster.report_violation(f"{name} lists a task whose record is not published yet")
                 return
         await trio.sleep(0.0005)
@@ -272,8 +274,7 @@ async def conflicting_imports(ctx: ScenarioContext) -> None:
     await trio.sleep(20.0)  # Let imports with an unknown outcome resolve.
     for cid in cids:
         for name in (cut_off, near):
-            stored = cluster.node(name).services.store.find(derive_task_id(cid, ""))
-            if stored is not None and stored.published:
+            if cluster.find_blob(name, cid) is not None:
                 cluster.oracle.begin_import((cid, ""), _content_for(name, cid))
 
 

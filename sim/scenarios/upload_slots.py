@@ -13,7 +13,7 @@ PIECE_BYTES = 2**16
 PIECE_WEIGHT = 64
 """Scale factor that makes one piece take as long to send as 4 MiB."""
 GIGABIT_LINK = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
-ONE_SLOT_CONFIG = TransferConfig(piece_size_bytes=PIECE_BYTES, max_uploads=1)
+ONE_SLOT_CONFIG = TransferConfig(leaf_size_bytes=PIECE_BYTES, max_uploads=1)
 SLOW_BYTES_PER_S = 1e6
 """The seed's upload rate, which amounts to 4.2 s per piece."""
 PIECE_COUNT = 8

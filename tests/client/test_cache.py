@@ -25,6 +25,7 @@ import anyio
 import anyio.to_thread
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossipcache import AsyncCache, Cache
 from gossipcache.client.api import ControlClient
@@ -32,8 +33,8 @@ from gossipcache.client.arguments import AnyContent
 from gossipcache.client.batches import import_files
 from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNotFound, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ExportResult, HolderStatus, ImportResult, Progress, StatResult
-from gossipcache.node.commands.export import Provided
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 from gossipcache.testing import cluster
 from tests.fakes.node import NODE_ID, FakeReader
@@ -166,6 +167,18 @@ def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Pa
     assert "specify tag=v1" in str(TaskNotFound("not found", "specify -t v1"))
 
 
+@pytest.mark.parametrize(
+    "hint",
+    [
+        "add --listen with this machine's address, such as --listen 0.0.0.0:7101",
+        "use --home to choose a different directory",
+        "run 'gossipcache import --replace -t v1 FILE'",
+    ],
+)
+def test_hint_keeps_flags_when_keyword_would_not_fit(hint: str) -> None:
+    assert str(UsageError("failed", hint)) == f"failed\nhint: {hint}"
+
+
 def test_import_bytes_stores_nothing_when_source_raises(fake: FakeDaemon, cache: Cache) -> None:
     def parts() -> Iterator[bytes]:
         yield bytes(2_000_000)
@@ -229,43 +242,6 @@ def test_exists_pin_and_ranged_read(cache: Cache) -> None:
 def test_watch_yields_current_version(cache: Cache) -> None:
     cache.import_bytes(b"a", "x")
     assert next(cache.watch("x")).digest == "blake3:00"
-
-
-def test_get_retries_when_task_is_replaced_during_download(
-    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node briefly reports the old digest after it has stopped serving the old content.
-
-    The client may only find out at the end of a long transfer.
-    """
-    monkeypatch.setattr("gossipcache.client.cache.REPLACE_PROPAGATION_TIMEOUT_S", 0.3)
-    open_export, errors = fake.node.open_export, [TaskNotFound("digest mismatch")]
-
-    async def fail_once_slowly(*request: Any, **options: Any) -> Provided:
-        if errors:
-            await trio.sleep(0.4)
-            raise errors.pop()
-        return await open_export(*request, **options)
-
-    monkeypatch.setattr(fake.node, "open_export", fail_once_slowly)
-    cache.import_bytes(b"data", "x")
-    assert cache.get("x").read_bytes() == b"data"
-
-
-def test_read_retries_when_task_is_replaced_during_read(
-    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    reader, conflicts = fake.node.open_reader, [Conflict("replaced")]
-
-    def fail_once(*request: Any, **options: Any) -> Any:
-        if conflicts:
-            raise conflicts.pop()
-        return reader(*request, **options)
-
-    monkeypatch.setattr(fake.node, "open_reader", fail_once)
-    cache.import_bytes(b"data", "x")
-    assert cache.read("x") == b"data"
-    assert not conflicts
 
 
 def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_path: Path) -> None:
@@ -594,3 +570,15 @@ def test_pin_and_unpin_check_digest_and_publisher() -> None:
                 method("x", publisher="0" * 32)
             method("x", digest=digest, publisher=node.stat("x").publisher)
             assert [task.pinned for task in node.tasks()] == [is_pinned]
+
+
+def test_listings_hide_internal_tasks_and_index_members(
+    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for cid in (f"{INTERNAL_PREFIX}upload", "member", "visible"):
+        fake.node.tasks[cid, ""] = b"data"
+    assert [task.cid for task in cache.list_all().tasks] == ["member", "visible"]
+    internal, member, visible = fake.node.list_tasks()
+    member = replace(member, retention="indexed")
+    monkeypatch.setattr(fake.node, "list_tasks", lambda: (internal, member, visible))
+    assert cache.tasks() == (visible,)

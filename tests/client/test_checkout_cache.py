@@ -277,6 +277,9 @@ def test_prune_removes_checkout_one_hour_after_eviction(
     monkeypatch.setattr(time, "time_ns", lambda: int(now * 1e9))
     assert survives(too_large, 100 * ORPHAN_TTL_S)
     assert survives(stored, 100 * ORPHAN_TTL_S)
+    replaced = StoreLookup({}, 100, superseded=dict.fromkeys(stored.digests, ("blake3:01",)))
+    for _ in range(2):
+        assert survives(replaced, 100 * ORPHAN_TTL_S)
     assert survives(evicted, 100 * ORPHAN_TTL_S)
     assert survives(evicted, ORPHAN_TTL_S - 1)
     assert not survives(evicted, 2)

@@ -10,14 +10,22 @@ import pytest
 from gossipcache import AsyncCache, Cache
 from gossipcache.cli.app import COMMAND_SECTIONS, load_command
 
-METHOD_BY_COMMAND = {"import": "import_file", "ls": "tasks"}
+METHOD_BY_COMMAND = {"import": "import_file", "ls": "tasks", "cp": "copy", "mv": "move"}
 """Other commands have a method of the same name."""
 FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "follow", "unfollow", "pin", "unpin"]
 
 PRESENTATION_OPTIONS = {"--format", "--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
 CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start"}
-METHOD_OPTIONS = {("ls", "--all"): "list_all", ("follow", "--list"): "followed"}
+METHOD_OPTIONS = {
+    ("ls", "--all"): "list_all",
+    ("ls", "--files"): "files",
+    ("ls", "--tag"): "files",
+    ("follow", "--list"): "followed",
+    ("delete", "--prefix"): "delete_prefix",
+    ("delete", "--keep-last"): "delete_prefix",
+    ("delete", "--dry-run"): "delete_prefix",
+}
 """Options that correspond to a separate method."""
 RENAMED_OPTIONS = {
     ("import", "--input"): "path",

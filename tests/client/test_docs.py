@@ -69,12 +69,14 @@ def test_docstring_describes_every_argument(method: str) -> None:
         docstrings += str(inspect.getdoc(Cache.import_file))
     if method == "export_files":
         docstrings += str(inspect.getdoc(Cache.export))
+    if method == "move":
+        docstrings += str(inspect.getdoc(Cache.copy))
     for name in list(inspect.signature(getattr(Cache, method)).parameters)[1:]:
-        assert re.search(rf"^ *{name}: \S", docstrings, re.MULTILINE), name
+        assert re.search(rf"^ *\**{name}: \S", docstrings, re.MULTILINE), name
 
 
 def test_async_cache_has_same_methods_as_cache() -> None:
     missing = {name for name in vars(Cache) if not name.startswith("_")} - set(vars(AsyncCache))
-    assert missing == {"close", "open"}
+    assert missing == {"close"}
     assert inspect.signature(AsyncCache.get) == inspect.signature(Cache.get)
     assert all(getattr(gossipcache, name) for name in gossipcache.__all__)

@@ -166,7 +166,7 @@ def test_export_succeeds_when_store_frees_space_before_retry(
     """The node then serves the content from its store, and leaves the scratch file empty."""
     real, errors = ControlClient.fetch, [NoSpace("the store is full")]
 
-    def fetch(self: ControlClient, *args: Any) -> tuple[dict[str, Any], int | None]:
+    def fetch(self: ControlClient, *args: Any) -> tuple[dict[str, Any], list[int]]:
         if errors:
             raise errors.pop()
         return real(self, *args)

@@ -74,17 +74,13 @@ def test_open_and_info_succeed_when_entry_is_replaced_concurrently(
     assert files.info("set/a")["size"] == 6
 
 
-def test_open_file_tolerates_replace_until_first_read(files: Any) -> None:
+def test_open_file_keeps_version_when_entry_is_replaced(files: Any) -> None:
     files.pipe_file("x", b"1" * 900_000)
     with files.open("x") as file:
         files.pipe_file("x", b"2" * 1_000_000)
-        assert file.read(3) == b"222"
+        assert file.read(3) == b"111"
         files.pipe_file("x", b"3" * 1_000_000)
-        with pytest.raises(Conflict):
-            file.read()
-    with files.open("x") as file:
-        files.pipe_file("x", b"4" * 1_000_001)
-        assert file.read() == b"4" * 1_000_001
+        assert file.read() == b"1" * 899_997
 
 
 def test_open_file_never_mixes_versions(files: Any, node: LocalNode) -> None:
@@ -92,9 +88,21 @@ def test_open_file_never_mixes_versions(files: Any, node: LocalNode) -> None:
     with node.open("x") as file:
         files.pipe_file("x", b"2" * 4_000_000)
         file.seek(1_000_000)
-        assert file.read(2**20) == b"2" * 2**20
+        assert file.read(2**20) == b"1" * 2**20
         file.seek(0)
-        assert file.read(3) == b"222"
+        assert file.read(3) == b"111"
+
+
+def test_copy_and_move_read_no_content(
+    files: Any, node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files.pipe_file("a?tag=v1", b"content")
+    with monkeypatch.context() as patch:
+        patch.delattr(ControlClient, "stream_content")
+        files.copy("a?tag=v1", "b")
+        files.mv("b", "c")
+    assert [(task.cid, task.tag) for task in node.list_all().tasks] == [("a", "v1"), ("c", "")]
+    assert files.cat_file("c") == b"content"
 
 
 def test_failed_write_imports_nothing(files: Any, caplog: pytest.LogCaptureFixture) -> None:

@@ -11,7 +11,7 @@ from gossipcache.errors import NodeUnreachable, NotPermitted, ProtocolError, Tim
 from gossipcache.model.ids import Address
 from gossipcache.net.interface import PieceChannel, RpcTransport
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.transfer import OpenTaskResponse, TaskRefused
+from gossipcache.protocol.messages.transfer import BlobRefused, OpenBlobResponse
 from tests.fakes.identities import node_id
 from tests.fakes.links import FakeRpcNetwork
 from tests.net.harness import EchoRequest, EchoResponse, RpcNode, make_node, run_nodes
@@ -107,15 +107,15 @@ async def test_notify_does_not_report_handler_errors(pair: NodePair) -> None:
 
 async def test_piece_channel_is_bidirectional_and_closes_cleanly(pair: NodePair) -> None:
     async def serve(channel: PieceChannel) -> None:
-        assert await channel.receive() == OpenTaskResponse(complete=True)
-        await channel.send(TaskRefused(code="not_found"))
+        assert await channel.receive() == OpenBlobResponse(complete=True)
+        await channel.send(BlobRefused(code="not_found"))
         await channel.aclose()
 
     pair.other_transport.register_channel_handler(serve)
     channel = await pair.transport.open_channel(pair.other.node_id)
     assert channel.peer.node_id == pair.other.node_id
-    await channel.send(OpenTaskResponse(complete=True))
-    assert await channel.receive() == TaskRefused(code="not_found")
+    await channel.send(OpenBlobResponse(complete=True))
+    assert await channel.receive() == BlobRefused(code="not_found")
     with pytest.raises(trio.EndOfChannel):
         await channel.receive()
     await channel.aclose()

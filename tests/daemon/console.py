@@ -46,6 +46,14 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]
             path = directory / "content"
             path.write_bytes(f"{name} {cid} {tag}".encode() + content * mib)
             found[name].import_file(path, cid, tag=tag, copies=copies, replace=True)
+        tree = directory / "tree"
+        (tree / "tokenizer").mkdir(parents=True)
+        for file in ("config.json", "model.safetensors", "tokenizer/vocab.json"):
+            (tree / file).write_bytes(content[:900] if file.endswith("json") else content * 5)
+        for step in (100, 200, 300):
+            (tree / "config.json").write_text(f'{{"step": {step}}}')
+            found["gpu-02"].import_file(tree, f"runs/42/step-{step}", copies=2)
+            found["gpu-02"].import_file(tree, "runs/best", copies=2, replace=True)
         yield found
 
 
@@ -77,11 +85,19 @@ def save_doc_image(page: Page, name: str) -> None:
     assert path.stat().st_size < MAX_IMAGE_BYTES
 
 
+def list_files(page: Page) -> None:
+    """Show the files of the selected directory, which takes a click unless the node has a copy."""
+    page.wait_until("document.querySelector('aside :is(.files, [data-do=list])') !== null")
+    page.evaluate("document.querySelector('[data-do=list]')?.click()")
+    page.wait_for_text("Files (3)")
+
+
 def test_capture_documentation_screenshots(page: Page) -> None:
     save_doc_image(page, "tasks")
-    page.click("models/llama-8b")
-    page.wait_for_text("Copies (3)")
-    page.set_viewport(*WIDE, dark=True)
+    page.click("runs/")
+    page.click("best")
+    list_files(page)
+    page.set_viewport(WIDE[0], 820, dark=True)
     save_doc_image(page, "task")
     page.click("Members")
     page.wait_for_text("Scheduler ring")
@@ -139,6 +155,30 @@ def test_import_replace_push_download_and_delete(
     )
 
 
+def test_prefix_can_be_browsed_and_file_downloaded(page: Page) -> None:
+    page.click("runs/")
+    page.click("42/")
+    page.click("step-200")
+    list_files(page)
+    page.click("config.json")
+    saved = page.directory / "config.json"
+    wait_until(lambda: saved.exists() and saved.read_text() == '{"step": 200}', "the file is saved")
+    page.click("×")
+    page.wait_for_text("3 files")
+    page.click("All files")
+    page.wait_for_text("models/llama-8b")
+
+
+def test_previous_version_can_be_restored(page: Page, nodes: dict[str, Node]) -> None:
+    page.click("runs/")
+    page.click("best")
+    page.click("Roll back…")
+    page.click("Roll back")
+    page.wait_for_text("Rolled back runs/best")
+    node = nodes["build-2"]
+    assert node.stat("runs/best")["digest"] == node.stat("runs/42/step-200")["digest"]
+
+
 def test_import_error_is_shown_in_dialog(page: Page, tmp_path: Path) -> None:
     path = tmp_path / "other"
     path.write_bytes(b"other")
@@ -192,6 +232,7 @@ def test_token_determines_available_actions(window: Page, tmp_path: Path) -> Non
                 window.evaluate("document.querySelector('.write').checkVisibility()") == may_write
             )
             window.click("Sign out")
+        window.wait_for_text("Sign in")
         assert window.evaluate("sessionStorage.length + localStorage.length") == 0
 
 

@@ -455,8 +455,7 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
     (tmp_path / "f").write_bytes(b"data")
     for _ in range(20):
         client.import_path(ImportRequest(tmp_path / "f", "x"))
-        _, file = client.fetch(FETCH)
-        assert file is not None
+        _, (file,) = client.fetch(FETCH)
         assert os.pread(file, 10, 0) == b"data"
         os.close(file)
         with (tmp_path / "f").open("rb") as unwanted, pytest.raises(TaskNotFound):
@@ -484,7 +483,7 @@ def test_passed_descriptor_is_closed_before_response(
     assert str(path) not in list_open_files(os.getpid())
     fake.node.is_full = True
     with path.open("r+b") as room:
-        assert client.fetch(FETCH, None, room.fileno())[1] is None
+        assert client.fetch(FETCH, None, room.fileno())[1] == []
         assert list_open_files(os.getpid()).count(str(path)) == 1
 
 

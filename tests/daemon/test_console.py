@@ -59,8 +59,8 @@ def test_api_requires_token_without_triggering_browser_prompt(gateway: GatewayCl
     refused = gateway("GET", "/ui/api/members")
     assert (refused.status, parse_last_line(refused)["error"]["code"]) == (401, "token")
     assert "www-authenticate" not in refused.headers
-    assert parse_last_line(gateway("GET", "/ui/api/right", headers=bearer(READ_TOKEN))) == {
-        "right": "read"
+    assert parse_last_line(gateway("GET", "/ui/api/permission", headers=bearer(READ_TOKEN))) == {
+        "permission": "read"
     }
     members = parse_last_line(gateway("GET", "/ui/api/members", headers=bearer(READ_TOKEN)))[
         "members"

@@ -162,7 +162,7 @@ def test_gc_evicts_only_spare_copy_when_disk_is_below_min_free(tmp_path: Path) -
     # No disk is 100% free, so the threshold applies on every machine.
     with testing.cluster(nodes=2, settings={"store.min_free": "100%"}) as (one, two):
         one.import_file(source, "spare")
-        two.import_file(source, "last")
+        two.import_file(random_file(tmp_path / "other", MIB + 1), "last")
         two.export("spare", tmp_path / "out")
 
         def keeps_only_last_copy() -> bool:

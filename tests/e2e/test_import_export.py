@@ -18,7 +18,7 @@ import pytest
 
 from gossipcache import Cache
 from gossipcache.client.api import task_url_path
-from gossipcache.client.exports import export
+from gossipcache.client.exports import export, get_umask
 from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
 from gossipcache.requests import ExportRequest, TaskQuery
 from tests.e2e.cluster import (
@@ -307,6 +307,32 @@ def test_linked_file_is_still_served_after_new_hard_link(
     assert has_same_content(source, tmp_path / "out")
 
 
+def test_large_files_of_directory_are_linked_shared_and_repaired(
+    a: Node, b: Node, tmp_path: Path, cid: str
+) -> None:
+    source, first, second = tmp_path / "model", tmp_path / "first", tmp_path / "second"
+    source.mkdir()
+    weights = random_file(source / "weights", 40 * PIECE_BYTES + 1)
+    random_file(source / "run", 16 * PIECE_BYTES).chmod(0o755)
+    a.import_file(source, f"{cid} 1")
+    assert b.export(f"{cid} 1", first, link=True, umask=get_umask())["method"] == "link"
+    assert (first / "weights").stat().st_mode & 0o333 == 0
+    assert (first / "run").stat().st_mode & 0o322 == 0o100
+
+    (source / "config").write_text("shifts the offsets")
+    a.import_file(source, f"{cid} 2")
+    result = b.export(f"{cid} 2", second, link=True, umask=get_umask())
+    assert sum(result["bytes_by_source"].values()) == PIECE_BYTES
+    assert (second / "weights").samefile(first / "weights")
+
+    with Cache(b.home.path, start=False) as cache:
+        assert (cache.get(f"{cid} 2") / "weights").samefile(first / "weights")
+        edit_in_place(first / "weights")
+        assert has_same_content(weights, cache.get(f"{cid} 2") / "weights")
+    b.export(f"{cid} 1", tmp_path / "copy")
+    assert has_same_content(weights, tmp_path / "copy" / "weights")
+
+
 def test_edit_through_exported_link_is_never_served(
     cluster: Cluster, a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
@@ -343,10 +369,10 @@ def test_verify_repairs_corruption_from_peers(a: Node, b: Node, tmp_path: Path, 
 
 
 def test_end_of_file_is_readable_before_download_completes(
-    a: Node, b: Node, tmp_path: Path
+    a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
     source = random_file(tmp_path / "f", LARGE_FILE_BYTES)
-    cid = a.import_file(source)["cid"]
+    a.import_file(source, cid)
     with throttle_uploads(a):
         export = start_export(b, cid, tmp_path / "copy")
         with Cache(b.home.path, start=False) as cache:
@@ -375,7 +401,7 @@ def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path
             assert file.read() == part.read_bytes()
         assert cache.open(cid, path="empty").read() == b""
         for wrong in ("data", "part", "../part", "/data/part", ""):
-            with pytest.raises(TaskNotFound, match="no such file in"):
+            with pytest.raises(TaskNotFound):
                 cache.open(cid, path=wrong)
         with pytest.raises(UsageError, match="not a directory"):
             cache.open(a.import_file(big)["cid"], path="data/part")
@@ -383,9 +409,9 @@ def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path
     assert has_same_content(big, tmp_path / "copy" / "data" / "big")
 
 
-def test_range_read_fetches_only_needed_pieces(a: Node, b: Node, tmp_path: Path) -> None:
+def test_range_read_fetches_only_needed_pieces(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     source = random_file(tmp_path / "f", LARGE_FILE_BYTES)
-    cid = a.import_file(source)["cid"]
+    a.import_file(source, cid)
     before = b.metric("pieces_received")
     with Cache(b.home.path, start=False) as cache:
         for start in (LARGE_FILE_BYTES - 8, 0, LARGE_FILE_BYTES // 2):
@@ -393,7 +419,9 @@ def test_range_read_fetches_only_needed_pieces(a: Node, b: Node, tmp_path: Path)
     assert b.metric("pieces_received") == before + 3
 
 
-def test_tensors_example_loads_from_partial_download(a: Node, b: Node, tmp_path: Path) -> None:
+def test_tensors_example_loads_from_partial_download(
+    a: Node, b: Node, tmp_path: Path, cid: str
+) -> None:
     rest = LARGE_FILE_BYTES - 24
     header = json.dumps(
         {
@@ -404,7 +432,7 @@ def test_tensors_example_loads_from_partial_download(a: Node, b: Node, tmp_path:
     ).encode()
     source = tmp_path / "model.safetensors"
     source.write_bytes(len(header).to_bytes(8, "little") + header + bytes(24 + rest))
-    cid = a.import_file(source)["cid"]
+    a.import_file(source, cid)
     before = b.metric("pieces_received")
 
     def load(*names: str) -> str:

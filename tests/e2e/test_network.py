@@ -39,8 +39,8 @@ def test_export_works_across_machines_until_firewall_drops_traffic(tmp_path: Pat
         seed = f"{one.address}:7101"
         assert made["listen"] == seed
         two.gossipcache("join", made["code"])
-        (one.directory / "weights").write_bytes(bytes(range(256)) * 1000)
-        for tag in ("v1", "v2"):
+        for tag in ("v2", "v1"):
+            (one.directory / "weights").write_bytes(tag.encode() * 128_000)
             one.gossipcache("import", "-i", "model", "-t", tag, "weights")
         two.gossipcache("export", "-i", "model", "-t", "v1", "-O", "copy")
         assert (two.directory / "copy").read_bytes() == (one.directory / "weights").read_bytes()
@@ -50,7 +50,7 @@ def test_export_works_across_machines_until_firewall_drops_traffic(tmp_path: Pat
             *GOSSIPCACHE_COMMAND, "export", "-i", "model", "-t", "v2", "-O", "late"
         )
         assert export.stdout is not None
-        assert f"machine-1 {seed}" in export.stdout.readline(), "the user hears whom it waits for"
+        assert f"machine-1 {seed}" in export.stdout.readline(), "the stall must name the holder"
         assert not (two.directory / "late").exists()
 
 

@@ -16,11 +16,12 @@ from gossipcache.protocol.manifest import (
 )
 from gossipcache.protocol.signing import Identity
 from gossipcache.transfer.files.ingest import IngestResult
-from gossipcache.transfer.merkle import DigestTree, hash_piece
+from gossipcache.transfer.merkle import DigestTree, hash_leaf, hash_leaves
+from gossipcache.transfer.store.rows import Reference, ReferenceState
 
 PUBLISHER = Identity(b"p" * 32)
 PIECE = 1000
-"""The piece size in bytes."""
+"""The leaf size in bytes, which is also the piece size of a blob with fewer than 512 leaves."""
 TASK = derive_task_id("a cid", "")
 
 
@@ -29,12 +30,8 @@ def random_content(size: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(size)
 
 
-def build_digest_tree(content: bytes, piece_size: int = PIECE) -> DigestTree:
-    return DigestTree(
-        b"".join(
-            hash_piece(content[at : at + piece_size]) for at in range(0, len(content), piece_size)
-        )
-    )
+def build_digest_tree(content: bytes, leaf_size: int = PIECE) -> DigestTree:
+    return hash_leaves(content, leaf_size)
 
 
 def make_signed_manifest(
@@ -52,7 +49,7 @@ def make_signed_manifest(
         "kind": "file",
         "size": pieces * PIECE,
         "listing_size": 0,
-        "piece_size": PIECE,
+        "leaf_size": PIECE,
         "root": bytes(32),
         "digest": f"blake3:{'0' * 64}",
         "created_at": 0,
@@ -65,8 +62,8 @@ def manifest_for(content: bytes, **options: Any) -> SignedManifest:
     """Sign a manifest that matches `content`. `options` are passed to `make_signed_manifest`."""
     actual: dict[str, Any] = {
         "size": len(content),
-        "root": build_digest_tree(content).root,
-        "digest": f"blake3:{hash_piece(content).hex()}",
+        "root": build_digest_tree(content, options.get("leaf_size", PIECE)).root,
+        "digest": f"blake3:{hash_leaf(content).hex()}",
     }
     return make_signed_manifest(**(actual | options))
 
@@ -77,11 +74,17 @@ def manifest_for_ingest(ingested: IngestResult, **options: Any) -> SignedManifes
         kind="tree" if ingested.listing_digest else "file",
         size=ingested.size,
         listing_size=ingested.listing_size,
-        piece_size=ingested.piece_size,
+        leaf_size=ingested.leaf_size,
+        segments=ingested.segments,
         root=ingested.tree.root,
         digest=ingested.digest,
         **options,
     )
+
+
+def make_reference(signed: SignedManifest, state: ReferenceState = "current") -> Reference:
+    """Create a reference whose record version equals the manifest's generation."""
+    return Reference.create(signed, state, signed.manifest.generation)
 
 
 def make_signed_tombstone(manifest: SignedManifest, deleted_at: int = 0) -> SignedTombstone:

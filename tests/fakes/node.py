@@ -63,10 +63,12 @@ from gossipcache.model.results import (
     WatchResult,
 )
 from gossipcache.model.results import DownloadSource as NamedSource
-from gossipcache.node.commands.export import Provided
+from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.import_ import Source
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
+from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.protocol.signing import Signed
 from gossipcache.requests import (
     DeleteRequest,
     FetchRequest,
@@ -83,6 +85,16 @@ NODE_ID = "ab" * 16
 CHUNK_BYTES = 1000
 
 
+def make_fake_manifest(data: bytes, kind: Literal["file", "tree"]) -> SignedManifest:
+    """Return an unsigned manifest whose blob id depends on `data`."""
+    manifest = Manifest(
+        cluster_id=bytes(8), task_id=bytes(32), cid="fake", tag="", generation=1, kind=kind,
+        size=len(data), listing_size=0, leaf_size=4096, root=hashlib.sha256(data).digest(),
+        digest=f"blake3:{'0' * 64}", created_at=0,
+    )  # fmt: skip
+    return SignedManifest(Signed(b"", bytes(32), bytes(64)), manifest)
+
+
 class FakeReader(TaskReader):
     """A task reader that raises `IntegrityError` after `fail_after` bytes, if that is set."""
 
@@ -91,6 +103,7 @@ class FakeReader(TaskReader):
     def __init__(
         self, data: bytes, fail_after: int | None, kind: Literal["file", "tree"] = "file"
     ) -> None:
+        self.signed = make_fake_manifest(data, kind)
         self._kind = kind
         self.at_end: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._data = data
@@ -172,6 +185,7 @@ class FakeNode(Node):
         request: ImportRequest,
         source: Source | None = None,
         *,
+        finalize: Callable[[], ImportRequest] | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
         self.requests.append(request)
@@ -238,6 +252,11 @@ class FakeNode(Node):
         listing_size = 0 if self.kind == "file" else self.listing_size
         return FetchResult(len(data), 0, digest, (source,), listing_size=listing_size)
 
+    async def resolve(
+        self, task: TaskQuery, *, local: bool = False, timeout_s: float | None = None
+    ) -> SignedManifest:
+        return make_fake_manifest(self._data(task), self.kind)
+
     async def stat(
         self, task: TaskQuery, *, local: bool = False, timeout_s: float = 10.0
     ) -> StatResult:
@@ -273,7 +292,7 @@ class FakeNode(Node):
         fallback_file: DiskFile | None = None,
         *,
         progress: ProgressCallback | None = None,
-    ) -> Provided:
+    ) -> ExportHandle:
         self.requests.append(request)
         data = self._data(request.task)
         if progress is not None:
@@ -295,7 +314,7 @@ class FakeNode(Node):
         result = replace(self._make_fetch_result(data), may_link=request.link)
         is_tree = self.kind == "tree"
         content = ContentFile(file, len(data), result.listing_size, is_tree, file is fallback_file)
-        return Provided(content, result)
+        return ExportHandle(content, result)
 
     @asynccontextmanager
     async def open_reader(
@@ -320,7 +339,7 @@ class FakeNode(Node):
         self.hanging.set()
         await trio.sleep_forever()
 
-    async def delete(self, request: DeleteRequest) -> DeleteResult:
+    async def delete(self, request: DeleteRequest, *, sweep: bool = False) -> DeleteResult:
         self.requests.append(request)
         self._data(request.task)
         del self.tasks[request.task.cid, request.task.tag]

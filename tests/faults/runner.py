@@ -18,7 +18,7 @@ from tests.faults.workload import Workload
 
 CLIENTS_PER_NODE = 2
 SUCCESSES_BETWEEN_FAULTS = 40
-SMALL_PIECES = {"GOSSIPCACHE_TRANSFER_PIECE_SIZE_BYTES": str(256 * 1024)}
+SMALL_PIECES = {"GOSSIPCACHE_TRANSFER_LEAF_SIZE_BYTES": str(256 * 1024)}
 """Small enough that a 1 MB file is downloaded from several parents."""
 
 

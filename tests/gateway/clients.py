@@ -296,6 +296,23 @@ def test_hf(gateways: Gateways, files: Path, tmp_path: Path) -> None:
     run("hf", "download", "team/model", "copy", "--revision", "dev", **one)
 
 
+def test_hf_and_cli_share_names(gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    one, two = gateways
+    environment = {
+        "HF_ENDPOINT": f"http://{two.address}",
+        "HF_HOME": str(tmp_path / "home"),
+        "HF_HUB_DISABLE_XET": "1",
+        "HF_TOKEN": "",
+    }
+    one.node.import_file(files, "team/imported")
+    run("hf", "download", "team/imported", "--local-dir", tmp_path / "got", **environment)
+    shutil.rmtree(tmp_path / "got" / ".cache")
+    assert_same_tree(files, tmp_path / "got")
+    run("hf", "upload", "team/uploaded", files, ".", **environment)
+    one.node.export("team/uploaded", tmp_path / "exported")
+    assert_same_tree(files, tmp_path / "exported")
+
+
 def test_huggingface_hub_file_system(gateways: Gateways) -> None:
     hub = pytest.importorskip("huggingface_hub")
     one, two = (f"http://{gateway.address}" for gateway in gateways)
@@ -346,6 +363,15 @@ def test_aws(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     assert "aws" not in run(*one, "ls")
 
 
+def test_aws_downloads_imported_directory(
+    signed_gateways: Gateways, files: Path, tmp_path: Path
+) -> None:
+    one, two = signed_gateways
+    one.node.import_file(files, "imported/model")
+    run("aws", "--endpoint-url", s3_endpoint(two), "s3", "sync", "s3://imported/model", tmp_path)
+    assert_same_tree(files, tmp_path)
+
+
 def test_rclone(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     one, two = (
         f':s3,provider=Other,env_auth,endpoint="{s3_endpoint(gateway)}":rclone'
@@ -355,7 +381,37 @@ def test_rclone(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     run("rclone", "sync", two, tmp_path)
     assert_same_tree(files, tmp_path)
     run("rclone", "check", files, two)
+    (tmp_path / "sub" / "é a+b").write_text("SMALL")
+    run("rclone", "sync", "--checksum", tmp_path, one)
+    assert run("rclone", "cat", f"{two}/sub/é a+b") == "SMALL"
+    run("rclone", "check", tmp_path, two)
     run("rclone", "purge", two)
+
+
+def test_rclone_webdav(gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    one, two = (f':webdav,url="http://{gateway.address}/cache":dav' for gateway in gateways)
+    run("rclone", "copy", files, f"{one}/first")
+    run("rclone", "move", f"{two}/first", f"{two}/second")
+    run("rclone", "copy", f"{one}/second", tmp_path)
+    assert_same_tree(files, tmp_path)
+
+
+def test_s3cmd(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    one, two = (
+        (
+            "s3cmd", "--config=/dev/null", "--no-ssl", f"--host={gateway.address}/s3",
+            f"--host-bucket={gateway.address}/s3", "--region=us-east-1",
+        )
+        for gateway in signed_gateways
+    )  # fmt: skip
+    run(*one, "mb", "s3://s3cmd")
+    run(*one, "sync", f"{files}/", "s3://s3cmd/there/")
+    assert "upload:" not in run(*two, "sync", f"{files}/", "s3://s3cmd/there/")
+    run(*two, "sync", "s3://s3cmd/there/", f"{tmp_path}/")
+    assert_same_tree(files, tmp_path)
+    run(*two, "mv", "s3://s3cmd/there/large", "s3://s3cmd/moved")
+    assert "moved" in run(*one, "ls", "s3://s3cmd")
+    run(*two, "rb", "--recursive", "--force", "s3://s3cmd")
 
 
 def test_boto3(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
@@ -366,6 +422,7 @@ def test_boto3(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     one.upload_file(str(files / "large"), "boto3", "large")
     two.download_file("boto3", "large", str(tmp_path / "large"))
     assert_same_tree(files / "large", tmp_path / "large")
+    assert signed_gateways[1].node.read("boto3/large") == (files / "large").read_bytes()
     url = two.generate_presigned_url("get_object", Params={"Bucket": "boto3", "Key": "large"})
     run("curl", "-sSfo", tmp_path / "signed", url)
     assert_same_tree(files / "large", tmp_path / "signed")

@@ -7,7 +7,7 @@ import hmac
 import json
 import os
 import socket
-from base64 import b64encode, urlsafe_b64encode
+from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -20,10 +20,14 @@ import trio
 import trio.testing
 
 from gossipcache.errors import GossipcacheError
+from gossipcache.gateway.paths import PathInfo
+from gossipcache.gateway.s3.api import _build_object_headers
+from gossipcache.gateway.s3.documents import format_timestamp
 from gossipcache.gateway.s3.sigv4 import parse_sigv4
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
+from tests.fakes.manifests import make_signed_manifest
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, GatewayClient
 from tests.gateway.test_auth import bearer
 from tests.gateway.test_oci import digest_of
@@ -172,8 +176,9 @@ def test_invalid_media_type_cannot_inject_headers_or_break_reads(gateways: Gatew
     one("PUT", "/cache/type", b"data", {"Content-Type": "text/\xe9"})
     assert two("GET", "/cache/type").headers["content-type"] == "text/\xe9"
     manifest = json.dumps({"mediaType": "text/x\r\nSet-Cookie: evil=漢"}).encode()
-    assert one("PUT", "/v2/type/manifests/latest", manifest).status == 201
-    got = two("GET", "/v2/type/manifests/latest")
+    assert one("PUT", "/v2/type/manifests/latest", manifest).status == 400
+    one("PUT", "/s3/type/key", b"data")
+    got = two("GET", "/s3/type/key?response-content-type=" + quote("text/x\r\nSet-Cookie: evil=漢"))
     assert got.headers["content-type"] == "text/x  Set-Cookie: evil=?"
     assert "set-cookie" not in got.headers
     assert one("GET", "/a%0D%0ASet-Cookie:%20evil/%00").status == 404
@@ -183,17 +188,11 @@ def test_invalid_media_type_cannot_inject_headers_or_break_reads(gateways: Gatew
     assert one("GET", "/s3/type?list-type=2&continuation-token=x").status == 400
 
 
-def test_forged_upload_id_cannot_inject_headers(gateways: Gateways) -> None:
-    """The upload ID encodes the object's headers."""
-    one, _ = gateways
-    made_up = {"type": "a/b", "metadata": {"set-cookie": "evil", "x-amz-meta-a": "b"}, "salt": ""}
-    upload = "/s3/headers/key?uploadId=" + urlsafe_b64encode(json.dumps(made_up).encode()).decode()
-    etag = one("PUT", f"{upload}&partNumber=1", b"data").headers["etag"]
-    part = f"<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>"
-    assert one("POST", upload, f"<X>{part}</X>".encode()).status == 200
-    got = one("GET", "/s3/headers/key")
-    assert (got.body, got.headers["x-amz-meta-a"]) == (b"data", "b")
-    assert "set-cookie" not in got.headers
+def test_forged_metadata_cannot_inject_headers() -> None:
+    metadata = (("set-cookie", "evil"), ("x-amz-meta-a", "b"), ("x-amz-meta-\r\nlocation", "evil"))
+    info = PathInfo.from_manifest(make_signed_manifest(metadata=metadata))
+    headers = _build_object_headers(HttpRequest("GET", (), (), {}, None), info)
+    assert dict(headers or ()).keys() == {"content-type", "last-modified", "x-amz-meta-a"}
 
 
 def test_huge_integers_do_not_cause_server_errors(token_gateway: GatewayClient) -> None:
@@ -254,7 +253,7 @@ def test_disk_error_during_upload_does_not_crash_node() -> None:
         location = gateway("POST", "/v2/app/blobs/uploads/", b"").headers["location"]
         content = node.home / "store" / "content"
         hidden = content.rename(content.with_name("hidden"))
-        assert gateway("PATCH", location, bytes(MIB)).status >= 400
+        assert gateway("PATCH", location, bytes(4 * MIB)).status >= 400
         hidden.rename(content)
         assert gateway("PUT", "/cache/later", bytes(2 * MIB)).status == 201
 
@@ -269,25 +268,18 @@ def test_digest_mismatch_does_not_delete_uploaded_content(gateways: Gateways) ->
     assert one("GET", f"/v2/app/blobs/{digest_of(layer)}").body == layer
 
 
-MALFORMED_REFS: list[dict[str, object]] = [
-    {"modified_at": 1e300},
-    {"modified_at": -1e14},
-    {"size": -1},
-    {"type": "text/plain\x01"},
-]
-"""Ref metadata that a correct gateway never writes."""
+def test_forged_timestamp_does_not_break_listings() -> None:
+    info = PathInfo.from_manifest(make_signed_manifest(created_at=2**63 - 1))
+    assert "9999" in info.last_modified
+    assert format_timestamp(info.modified_at).startswith("9999")
 
 
-def test_malformed_ref_does_not_break_listings(gateways: Gateways) -> None:
-    one, two = gateways
+def test_control_characters_do_not_break_listings(gateways: Gateways) -> None:
+    one, _ = gateways
     one("PUT", "/cache/shared/good", b"data")
-    one("PUT", "/s3/shared/good", b"data")
-    for number, fields in enumerate(MALFORMED_REFS):
-        value = {"digest": f"sha256:{'0' * 64}", "size": 1, "modified_at": 1.0, **fields}
-        for folder in ("cache/shared", "s3/shared"):
-            two.node.import_bytes(json.dumps(value).encode(), f"{folder}/bad-{number}")
-    two.node.import_bytes(b'{"x":' + b"[" * 50_000, "cache/shared/deep")
+    one("PUT", "/cache/shared/bad", b"data", {"Content-Type": "text/plain\x01"})
     assert b">good</a>" in one("GET", "/cache/shared/").body
+    assert ElementTree.fromstring(one("PROPFIND", "/cache/shared/bad").body) is not None
     for method, path in (("PROPFIND", "/cache/shared/"), ("GET", "/s3/shared"), ("GET", "/s3/")):
         listed = ElementTree.fromstring(one(method, path).body)
         assert any("good" in (each.text or "") or each.text == "shared" for each in listed.iter())
@@ -302,19 +294,6 @@ def test_prefix_pagination_terminates_for_any_key(gateways: Gateways) -> None:
     page = "/s3/folders?delimiter=/&max-keys=1&marker="
     assert b"<Prefix>a/</Prefix>" in one("GET", page).body
     assert b"<Key>b</Key>" in one("GET", page + "a/").body
-
-
-def test_forged_commit_with_unsafe_path_is_rejected(gateways: Gateways) -> None:
-    """Such paths could address other resources at the origin or exhaust memory."""
-    one, two = gateways
-    for path in ("../../secret", "a/" * 100_000 + "a"):
-        made_up = json.dumps({"files": {path: {"size": 1, "digest": ""}}}).encode()
-        digest = digest_of(made_up)
-        two.node.import_bytes(made_up, digest)
-        value = {"digest": digest, "size": len(made_up), "modified_at": 1.0}
-        name = json.dumps(value).encode()
-        two.node.import_bytes(name, "hub/models/me/made-up", "main", replace=True)
-        assert one("GET", "/api/models/me/made-up/tree/main?recursive=true").status == 400
 
 
 PATHOLOGICAL_XML = {

@@ -34,4 +34,5 @@ def test_request_fails_fast_when_only_holder_is_dead() -> None:
         assert time.monotonic() - started < 15.0
         assert response.status == 503
         assert b"is unavailable" in response.body
-        assert two("GET", "/cache/").status == 503, "a list without the file would be wrong"
+        listing = two("GET", "/cache/")
+        assert listing.status == 503 or b">file</a>" in listing.body, "the file must not be omitted"

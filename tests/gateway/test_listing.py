@@ -1,33 +1,57 @@
-"""Tests that incomplete listings fail, because sync tools delete whatever is missing."""
+"""Tests for listings whose pages come from a fake node."""
 
 from __future__ import annotations
 
 from contextlib import aclosing
+from typing import cast
 from unittest.mock import Mock
 
 import pytest
 
 from gossipcache.errors import Busy
-from gossipcache.gateway.objects.refs import Names
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.objects import ObjectStore
+from gossipcache.gateway.paths import PathResolver
+from gossipcache.model.ids import TaskId
+from gossipcache.node.context import NodeContext
 from tests.fakes.node import FakeNode
 
 
-@pytest.fixture
-def names() -> Names:
-    node = FakeNode()
-    node.tasks["s3/bucket/key", ""] = b"content"
-    node.pending = ("c", "d")
-    return Names(node, Mock(), Mock(), copies=1)
+class ListingNode(FakeNode):
+    """A node without directories that lists one task per page."""
+
+    @property
+    def services(self) -> NodeContext:
+        async def read_many(task_ids: list[TaskId]) -> dict[TaskId, None]:
+            return dict.fromkeys(task_ids)
+
+        return cast(NodeContext, Mock(records=Mock(read_many=read_many)))
 
 
-@pytest.mark.parametrize("prefix", ["s3/", "absent/"])
-async def test_entries_fails_when_schedulers_are_silent(names: Names, prefix: str) -> None:
-    async with aclosing(names.entries(prefix, delimiter="/")) as entries:
+def make_resolver(*cids: str, silent: tuple[str, ...] = ()) -> PathResolver:
+    node = ListingNode()
+    node.tasks = {(cid, ""): b"content" for cid in cids}
+    node.pending = silent
+    return PathResolver(FrontendContext(node, Mock(), ObjectStore(node, copies=1), Mock()))
+
+
+@pytest.mark.parametrize("prefix", ["bucket/", "absent/"])
+async def test_iter_entries_fails_when_schedulers_are_silent(prefix: str) -> None:
+    """Sync tools delete whatever is missing from a listing."""
+    paths = make_resolver("bucket/key", silent=("c", "d"))
+    async with aclosing(paths.iter_entries(prefix, delimiter="/")) as entries:
         with pytest.raises(Busy):
             await anext(entries, None)
 
 
-async def test_any_reports_no_absence_when_schedulers_are_silent(names: Names) -> None:
-    assert await names.any("s3/")
+async def test_has_entries_reports_no_absence_when_schedulers_are_silent() -> None:
+    paths = make_resolver("bucket/key", silent=("c", "d"))
+    assert await paths.has_entries("bucket/")
     with pytest.raises(Busy):
-        await names.any("absent/")
+        await paths.has_entries("absent/")
+
+
+async def test_iter_entries_groups_paths_across_pages() -> None:
+    paths = make_resolver("a", "b/", "b/1", "b/2", "b/\U0010ffffx", "b0", "c/1", "c/2")
+    entries = [entry.path async for entry in paths.iter_entries("", delimiter="/")]
+    assert entries == ["a", "b/", "b0", "c/"]

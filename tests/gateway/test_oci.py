@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 import pytest
 
+from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient, GatewayResponse
 
 Gateways = tuple[GatewayClient, GatewayClient]
@@ -230,6 +231,29 @@ def test_delete_by_digest_does_not_affect_other_repository(gateways: Gateways) -
     assert one("GET", "/v2/mine/manifests/v1").status == 404
     assert one("GET", "/v2/theirs/manifests/v1").body == manifest
     assert error_code(two("DELETE", location)) == "UNSUPPORTED", "nothing is left to delete"
+
+
+def test_image_keeps_its_layers_until_its_tag_moves() -> None:
+    settings = {"gateway.listen": "127.0.0.1:0", "store.quota_bytes": 16 * 2**20}
+    with cluster(nodes=1, settings=settings) as (node,):
+        gateway, layers = GatewayClient(node), []
+        for _ in range(6):
+            layers.append(push_blob(gateway, os.urandom(4 * 2**20)))
+            manifest = make_manifest(push_blob(gateway, b"config"), layers[-1])
+            assert gateway("PUT", "/v2/app/manifests/latest", manifest).status == 201
+            assert gateway("HEAD", f"/v2/app/blobs/{layers[-1]}").status == 200
+        assert gateway("HEAD", f"/v2/app/blobs/{layers[0]}").status == 404
+        layer, digest = f"/v2/app/blobs/{layers[-1]}", digest_of(manifest)
+        assert gateway("DELETE", layer).status == 405, "the image needs it"
+        index = {"schemaVersion": 2, "manifests": [{"digest": digest, "size": 1}]}
+        assert gateway("PUT", "/v2/app/manifests/all", json.dumps(index).encode()).status == 201
+        assert gateway("DELETE", "/v2/app/manifests/latest").status == 202
+        assert gateway("DELETE", f"/v2/app/manifests/{digest}").status == 405, "the index needs it"
+        assert gateway("DELETE", "/v2/app/manifests/all").status == 202
+        assert gateway("DELETE", f"/v2/app/manifests/{digest}").status == 202
+        assert gateway("GET", f"/v2/app/manifests/{digest}").status == 404
+        assert gateway("DELETE", layer).status == 202
+        assert gateway("DELETE", layer).status == 404
 
 
 def test_mirror_namespaces_are_isolated(gateways: Gateways) -> None:

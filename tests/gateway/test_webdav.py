@@ -141,10 +141,37 @@ def test_invalid_paths_and_methods_are_rejected(gateways: Gateways) -> None:
     for method, path in (("GET", "/"), ("PUT", "/file")):
         lost = one(method, path)
         assert (lost.status, b"under /cache/" in lost.body) == (404, True)
-    one.node.import_bytes(b"by hand", "cache/by-hand")
-    refused = one("GET", "/cache/by-hand")
-    assert refused.status == 409
-    assert b"gossipcache export" in refused.body
+
+
+def test_copy_and_move_keep_content_type_and_honor_overwrite(gateways: Gateways) -> None:
+    one, two = gateways
+    one("PUT", "/cache/copied/a", b"data", {"Content-Type": "x/y"})
+
+    def send(method: str, source: str, destination: str, overwrite: str = "T") -> int:
+        url = f"http://{two.address}/cache/copied/{destination}"
+        headers = {"Destination": url, "Overwrite": overwrite}
+        return two(method, f"/cache/copied/{source}", headers=headers).status
+
+    assert send("COPY", "a", "b") == 201
+    assert send("MOVE", "a", "a") == 403
+    assert send("MOVE", "a", "b", overwrite="F") == 412
+    assert send("MOVE", "a", "c%20d", overwrite="F") == 201
+    assert send("COPY", "a", "e") == 404
+    assert two("COPY", "/cache/copied/b", headers={"Destination": "/s3/bucket/b"}).status == 400
+    for name in ("b", "c%20d"):
+        got = one("GET", f"/cache/copied/{name}")
+        assert (got.body, got.headers["content-type"]) == (b"data", "x/y")
+
+
+@pytest.mark.parametrize("copies", [1, 3])
+def test_put_raises_but_never_lowers_copies(gateways: Gateways, copies: int) -> None:
+    one, _ = gateways
+    cid = f"copies-{copies}"
+    one.node.import_bytes(b"old", cid, copies=copies)
+    assert one("PUT", f"/cache/{cid}", b"new").status == 201
+    # This import inherits the number, and warns if two nodes are too few for it.
+    result = one.node.import_bytes(b"newer", cid, replace=True)
+    assert (result.copies, bool(result.warnings)) == (2, copies > 2)
 
 
 def test_put_keeps_file_when_partial_or_modified_since(gateways: Gateways) -> None:
@@ -154,3 +181,19 @@ def test_put_keeps_file_when_partial_or_modified_since(gateways: Gateways) -> No
     past = {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT"}
     assert one("PUT", "/cache/resumed", b"second", past).status == 412
     assert one("GET", "/cache/resumed").body == b"first"
+
+
+@pytest.mark.parametrize(
+    ("path", "expires"),
+    [
+        ("bazel/ac/" + "1" * 64, True),
+        ("restic/data/ac/ac" + "1" * 62, False),
+        ("dvc/files/md5/ac/" + "1" * 30, False),
+    ],
+)
+def test_file_under_ac_expires_only_when_it_is_build_result(
+    gateways: Gateways, path: str, expires: bool
+) -> None:
+    one, _ = gateways
+    assert one("PUT", f"/cache/{path}", b"data").status == 201
+    assert (one.node.stat(path).expires_at is not None) == expires

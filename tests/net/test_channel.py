@@ -23,7 +23,7 @@ from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.interface import PieceChannel
 from gossipcache.net.websocket import WEBSOCKET_PATH
 from gossipcache.protocol.codec import encode
-from gossipcache.protocol.messages.transfer import Have, OpenTaskResponse, PieceRequest
+from gossipcache.protocol.messages.transfer import Have, OpenBlobResponse, PieceRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import BoundPort, ByteStream
@@ -199,7 +199,7 @@ async def test_cancel_piece_stops_writes_to_buffer_mid_transfer() -> None:
 
         stream.send_file = send_in_halves  # type: ignore[method-assign]
         await channel.send_piece(request.request_id, cast(DiskFile, SlowFile()), 0, PIECE_BYTES)
-        await channel.send(OpenTaskResponse(complete=True))
+        await channel.send(OpenBlobResponse(complete=True))
         await trio.sleep_forever()
 
     parent.pool.register_channel_handler(serve)
@@ -214,7 +214,7 @@ async def test_cancel_piece_stops_writes_to_buffer_mid_transfer() -> None:
         channel.cancel_piece(1)
         buffer[:] = bytes(PIECE_BYTES)
         resume.set()
-        assert await channel.receive() == OpenTaskResponse(complete=True)
+        assert await channel.receive() == OpenBlobResponse(complete=True)
         assert buffer == bytes(PIECE_BYTES)
 
 
@@ -250,7 +250,7 @@ async def test_cancelling_send_piece_aborts_channel() -> None:
         with trio.move_on_after(0.01):
             await channel.send_piece(1, cast(DiskFile, None), 0, PIECE_BYTES)
         with pytest.raises(NodeUnreachable):
-            await channel.send(OpenTaskResponse(complete=True))
+            await channel.send(OpenBlobResponse(complete=True))
 
     parent.pool.register_channel_handler(serve)
     async with run_nodes(parent, child, network=network):
@@ -291,7 +291,7 @@ async def test_aclose_raises_end_of_channel_on_peer(file: DiskFile) -> None:
         with pytest.raises(trio.ClosedResourceError):
             await channel.receive()
         with pytest.raises(NodeUnreachable):
-            await channel.send(OpenTaskResponse(complete=True))
+            await channel.send(OpenBlobResponse(complete=True))
 
 
 @pytest.mark.parametrize("ending", ["graceful", "eof", "reset"])
@@ -376,12 +376,12 @@ async def test_channel_closes_gracefully_when_handler_returns(file: DiskFile) ->
     parent, child = make_node(1), make_node(2)
 
     async def serve(channel: PieceChannel) -> None:
-        await channel.send(OpenTaskResponse(complete=True))
+        await channel.send(OpenBlobResponse(complete=True))
 
     parent.pool.register_channel_handler(serve)
     async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
-        assert await channel.receive() == OpenTaskResponse(complete=True)
+        assert await channel.receive() == OpenBlobResponse(complete=True)
         with pytest.raises(trio.EndOfChannel):
             await channel.receive()
 

@@ -30,7 +30,7 @@ from gossipcache.net import pool, rpc
 from gossipcache.net.interface import Peer, PieceChannel
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.codec import decode
-from gossipcache.protocol.messages.transfer import OpenTaskResponse
+from gossipcache.protocol.messages.transfer import OpenBlobResponse
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.env import ByteStream
 from gossipcache.system.rate_limit import INVALID_SIGNATURE_COST, PerSourceRateLimiter
@@ -82,7 +82,7 @@ async def test_simultaneous_dials_from_both_sides_succeed() -> None:
 
 async def test_loopback_transport_dispatches_locally_and_remotely() -> None:
     one, two = make_node(1), make_node(2)
-    local_peer = Peer(one.node_id, one.identity.public_key, frozenset(), 1, LOCALHOST)
+    local_peer = Peer(one.node_id, one.identity.public_key, frozenset(), LOCALHOST)
     transport = pool.LoopbackTransport(one.pool, local_peer)
     senders: list[NodeId] = []
 
@@ -548,14 +548,14 @@ async def test_piece_channels_over_limit_are_closed(
     parent, child = make_node(1), make_node(2)
 
     async def serve(channel: PieceChannel) -> None:
-        await channel.send(OpenTaskResponse(complete=True))
+        await channel.send(OpenBlobResponse(complete=True))
         await channel.receive()
 
     parent.pool.register_channel_handler(serve)
     async with run_nodes(parent, child):
         for _ in range(2):
             channel = await child.pool.open_channel(parent.node_id)
-            assert await channel.receive() == OpenTaskResponse(complete=True)
+            assert await channel.receive() == OpenBlobResponse(complete=True)
         extra = await child.pool.open_channel(parent.node_id)
         with pytest.raises(trio.EndOfChannel):
             await extra.receive()
@@ -571,7 +571,7 @@ async def test_closed_piece_channel_releases_its_slot(
 
     async def serve(channel: PieceChannel) -> None:
         nonlocal served
-        await channel.send(OpenTaskResponse(complete=True))
+        await channel.send(OpenBlobResponse(complete=True))
         try:
             if ending == "handler-raises":
                 raise RuntimeError("a bug")
@@ -584,7 +584,7 @@ async def test_closed_piece_channel_releases_its_slot(
     async with run_nodes(parent, child):
         for _ in range(3):
             channel = await child.pool.open_channel(parent.node_id)
-            assert await channel.receive() == OpenTaskResponse(complete=True)
+            assert await channel.receive() == OpenBlobResponse(complete=True)
             await channel.aclose()
             with trio.fail_after(5):
                 await served.wait()

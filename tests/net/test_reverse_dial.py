@@ -20,7 +20,7 @@ from gossipcache.protocol.messages.rpc import (
     ReverseDialResponse,
     ReverseUploadNotification,
 )
-from gossipcache.protocol.messages.transfer import TaskRefused
+from gossipcache.protocol.messages.transfer import BlobRefused
 from gossipcache.system.env import BoundPort, ByteStream, Network
 from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
@@ -85,7 +85,7 @@ async def test_firewalled_node_serves_requests_and_pieces(topology: FirewallTopo
     async def serve(channel: PieceChannel) -> None:
         assert channel.peer.node_id == topology.client.node_id
         served.append(topology.firewalled)
-        await channel.send(TaskRefused(code="not_found"))
+        await channel.send(BlobRefused(code="not_found"))
         await channel.receive()
 
     topology.firewalled.pool.register_channel_handler(serve)
@@ -95,7 +95,7 @@ async def test_firewalled_node_serves_requests_and_pieces(topology: FirewallTopo
         for _ in range(2):
             channel = await topology.client.pool.open_channel(topology.firewalled.node_id)
             assert channel.peer.node_id == topology.firewalled.node_id
-            assert await channel.receive() == TaskRefused(code="not_found")
+            assert await channel.receive() == BlobRefused(code="not_found")
             await channel.aclose()
     assert len(served) == 2
     assert topology.network.rejected_dials == 1, (
@@ -110,7 +110,7 @@ async def test_direct_dial_is_skipped_while_node_is_known_to_be_firewalled(
     topology = FirewallTopology(None, MemoryNetwork())
 
     async def serve(channel: PieceChannel) -> None:
-        await channel.send(TaskRefused(code="not_found"))
+        await channel.send(BlobRefused(code="not_found"))
 
     topology.firewalled.pool.register_channel_handler(serve)
     async with topology.run():
@@ -118,7 +118,7 @@ async def test_direct_dial_is_skipped_while_node_is_known_to_be_firewalled(
             await topology.firewalled.echo(topology.client)
             for _ in range(3):
                 channel = await topology.client.pool.open_channel(topology.firewalled.node_id)
-                assert await channel.receive() == TaskRefused(code="not_found")
+                assert await channel.receive() == BlobRefused(code="not_found")
                 await channel.aclose()
             assert topology.network.rejected_dials == dials
             await trio.sleep(pool.FIREWALL_STATUS_TTL_S)
@@ -259,7 +259,7 @@ async def test_reverse_dial_notification_requires_scheduler_role(
         notification = ReverseDialNotification(
             node=target.node_id, host=target.address.host, port=target.address.port
         )
-        peer = Peer(topology.client.node_id, b"", frozenset({"peer"}), 1, target.address)
+        peer = Peer(topology.client.node_id, b"", frozenset({"peer"}), target.address)
         with pytest.raises(NotPermitted, match="only a scheduler"):
             await dialler.pool._on_reverse_dial_notification(peer, notification)
         assert target.metrics.value("connections_opened") == 0

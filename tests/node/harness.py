@@ -8,8 +8,12 @@ from pathlib import PurePath
 import trio
 
 from gossipcache.model.config import WritePolicy
+from gossipcache.model.ids import derive_task_id
+from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import unwrap_single_error
+from gossipcache.transfer.store.rows import Blob, Reference
+from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import DATA_DIR
 from sim.cluster.security import SimAuthority
@@ -22,13 +26,18 @@ __all__ = [
     "DATA_DIR",
     "PIECE_BYTES",
     "SimCluster",
+    "count_received_bytes",
+    "get_stored_blob",
+    "list_references",
     "make_delete_request",
     "make_export_request",
     "make_import_request",
     "node_id",
     "query",
     "read",
+    "read_content",
     "run_in_cluster",
+    "wait_for_recovery",
 ]
 
 
@@ -60,9 +69,9 @@ def run_in_cluster(
         raise unwrap_single_error(group) from group
 
 
-def query(cid: str, **pins: str) -> TaskQuery:
+def query(cid: str, **pins: object) -> TaskQuery:
     """Build a query for the task named `cid`."""
-    return TaskQuery(cid, **pins)
+    return TaskQuery(cid, **pins)  # type: ignore[arg-type]
 
 
 def make_import_request(path: PurePath, cid: str | None, **options: object) -> ImportRequest:
@@ -88,3 +97,39 @@ def read(world: SimCluster, machine: str, name: str) -> bytes | None:
 def node_id(world: SimCluster, machine: str) -> str:
     """Return the hex ID of a machine's node."""
     return world.machines[machine].identity.node_id.hex()
+
+
+def list_references(world: SimCluster, machine: str) -> list[Reference]:
+    """Return all references in a node's store, whatever their state."""
+    index = world.node(machine).services.store.index
+    return [item for task_id in index.list_task_ids() for item in index.get_references(task_id)]
+
+
+def get_stored_blob(world: SimCluster, machine: str, cid: str) -> Blob:
+    """Return the blob of the newest version of `cid` that a node has."""
+    index = world.node(machine).services.store.index
+    return index.get_blob(index.get_references(derive_task_id(cid, ""))[0].blob_id)
+
+
+async def wait_for_recovery(world: SimCluster, machine: str) -> None:
+    """Wait until a node has published or discarded the content of its interrupted imports."""
+    await world.expect_eventually(
+        "no reference is pending",
+        lambda: not any(item.is_pending for item in list_references(world, machine)),
+        within_s=PENDING_TTL_S + 10,
+    )
+
+
+async def read_content(world: SimCluster, machine: str, cid: str, **pins: object) -> bytes:
+    """Read a whole task through a node's streaming interface."""
+
+    async def read_all(node: SimNode) -> bytes:
+        async with node.open_reader(query(cid, **pins)) as reader:
+            return await reader.read(0, reader.size)
+
+    return await world.run_on_node(machine, read_all)
+
+
+def count_received_bytes(world: SimCluster) -> int:
+    """Return how much content the running nodes have received from each other."""
+    return world.sum_metric("piece_received_bytes") + world.sum_metric("inline_received_bytes")

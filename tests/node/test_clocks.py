@@ -18,10 +18,11 @@ from sim.cluster.security import SimAuthority
 from sim.faults import Isolation
 from sim.faults.injection.injector import FaultInjector
 from tests.node.commands.test_drain import add_peer, drain
-from tests.node.content.test_eviction import held
+from tests.node.content.helpers import list_complete
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
+    list_references,
     make_export_request,
     make_import_request,
     query,
@@ -61,7 +62,7 @@ def test_only_copy_is_kept_and_served_when_clock_is_ahead(role: str, restarts: b
             await world.kill(name)
             await world.start(name)
         await trio.sleep(10)
-        assert held(world, name) == ["large", "small"]
+        assert list_complete(world, name) == ["large", "small"]
         for cid in ("large", "small"):
             await world.stat(name, cid)
             await world.export(name, cid)
@@ -111,7 +112,7 @@ def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
         await trio.sleep(12)
         with pytest.raises(TaskNotFound):
             await world.run_on_node("n0", lambda node: node.stat(query("file")))
-        assert world.node(name).services.store.tasks() == []
+        assert list_references(world, name) == []
 
     run_with_node(role, test)
 
@@ -150,12 +151,12 @@ def test_idle_time_ignores_local_clock(skew_s: float) -> None:
         await world.export("n1", "file")
         world.machines["n1"].wall_clock.ahead_s = skew_s
         await trio.sleep(15)
-        assert held(world, "n1") == ["file"]
+        assert list_complete(world, "n1") == ["file"]
         await world.export("n1", "file")
         await trio.sleep(15)
-        assert held(world, "n1") == ["file"]
+        assert list_complete(world, "n1") == ["file"]
         await trio.sleep(15)
-        assert held(world, "n1") == []
+        assert list_complete(world, "n1") == []
 
     run_in_cluster(test, store=StoreConfig(gc_interval_s=2.0, idle_ttl_s=20.0))
 

@@ -11,7 +11,7 @@ from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import BatchItemResult, ExportResult
-from gossipcache.node.commands.export import NOT_KEPT
+from gossipcache.node.commands.export import NOT_CACHED_WARNING
 from gossipcache.requests import ExportRequest
 from sim.cluster.cluster import HOME
 from sim.storage.inodes import Defect
@@ -69,7 +69,7 @@ def test_running_download_completes_when_disk_fills_up() -> None:
         assert read(world, "n1", "out") == world.expected_contents["report", ""]
         assert world.node("n1").list_tasks()[0].complete
 
-    run_in_cluster(test, transfer=TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=RATE))
+    run_in_cluster(test, transfer=TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=RATE))
 
 
 def test_export_raises_no_space_until_space_is_freed() -> None:
@@ -145,10 +145,10 @@ def test_small_export_bypasses_full_store() -> None:
         cids = ["one", "two"]
         await world.import_many("n0", cids, 30_000)
         name = await add_full_node(world)
-        assert (await world.export(name, "one")).warnings == (NOT_KEPT,)
+        assert (await world.export(name, "one")).warnings == (NOT_CACHED_WARNING,)
         for outcome in (await world.export_many(name, cids)).values():
             assert isinstance(outcome, ExportResult)
-            assert outcome.warnings == (NOT_KEPT,)
+            assert outcome.warnings == (NOT_CACHED_WARNING,)
         assert world.node(name).list_tasks() == ()
 
     run_in_cluster(test)
@@ -163,7 +163,7 @@ def test_large_export_bypasses_full_store(options: Options) -> None:
             name, lambda node: node.export(make_export_request("report", "out", **options))
         )
         assert read(world, name, "out") == world.expected_contents["report", ""]
-        assert done.warnings == (NOT_KEPT,)
+        assert done.warnings == (NOT_CACHED_WARNING,)
         assert done.bytes_by_source == {node_id(world, "n0"): SIZE}
         assert list_outputs(world, name) == ["out"]
         assert world.node(name).list_tasks() == ()
@@ -185,7 +185,7 @@ def test_directory_export_bypasses_full_store(exists: bool) -> None:
         )
         assert read(world, name, "out/one") == content
         assert read(world, name, "out/sub/two") == content[7:]
-        assert done.warnings == (NOT_KEPT,)
+        assert done.warnings == (NOT_CACHED_WARNING,)
         assert world.machines[name].disk.list_dir(DATA_DIR) == ["out"]
         assert world.machines[name].disk.list_dir(DATA_DIR / "out") == ["one", "sub"]
 
@@ -307,7 +307,7 @@ def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store, defects = world.node("n1").services.store, world.machines["n1"].disk.medium.defects
-        with patch.object(store, "settle"):  # Crash before the copy is synced.
+        with patch.object(store, "sync_download"):  # Crash before the copy is synced.
             await world.export("n1", "report")
             await world.kill("n1")
         defects.append(Defect(read_only=True))

@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from gossipcache.model.ids import derive_task_id
-from gossipcache.node.content.fetch import announce
 from gossipcache.transfer.download.writer import PieceWriter
 from tests.node.commands.test_push import push
 from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
@@ -20,13 +19,13 @@ SIZE = 3 * PIECE_BYTES
 @pytest.fixture
 def may_sync(monkeypatch: pytest.MonkeyPatch) -> trio.Event:
     """Hold back the final sync of every download until the event is set."""
-    event, settle = trio.Event(), PieceWriter.sync
+    event, sync = trio.Event(), PieceWriter.sync
 
-    async def settle_later(writer: PieceWriter) -> None:
+    async def sync_later(writer: PieceWriter) -> None:
         await event.wait()
-        await settle(writer)
+        await sync(writer)
 
-    monkeypatch.setattr(PieceWriter, "sync", settle_later)
+    monkeypatch.setattr(PieceWriter, "sync", sync_later)
     return event
 
 
@@ -50,7 +49,7 @@ def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
 
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
-        announce(world.node("n1").services, derive_task_id("report", ""))
+        world.node("n1").services.reconciler.announce([derive_task_id("report", "")])
         assert await count_copies() == 1
         may_sync.set()
         assert await count_copies() == 2

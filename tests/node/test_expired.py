@@ -176,7 +176,7 @@ def test_inline_response_omits_expired_content() -> None:
     async def test(world: SimCluster) -> None:
         imported = await put(world, "n0", b"small", ttl_s=TTL_S)
         holder = world.node("n0").node_id
-        message = InlineContentRequest(task_ids=(bytes.fromhex(imported.task_id),))
+        message = InlineContentRequest(ids=(bytes.fromhex(imported.task_id),), by_task=True)
 
         async def ask(node: SimNode) -> bytes | None:
             answer = await node.services.transport.request(

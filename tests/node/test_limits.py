@@ -15,7 +15,7 @@ SIZE = 128 * PIECE_BYTES  # 8 MiB
 
 
 def make_transfer_config(**rates: int) -> TransferConfig:
-    return TransferConfig(piece_size_bytes=PIECE_BYTES, **rates)
+    return TransferConfig(leaf_size_bytes=PIECE_BYTES, **rates)
 
 
 async def time_export(world: SimCluster, machine: str, cid: str) -> float:
@@ -54,7 +54,7 @@ def test_low_rate_limit_is_not_treated_as_stall() -> None:
         metrics = world.node("n1").metrics
         assert metrics.value("parents_dropped") == 0
 
-    run_in_cluster(test, transfer=TransferConfig(piece_size_bytes=MIB, upload_rate=32 * KIB))
+    run_in_cluster(test, transfer=TransferConfig(leaf_size_bytes=MIB, upload_rate=32 * KIB))
 
 
 def test_control_messages_bypass_rate_limit() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -16,15 +16,18 @@ from msgspec.structs import replace
 
 from gossipcache import open_node
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import IntegrityError, TaskNotFound
+from gossipcache.errors import IntegrityError
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest
 from gossipcache.requests import FetchRequest
-from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.files.ingest import hash_in_memory
+from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import NewBlob
 from sim.cluster.client import SimNode
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
+    get_stored_blob,
     make_export_request,
     make_import_request,
     query,
@@ -33,7 +36,7 @@ from tests.node.harness import (
 )
 
 OLD, NEW = b"o" * 2 * PIECE_BYTES, b"n" * 2 * PIECE_BYTES
-STORE_CALLS = ("using", "require", "tree", "open_data", "open_complete", "read_whole", "share")
+STORE_CALLS = ("lease", "load_tree", "open", "open_complete", "read_small", "prepare_link")
 
 Read = Callable[[SimCluster, str], Awaitable[tuple[bytes | None, str] | None]]
 """Reads a name on `n0`. Returns the bytes and the reported digest, or None if it declines."""
@@ -46,13 +49,13 @@ def compute_digest(data: bytes) -> str:
 def commit_new_version(node: SimNode, cid: str) -> None:
     """Replace the content in the store without a checkpoint, as another worker thread does."""
     services = node.services
-    old = services.store.require(derive_task_id(cid, "")).signed.manifest
-    tree = DigestTree(blake3(NEW[:PIECE_BYTES]).digest() * 2)
-    new = replace(old, root=tree.root, digest=compute_digest(NEW), generation=old.generation + 1)
-    staging = services.store.stage()
-    with closing(services.env.disk.open(staging.data, "create")) as file:
-        file.write_at(0, NEW)
-    services.store.adopt(staging, sign_manifest(new, services.identity), tree, published=True)
+    (old,) = services.store.index.get_references(derive_task_id(cid, ""))
+    hashed = hash_in_memory(NEW, leaf_size=PIECE_BYTES, want_sha256=False)
+    manifest = replace(
+        old.signed.manifest, root=hashed.info.root, digest=hashed.digest, generation=old.version + 1
+    )
+    new = Reference.create(sign_manifest(manifest, services.identity), "current", old.version + 1)
+    assert not services.store.commit([new], [NewBlob(hashed.info, hashed.tree, NEW)])
 
 
 @contextmanager
@@ -91,12 +94,9 @@ async def export_batch(world: SimCluster, cid: str) -> tuple[bytes, str] | None:
     return (found[0][0], found[0][1].digest) if found else None
 
 
-async def read_stream(world: SimCluster, cid: str) -> tuple[bytes, str] | None:
-    try:
-        async with world.node("n0").open_reader(query(cid)) as reader:
-            return await reader.read(0, reader.size), reader.digest
-    except TaskNotFound:
-        return None
+async def read_stream(world: SimCluster, cid: str) -> tuple[bytes, str]:
+    async with world.node("n0").open_reader(query(cid)) as reader:
+        return await reader.read(0, reader.size), reader.digest
 
 
 READS: dict[str, Read] = {
@@ -113,17 +113,18 @@ READS: dict[str, Read] = {
 def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_packed: bool) -> None:
     async def test(world: SimCluster) -> None:
         node, source = world.node("n0"), world.machines["n0"].write_user_file("source", OLD)
+        other = world.machines["n0"].write_user_file("other", b"another member of the pack")
         for step in count():
             cid = f"weights-{step}"
             if is_packed:
                 requests = [
                     make_import_request(source, cid),
-                    make_import_request(source, f"{cid}-neighbour"),
+                    make_import_request(other, "other"),
                 ]
                 await node.import_files(requests, lambda _number, _outcome: None)
             else:
                 await node.import_file(make_import_request(source, cid))
-            assert node.services.store.require(derive_task_id(cid, "")).packed == is_packed
+            assert get_stored_blob(world, "n0", cid).is_packed == is_packed
             with replace_before_call(node, cid, step) as calls:
                 found = await READS[how](world, cid)
             versions = [(data, compute_digest(data)) for data in (OLD, NEW)]

@@ -8,14 +8,13 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import Conflict
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import TaskId
-from gossipcache.node.content.inline_fetch import find_one
+from gossipcache.node.content.fetch import resolve
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
-from tests.node.commands.test_replace import content, move, seen_by
+from tests.node.content.helpers import export_content, import_latest, make_content
 from tests.node.harness import query, run_in_cluster
 
 LARGE = 40 * PIECE_BYTES
@@ -29,15 +28,15 @@ async def read_version(node: SimNode) -> int:
 
 def test_reader_returns_new_version_when_old_one_is_partly_downloaded() -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0, LARGE))
+        await import_latest(world, "n0", make_content(0, LARGE))
         assert await world.run_on_node("n2", read_version) == 0
-        await move(world, "n1", content(1, LARGE))
+        await import_latest(world, "n1", make_content(1, LARGE))
         assert await world.run_on_node("n2", read_version) == 1
 
     run_in_cluster(test)
 
 
-def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
+def test_reader_returns_new_version_when_another_reader_uses_old_one() -> None:
     async def test(world: SimCluster) -> None:
         async def hold_old_version(
             node: SimNode, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -50,11 +49,11 @@ def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
         async def read_during_replace(node: SimNode) -> int:
             async with trio.open_nursery() as nursery:
                 await nursery.start(hold_old_version, node)
-                await move(world, "n1", content(1, LARGE))
+                await import_latest(world, "n1", make_content(1, LARGE))
                 version = await read_version(node)
             return version
 
-        await move(world, "n0", content(0, LARGE))
+        await import_latest(world, "n0", make_content(0, LARGE))
         assert await world.run_on_node("n2", read_during_replace) == 1
 
     run_in_cluster(test)
@@ -64,11 +63,11 @@ def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
     async def test(world: SimCluster) -> None:
         async def read_late(node: SimNode) -> None:
             async with node.open_reader(query("latest"), prefetch=False) as reader:
-                await move(world, "n1", content(1))
+                await import_latest(world, "n1", make_content(1))
                 await world.kill("n0")
                 await reader.read(0, reader.size)
 
-        await move(world, "n0", content(0, LARGE))
+        await import_latest(world, "n0", make_content(0, LARGE))
         with pytest.raises(Conflict):
             await world.run_on_node("n2", read_late)
 
@@ -77,18 +76,18 @@ def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
 
 def test_export_returns_new_version_when_record_arrives_within_request_timeout() -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0))
-        assert await seen_by(world, "n2") == content(0)
-        await move(world, "n0", content(1))
+        await import_latest(world, "n0", make_content(0))
+        assert await export_content(world, "n2") == make_content(0)
+        await import_latest(world, "n0", make_content(1))
         records = world.node("n2").services.records
-        read = records.read
+        read_many = records.read_many
 
-        async def read_slowly(task_id: TaskId, *, timeout_s: float) -> TaskRecord | None:
+        async def read_slowly(task_ids: list[TaskId], timeout_s: float, **options: Any) -> Any:
             await trio.sleep(min(5, timeout_s))
-            return await read(task_id, timeout_s=max(0, timeout_s - 5))
+            return await read_many(task_ids, max(0, timeout_s - 5), **options)
 
-        with patch.object(records, "read", read_slowly):
-            assert await seen_by(world, "n2") == content(1)
+        with patch.object(records, "read_many", read_slowly):
+            assert await export_content(world, "n2") == make_content(1)
 
     run_in_cluster(test, records=RecordConfig(request_timeout_s=10))
 
@@ -98,16 +97,16 @@ def test_new_version_survives_when_download_of_old_one_starts_late(size: int) ->
     async def test(world: SimCluster) -> None:
         delayed: list[object] = []
 
-        async def find_then_replace(*args: Any) -> Any:
-            found = await find_one(*args)
+        async def resolve_then_replace(*args: Any, **options: Any) -> Any:
+            found = await resolve(*args, **options)
             if not delayed:
                 delayed.append(found)
-                await move(world, "n2", content(1, size))
+                await import_latest(world, "n2", make_content(1, size))
             return found
 
-        await move(world, "n0", content(0))
-        with patch("gossipcache.node.commands.export.find_one", find_then_replace):
-            await seen_by(world, "n2")
-        assert await seen_by(world, "n1") == content(1, size)
+        await import_latest(world, "n0", make_content(0))
+        with patch("gossipcache.node.content.fetch.resolve", resolve_then_replace):
+            await export_content(world, "n2")
+        assert await export_content(world, "n1") == make_content(1, size)
 
     run_in_cluster(test)

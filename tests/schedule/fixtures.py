@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import bitmap_to_runs, indexes_to_bitmap
-from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, verify_tombstone
-from gossipcache.protocol.messages.records import RecordRevision
+from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
     AnnouncedTask,
@@ -20,11 +21,11 @@ from gossipcache.protocol.messages.schedule import (
     RegisterPeerRequest,
     SessionResponse,
 )
-from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.scheduler import Scheduler
 from gossipcache.schedule.server import SchedulerServer
-from gossipcache.schedule.swarm_state import ClusterState, RecordView
+from gossipcache.schedule.swarm_state import ChildSession, ClusterState
 from gossipcache.system.metrics import Metrics
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity
@@ -37,14 +38,36 @@ class FakeRecord:
 
     manifest: SignedManifest | None = None
     tombstone: SignedTombstone | None = None
-    history: tuple[RecordRevision, ...] = ()
+    previous: SignedManifest | None = None
+    renewals: int = 0
+
+    @property
+    def version(self) -> int:
+        if self.tombstone is not None:
+            return self.tombstone.tombstone.generation + 1
+        assert self.manifest is not None
+        return self.manifest.manifest.generation + self.renewals
 
 
-def make_entry(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTask:
-    """Return an announcement entry for `pieces` pieces of `manifest`, by default all of them."""
-    total = manifest.manifest.piece_count
-    return AnnouncedTask(
-        manifest.task_id, manifest.hash, total if pieces is None else pieces, total
+def make_entry(signed: SignedManifest, pieces: int | None = None, **fields: Any) -> AnnouncedTask:
+    """Return an entry for a current reference that has `pieces` pieces, by default all of them."""
+    total = signed.manifest.piece_count
+    pieces = total if pieces is None else pieces
+    version = signed.manifest.generation
+    entry = AnnouncedTask(signed.task_id, version, signed.blob_id, pieces, total, is_current=True)
+    return replace(entry, **fields)
+
+
+def make_child_session(number: int = 0, **fields: Any) -> ChildSession:
+    defaults: dict[str, Any] = {"piece_count": 8, "have": 0, "lease_until": 1e9}
+    return ChildSession(
+        node_id=NodeId(bytes([number]) * 16),
+        task_id=TaskId(bytes(32)),
+        blob_id=BlobId(bytes(32)),
+        generation=1,
+        publisher=NodeId(bytes(16)),
+        session=1,
+        **(defaults | fields),
     )
 
 
@@ -64,7 +87,7 @@ class SchedulerHarness:
         self.node_id = identity(100).node_id
         other = identity(101).node_id
         cluster = ClusterState(
-            record_of=lambda task_id: cast(RecordView | None, self.records.get(task_id)),
+            record_of=self.records.get,
             replicas_of=lambda task_id: (
                 (other,) if task_id in self.foreign_tasks else (self.node_id, other)
             ),
@@ -76,6 +99,11 @@ class SchedulerHarness:
     def add_records(self, *manifests: SignedManifest) -> None:
         for manifest in manifests:
             self.records[manifest.task_id] = FakeRecord(manifest)
+
+    def write_record(self, task_id: TaskId, record: FakeRecord) -> None:
+        """Store a record and notify the scheduler."""
+        self.records[task_id] = record
+        self.scheduler.on_record_changed(task_id)
 
     def announce(self, node: Identity, *held: AnnouncedTask, **overrides: Any) -> AnnounceResponse:
         """Deliver an announcement batch from `node`."""
@@ -90,7 +118,9 @@ class SchedulerHarness:
         total = manifest.manifest.piece_count
         fields: dict[str, Any] = {
             "task_id": manifest.task_id,
-            "manifest_name": manifest.hash,
+            "blob_id": manifest.blob_id,
+            "generation": manifest.manifest.generation,
+            "publisher": manifest.publisher,
             "session": 1,
             "piece_count": total,
             "have": tuple(bitmap_to_runs(indexes_to_bitmap(have, total))),
@@ -126,8 +156,8 @@ class SchedulerCluster:
         self.metrics: dict[NodeId, Metrics] = {}
         self.schedulers: dict[NodeId, SchedulerServer] = {}
         self.clients: dict[NodeId, SchedulerClient] = {}
-        self.dropped: list[tuple[NodeId, TaskId]] = []
-        self.restored: list[tuple[NodeId, TaskId]] = []
+        self.changed: list[tuple[NodeId, TaskId]] = []
+        self.unknown: list[tuple[NodeId, TaskId]] = []
 
     def is_alive(self, node_id: NodeId) -> bool:
         return node_id not in self.dead
@@ -142,25 +172,23 @@ class SchedulerCluster:
         metrics = self.metrics[node_id] = Metrics()
         transport = self.board.join(node)
 
-        async def on_deleted(tombstone: Signed, dead: Signed) -> None:
-            verified = verify_tombstone(tombstone, dead, LOOPBACK_CLUSTER.cluster_id)
-            self.dropped.append((node_id, verified.task_id))
-            client.withdraw(verified.task_id)
+        def on_changed(task_ids: Sequence[TaskId]) -> None:
+            self.changed += ((node_id, task_id) for task_id in task_ids)
 
-        async def restore(task_id: TaskId) -> None:
-            self.restored.append((node_id, task_id))
+        def on_unknown(task_ids: Sequence[TaskId]) -> None:
+            self.unknown += ((node_id, task_id) for task_id in task_ids)
 
         client = SchedulerClient(
             fake_env(seed=number), node, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
             ring=lambda: self.ring, is_alive=self.is_alive,
-            on_deleted=on_deleted, restore=restore,
+            on_changed=on_changed, on_unknown=on_unknown,
         )  # fmt: skip
         self.clients[node_id] = client
         await nursery.start(client.run)
         if replica:
             scheduler = SchedulerServer(
                 fake_env(seed=number), node_id, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
-                record_of=lambda task_id: cast(RecordView | None, records.get(task_id)),
+                record_of=records.get,
                 ring=lambda: self.ring, is_alive=self.is_alive,
             )  # fmt: skip
             self.schedulers[node_id] = scheduler
@@ -176,8 +204,12 @@ class SchedulerCluster:
 
     def publish(self, manifest: SignedManifest) -> None:
         """Store the task's record on every replica."""
-        for replica in self.schedulers:
-            self.records[replica][manifest.task_id] = FakeRecord(manifest)
+        self.write_record(manifest.task_id, FakeRecord(manifest))
+
+    def write_record(self, task_id: TaskId, record: FakeRecord) -> None:
+        for replica, scheduler in self.schedulers.items():
+            self.records[replica][task_id] = record
+            scheduler.on_record_changed(task_id)
 
     def kill(self, number: int) -> None:
         """Make a node refuse connections, without marking it dead."""

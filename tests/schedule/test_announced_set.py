@@ -1,41 +1,31 @@
-"""Tests for `AnnouncedSet` and the size of announcement batches."""
+"""Tests for `AnnouncedSet`."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipcache.model.ids import TaskId
-from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
 from gossipcache.protocol.messages.schedule import (
-    MAX_ANNOUNCE_BATCH_ENTRIES,
-    AnnounceBatch,
     AnnouncedTask,
 )
 from gossipcache.schedule.announced_set import AnnouncedSet
-from gossipcache.schedule.signing import sign_announcement
-from tests.fakes.identities import identity, node_id
+from tests.fakes.manifests import make_signed_manifest
+from tests.schedule.fixtures import make_entry
 
-
-def test_largest_batch_fits_in_one_message() -> None:
-    held = tuple(
-        AnnouncedTask(TaskId(number.to_bytes(32, "big")), bytes(32), 2**22, 2**22)
-        for number in range(MAX_ANNOUNCE_BATCH_ENTRIES)
-    )
-    request = sign_announcement(
-        AnnounceBatch(held=held), identity(1), cluster_id=bytes(8), replica=node_id(2)
-    )
-    assert len(encode(request)) <= MAX_MESSAGE_BYTES
-
-
+blob_ids = st.integers(0, 1).map(lambda number: number.to_bytes(32, "big"))
 entries = st.builds(
     AnnouncedTask,
     st.integers(0, 5).map(lambda number: number.to_bytes(32, "big")),
-    st.integers(0, 2).map(lambda number: number.to_bytes(32, "big")),
-    st.integers(0, 3),
+    st.integers(1, 2),
+    blob_ids,
+    st.integers(2, 3),
     st.just(3),
+    st.booleans(),
+    st.lists(blob_ids, max_size=1).map(tuple),
 )
 
 
@@ -68,3 +58,21 @@ def test_digests_are_equal_only_for_equal_sets(
         second.put(held)
     same = {first.get(task_id) for task_id in first} == {second.get(task_id) for task_id in second}
     assert (first.digest == second.digest) == same
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"version": 2},
+        {"blob_id": bytes(32)},
+        {"pieces": 7},
+        {"is_current": False},
+        {"other_blobs": (bytes(32),)},
+    ],
+)
+def test_digest_covers_every_field(fields: dict[str, Any]) -> None:
+    signed, announced = make_signed_manifest(), AnnouncedSet()
+    announced.put(make_entry(signed))
+    before = announced.digest
+    announced.put(make_entry(signed, **fields))
+    assert announced.digest != before

@@ -9,15 +9,18 @@ from itertools import pairwise
 import pytest
 
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
+from gossipcache.protocol.manifest import MAX_PIECES
 from gossipcache.protocol.messages.schedule import (
+    MAX_OTHER_BLOBS,
     AnnounceBatch,
+    AnnouncedTask,
     AnnounceResponse,
-    DeletionProof,
     HeartbeatRequest,
     HeartbeatResponse,
 )
-from gossipcache.protocol.signing import Signed
 from gossipcache.schedule.announcer import (
+    CHANGE_NOTICE_TTL_S,
     HEARTBEAT_GRACE_S,
     INITIAL_BACKOFF_S,
     LEASE_RENEWAL_INTERVAL_S,
@@ -28,12 +31,13 @@ from gossipcache.schedule.announcer import (
     AnnounceQueue,
     Announcer,
     AnnouncerEffect,
-    DropDeletedTask,
-    RestoreRecord,
+    ReportChanged,
+    ReportUnknown,
     SendToReplica,
 )
+from gossipcache.schedule.signing import sign_announcement
 from tests.fakes.identities import identity
-from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
+from tests.fakes.manifests import make_signed_manifest
 from tests.schedule.fixtures import make_entry
 
 REPLICA_1, REPLICA_2, REPLICA_3 = (identity(number).node_id for number in (101, 102, 103))
@@ -131,16 +135,26 @@ def test_unchanged_entry_is_not_resent(holder: AnnouncerHarness) -> None:
     assert holder.poll() == []
 
 
-def test_many_tasks_are_split_into_sequential_batches() -> None:
+@pytest.mark.parametrize("other_blob_count", [0, MAX_OTHER_BLOBS])
+def test_many_tasks_are_split_into_sequential_batches_that_fit(other_blob_count: int) -> None:
     holder = AnnouncerHarness()
     holder.default_replicas = (REPLICA_1,)
-    for number in range(2000):
-        holder.announcer.announce(make_entry(make_signed_manifest(f"task {number}", pieces=1)), 0.0)
-    first = holder.poll()
-    assert len(first) == 1
-    holder.acknowledge(get_single_batch(first))
+    others = (bytes(32),) * other_blob_count
+    entries = [
+        AnnouncedTask(
+            number.to_bytes(32, "big"), 2**62, bytes(32), MAX_PIECES, MAX_PIECES, True, others
+        )
+        for number in range(2000)
+    ]
+    for entry in entries:
+        holder.announcer.announce(entry, 0.0)
+    effects = holder.poll()
+    ((_, first),) = extract_batches(effects)
+    request = sign_announcement(first, identity(1), cluster_id=bytes(8), replica=REPLICA_1)
+    assert MAX_MESSAGE_BYTES // 2 < len(encode(request)) <= MAX_MESSAGE_BYTES
+    holder.acknowledge(get_single_batch(effects))
     rest = [batch for _, batch in extract_batches(holder.advance(0.0))]
-    assert [len(batch.held) for batch in rest] == [800, 400]
+    assert [held for batch in (first, *rest) for held in batch.held] == entries
     assert not any(batch.fresh for batch in rest)
 
 
@@ -314,11 +328,11 @@ def test_response_from_replica_marked_dead_is_ignored(holder: AnnouncerHarness) 
     assert holder.respond(sent, AnnounceResponse(unknown=(OTHER_TASK.task_id,))) == []
 
 
-def test_unknown_task_triggers_record_restore_and_retry(holder: AnnouncerHarness) -> None:
+def test_unknown_task_is_reported_and_retried(holder: AnnouncerHarness) -> None:
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     sent = get_single_batch(holder.poll())
     assert holder.respond(sent, AnnounceResponse(unknown=(OTHER_TASK.task_id,))) == [
-        RestoreRecord(OTHER_TASK.task_id)
+        ReportUnknown((OTHER_TASK.task_id,))
     ]
     retried = [
         batch.held
@@ -338,27 +352,50 @@ def test_task_is_confirmed_after_record_is_restored(holder: AnnouncerHarness) ->
     assert holder.announcer.is_recently_acknowledged(OTHER_TASK.task_id, holder.now)
 
 
-def test_deletion_proof_drops_task_without_withdrawal(holder: AnnouncerHarness) -> None:
-    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
-    sent = get_single_batch(holder.poll())
-    tombstone = make_signed_tombstone(OTHER_TASK)
-    proof = DeletionProof(
-        task_id=OTHER_TASK.task_id, tombstone=tombstone.signed, manifest=OTHER_TASK.signed
-    )
-    assert holder.respond(sent, AnnounceResponse(deleted=(proof,))) == [DropDeletedTask(proof)]
-    holder.announcer.withdraw(OTHER_TASK.task_id)
-    assert not [effect for effect in holder.advance(4.0) if effect.replica == REPLICA_1]
+def report_change(holder: AnnouncerHarness, *task_ids: TaskId) -> list[AnnouncerEffect]:
+    """Respond to the next heartbeats, one of them with a change notice."""
+    holder.now += 2 * LEASE_RENEWAL_INTERVAL_S
+    first, second = (effect for effect in holder.poll() if isinstance(effect, SendToReplica))
+    holder.acknowledge(first)
+    return holder.respond(second, HeartbeatResponse(changed=task_ids))
 
 
-def test_deletion_proof_for_task_outside_batch_is_ignored(holder: AnnouncerHarness) -> None:
-    holder.replicas[OTHER_TASK.task_id] = (REPLICA_2,)
+def test_task_is_unconfirmed_until_new_version_when_one_replica_reports_change(
+    holder: AnnouncerHarness,
+) -> None:
+    effects = report_change(holder, TASK.task_id, OTHER_TASK.task_id)
+    assert effects == [ReportChanged((TASK.task_id,))]
+    assert not extract_batches(holder.advance(20.0))
+    assert not holder.announcer.is_recently_acknowledged(TASK.task_id, holder.now)
+    holder.announcer.announce(make_entry(TASK, version=2), holder.now)
+    holder.advance(0.0)
+    assert holder.announcer.is_recently_acknowledged(TASK.task_id, holder.now)
+
+
+def test_change_notice_expires_when_not_repeated(holder: AnnouncerHarness) -> None:
+    report_change(holder, TASK.task_id)
+    holder.advance(CHANGE_NOTICE_TTL_S + 1)
+    assert holder.announcer.is_recently_acknowledged(TASK.task_id, holder.now)
+
+
+def test_change_notice_is_ignored_when_newer_version_is_queued(holder: AnnouncerHarness) -> None:
+    holder.announcer.announce(make_entry(TASK, version=2), holder.now)
+    assert report_change(holder, TASK.task_id) == []
+
+
+def test_heartbeats_continue_when_batches_never_stop(holder: AnnouncerHarness) -> None:
+    sent: list[SendToReplica] = []
+    for version in range(2, 9):
+        holder.announcer.announce(make_entry(OTHER_TASK, version=version), holder.now)
+        sent += holder.advance(1.0)
+    assert sum(isinstance(request.message, HeartbeatRequest) for request in sent) == 2
+
+
+def test_failed_batch_is_retried_before_heartbeat(holder: AnnouncerHarness) -> None:
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
-    third = make_signed_manifest("c")
-    holder.announcer.announce(make_entry(third), holder.now)
-    sent = get_single_batch(holder.poll())
-    empty = Signed(b"", bytes(32), bytes(64))
-    proof = DeletionProof(task_id=OTHER_TASK.task_id, tombstone=empty, manifest=empty)
-    assert holder.respond(sent, AnnounceResponse(deleted=(proof,))) == []
+    holder.announcer.on_failure(get_single_batch(holder.poll()), holder.now)
+    holder.now += 2 * LEASE_RENEWAL_INTERVAL_S
+    get_single_batch(holder.poll())
 
 
 def test_is_flushed_skips_unreachable_replica(holder: AnnouncerHarness) -> None:
@@ -453,6 +490,6 @@ def test_success_resets_backoff() -> None:
         queue.back_off(0.0, jitter=1.0)
         delays.append(queue.retry_at)
     assert delays == [INITIAL_BACKOFF_S, 0.5, 1, 2, 4, 8, 16, MAX_BACKOFF_S, MAX_BACKOFF_S]
-    queue.record_success(heartbeat_at=10.0)
+    queue.record_success()
     queue.back_off(0.0, jitter=1.0)
     assert queue.retry_at == INITIAL_BACKOFF_S

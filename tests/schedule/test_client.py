@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import errno
-
 import pytest
 import trio
 from trio.testing import MockClock
 
 from gossipcache.errors import NodeUnreachable, TaskNotFound, TimedOut
-from gossipcache.model.ids import NodeId
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.messages.schedule import (
+    MAX_TASKS_PER_MESSAGE,
+    MIN_COPIES_LIMIT,
+    AnnounceRequest,
     AssignParents,
     HoldersRequest,
     HoldersResponse,
@@ -19,6 +20,7 @@ from gossipcache.protocol.messages.schedule import (
     ReportPiecesRequest,
 )
 from gossipcache.protocol.swarm import PieceReport
+from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
 from gossipcache.schedule.client import (
     SLOW_REPLICA_QUORUM_WAIT_S,
     SLOW_REPLICA_WAIT_S,
@@ -28,7 +30,7 @@ from gossipcache.schedule.client import (
 )
 from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
-from tests.schedule.fixtures import FakeRecord, SchedulerCluster
+from tests.schedule.fixtures import FakeRecord, SchedulerCluster, make_entry
 
 TASK = make_signed_manifest("a")
 REPLICA_1, REPLICA_2, REPLICA_3, SEED, CHILD = (
@@ -58,7 +60,7 @@ async def start_scenario(nursery: trio.Nursery) -> Scenario:
     seed = await cluster.start_node(nursery, 2)
     child = await cluster.start_node(nursery, 3)
     cluster.publish(TASK)
-    seed.announce(TASK.task_id, TASK.hash, 8, 8)
+    seed.announce(make_entry(TASK))
     await seed.flush(TASK.task_id, 5.0)
     return Scenario(cluster, seed, child)
 
@@ -90,7 +92,7 @@ async def test_unreachable_replicas_do_not_block_flush_or_lookup(
     scenario.cluster.kill(101)
     scenario.cluster.board.silence(REPLICA_2)
     other = make_signed_manifest("b")
-    scenario.seed.announce(other.task_id, other.hash, 8, 8)
+    scenario.seed.announce(make_entry(other))
     await scenario.seed.flush(other.task_id, 6.0)
     started_at = trio.current_time()
     assert (await scenario.child.find_holders(other.task_id, 5.0)).online == (
@@ -139,7 +141,7 @@ async def test_flush_waits_until_replica_recovers(
         scenario.cluster.kill(number)
     other = make_signed_manifest("b")
     scenario.cluster.publish(other)
-    scenario.seed.announce(other.task_id, other.hash, 8, 8)
+    scenario.seed.announce(make_entry(other))
     nursery.start_soon(scenario.seed.flush, other.task_id, 10.0)
     await trio.sleep(2.0)
     scenario.cluster.board.revive(REPLICA_1, REPLICA_2, REPLICA_3)
@@ -155,7 +157,7 @@ async def test_flush_and_lookup_raise_when_all_replicas_are_down(
         scenario.cluster.kill(number)
     with pytest.raises(NodeUnreachable):
         await scenario.child.find_holders(TASK.task_id, 5.0)
-    scenario.seed.announce(make_signed_manifest("b").task_id, bytes(32), 8, 8)
+    scenario.seed.announce(make_entry(make_signed_manifest("b")))
     with pytest.raises(TimedOut):
         await scenario.seed.flush(make_signed_manifest("b").task_id, 5.0)
 
@@ -167,7 +169,7 @@ async def test_flush_does_not_wait_for_hung_replica(
     scenario.cluster.board.silence(REPLICA_2)
     other = make_signed_manifest("b")
     scenario.cluster.publish(other)
-    scenario.seed.announce(other.task_id, other.hash, 8, 8)
+    scenario.seed.announce(make_entry(other))
     with trio.fail_after(0.5):
         await scenario.seed.flush(other.task_id, 5.0)
     assert scenario.seed.is_confirmed(other.task_id)
@@ -178,11 +180,10 @@ async def test_holder_of_replaced_task_loses_confirmation(
 ) -> None:
     scenario = await start_scenario(nursery)
     scenario.cluster.publish(make_signed_manifest("a", generation=2))
-    for scheduler in scenario.cluster.schedulers.values():
-        scheduler.on_task_superseded(TASK.task_id)
     await trio.sleep(10)
     assert not scenario.seed.is_confirmed(TASK.task_id)
-    assert (SEED, TASK.task_id) in scenario.cluster.restored
+    assert (SEED, TASK.task_id) in scenario.cluster.changed
+    assert scenario.count_requests(AnnounceRequest, REPLICA_1) == 1
 
 
 async def test_heartbeats_renew_lease_until_holder_dies(
@@ -202,7 +203,7 @@ async def test_heartbeats_renew_lease_with_single_scheduler(
     cluster = SchedulerCluster()
     await cluster.start_node(nursery, 101, replica=True)
     seed = await cluster.start_node(nursery, 2)
-    seed.announce(TASK.task_id, TASK.hash, 8, 8)
+    seed.announce(make_entry(TASK))
     await trio.sleep(300)
     assert (await seed.find_holders(TASK.task_id, 5.0)).online
 
@@ -211,7 +212,7 @@ async def test_sample_holders_excludes_requester_and_prefers_its_zone(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.child.announce(TASK.task_id, TASK.hash, 8, 8)
+    scenario.child.announce(make_entry(TASK))
     await scenario.child.flush(TASK.task_id, 5.0)
     scheduler = scenario.cluster.schedulers[REPLICA_1]
     assert scheduler.sample_holders(TASK.task_id, CHILD) == (SEED,)
@@ -247,20 +248,16 @@ async def test_new_replica_learns_holders_within_two_seconds(
     )
 
 
-async def test_returning_holder_drops_deleted_task(
+async def test_returning_holder_is_notified_of_deletion(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
     scenario.cluster.kill(2)
-    for replica, scheduler in scenario.cluster.schedulers.items():
-        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
-            tombstone=make_signed_tombstone(TASK)
-        )
-        scheduler.on_task_superseded(TASK.task_id)
+    scenario.cluster.write_record(TASK.task_id, FakeRecord(tombstone=make_signed_tombstone(TASK)))
     await trio.sleep(60)
     scenario.cluster.board.revive(SEED)
     await trio.sleep(60)
-    assert (SEED, TASK.task_id) in scenario.cluster.dropped
+    assert (SEED, TASK.task_id) in scenario.cluster.changed
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
@@ -271,15 +268,15 @@ async def test_flush_waits_for_withdrawal(nursery: trio.Nursery, autojump_clock:
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
-async def test_missing_record_is_restored_by_holder(
+async def test_missing_record_is_reported_to_holder(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
     lost = make_signed_manifest("lost")
-    scenario.seed.announce(lost.task_id, lost.hash, 8, 8)
+    scenario.seed.announce(make_entry(lost))
     await scenario.seed.flush(lost.task_id, 5.0)
     await trio.sleep(0.1)
-    assert (SEED, lost.task_id) in scenario.cluster.restored
+    assert (SEED, lost.task_id) in scenario.cluster.unknown
 
 
 async def test_session_receives_parents(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
@@ -309,7 +306,7 @@ async def test_new_holder_is_pushed_as_parent(
     second = await scenario.cluster.start_node(nursery, 4)
     async with scenario.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
-        second.announce(TASK.task_id, TASK.hash, 8, 8)
+        second.announce(make_entry(TASK))
         with trio.fail_after(1.0):
             assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
 
@@ -429,36 +426,14 @@ async def test_client_with_stale_ring_follows_redirect(
             assert await swarm.next_parents() == (SEED,)
 
 
-async def test_deletion_ends_session_and_drops_pieces(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
+async def test_deletion_ends_session(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     scenario = await start_scenario(nursery)
     async with scenario.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
-        for replica, scheduler in scenario.cluster.schedulers.items():
-            scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
-                tombstone=make_signed_tombstone(TASK)
-            )
-            scheduler.on_task_superseded(TASK.task_id)
-        with trio.fail_after(1.0), pytest.raises(TaskNotFound, match="was deleted"):
-            await swarm.next_parents()
-    assert (CHILD, TASK.task_id) in scenario.cluster.dropped, "local pieces should be dropped"
-
-
-async def test_session_reports_deletion_when_removing_pieces_fails(
-    nursery: trio.Nursery, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def fail(*_proof: object) -> None:
-        raise OSError(errno.EIO, "Input/output error")
-
-    scenario = await start_scenario(nursery)
-    monkeypatch.setattr(scenario.child, "_on_deleted", fail)
-    for replica in scenario.cluster.schedulers:
-        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
-            tombstone=make_signed_tombstone(TASK)
+        scenario.cluster.write_record(
+            TASK.task_id, FakeRecord(tombstone=make_signed_tombstone(TASK))
         )
-    with pytest.raises(TaskNotFound, match="was deleted"):
-        async with scenario.child.open_session(TASK, ()) as swarm:
+        with trio.fail_after(1.0), pytest.raises(TaskNotFound):
             await swarm.next_parents()
 
 
@@ -468,7 +443,7 @@ async def test_session_ignores_deletion_of_older_generation(
     scenario = await start_scenario(nursery)
     newer = make_signed_manifest("a", generation=2)
     scenario.cluster.publish(newer)
-    scenario.seed.announce(newer.task_id, newer.hash, 8, 8)
+    scenario.seed.announce(make_entry(newer))
     await scenario.seed.flush(newer.task_id, 5.0)
     scenario.cluster.records[REPLICA_1][TASK.task_id] = FakeRecord(
         tombstone=make_signed_tombstone(TASK)
@@ -504,7 +479,7 @@ async def test_failed_parent_is_replaced_immediately(
 ) -> None:
     scenario = await start_scenario(nursery)
     second = await scenario.cluster.start_node(nursery, 4)
-    second.announce(TASK.task_id, TASK.hash, 8, 8)
+    second.announce(make_entry(TASK))
     await second.flush(TASK.task_id, 5.0)
     async with scenario.child.open_session(TASK, ()) as swarm:
         assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
@@ -529,23 +504,23 @@ async def test_eviction_of_last_complete_copy_is_denied(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    assert not await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
-    scenario.child.announce(TASK.task_id, TASK.hash, 7, 8)
+    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
+    scenario.child.announce(make_entry(TASK, 7))
     await scenario.child.flush(TASK.task_id, 5.0)
-    assert not await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
+    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
 
 
 async def test_eviction_is_granted_to_only_one_of_two_holders(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.child.announce(TASK.task_id, TASK.hash, 8, 8)
+    scenario.child.announce(make_entry(TASK))
     await scenario.child.flush(TASK.task_id, 5.0)
-    assert await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
-    assert not await scenario.child.request_eviction(TASK.task_id, [SEED], 5.0)
+    assert await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
+    assert not await scenario.child.request_evictions({TASK.task_id: [SEED]}, 5.0)
     scenario.seed.withdraw(TASK.task_id)
     await trio.sleep(60)
-    assert not await scenario.child.request_eviction(TASK.task_id, [SEED], 5.0)
+    assert not await scenario.child.request_evictions({TASK.task_id: [SEED]}, 5.0)
 
 
 async def test_eviction_cannot_rely_on_holder_with_grant(
@@ -554,34 +529,109 @@ async def test_eviction_cannot_rely_on_holder_with_grant(
     scenario = await start_scenario(nursery)
     third = await scenario.cluster.start_node(nursery, 4)
     for holder in (scenario.child, third):
-        holder.announce(TASK.task_id, TASK.hash, 8, 8)
+        holder.announce(make_entry(TASK))
         await holder.flush(TASK.task_id, 5.0)
     last = identity(4).node_id
-    assert await scenario.seed.request_eviction(TASK.task_id, [CHILD, last], 5.0)
-    assert not await scenario.child.request_eviction(TASK.task_id, [SEED, last], 5.0)
-    assert await scenario.child.request_eviction(TASK.task_id, [last], 5.0)
+    assert await scenario.seed.request_evictions({TASK.task_id: [CHILD, last]}, 5.0)
+    assert not await scenario.child.request_evictions({TASK.task_id: [SEED, last]}, 5.0)
+    assert await scenario.child.request_evictions({TASK.task_id: [last]}, 5.0)
 
 
 async def test_eviction_requires_majority_of_replicas(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.child.announce(TASK.task_id, TASK.hash, 8, 8)
+    scenario.child.announce(make_entry(TASK))
     await scenario.child.flush(TASK.task_id, 5.0)
     scenario.cluster.kill(101)
     scenario.cluster.kill(102)
-    assert not await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
+    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
     scenario.cluster.board.revive(REPLICA_2)
     await trio.sleep(31)
-    assert await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
+    assert await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
 
 
 async def test_eviction_requires_both_of_two_replicas(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.child.announce(TASK.task_id, TASK.hash, 8, 8)
+    scenario.child.announce(make_entry(TASK))
     scenario.cluster.set_ring(REPLICA_1, REPLICA_2)
     await scenario.child.flush(TASK.task_id, 5.0)
     scenario.cluster.kill(102)
-    assert not await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
+    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
+
+
+async def test_change_backlog_drains_within_one_heartbeat_interval(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    cluster = SchedulerCluster()
+    await cluster.start_node(nursery, 101, replica=True)
+    seed = await cluster.start_node(nursery, 2)
+    task_ids = [TaskId(number.to_bytes(32, "big")) for number in range(4 * MAX_TASKS_PER_MESSAGE)]
+    for task_id in task_ids:
+        cluster.write_record(task_id, FakeRecord(TASK))
+        seed.announce(make_entry(TASK, task_id=task_id))
+    await seed.flush_all(task_ids, 5.0)
+    for task_id in task_ids:
+        cluster.write_record(task_id, FakeRecord(TASK, renewals=1))
+    await trio.sleep(1.3 * LEASE_RENEWAL_INTERVAL_S)
+    assert cluster.changed == [(SEED, task_id) for task_id in task_ids]
+
+
+async def test_batched_queries_cover_all_tasks_when_replica_hangs(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    scenario = await start_scenario(nursery)
+    task_ids = [TaskId(number.to_bytes(32, "big")) for number in range(MAX_TASKS_PER_MESSAGE + 1)]
+    for holder in (scenario.seed, scenario.child):
+        for task_id in task_ids:
+            scenario.cluster.write_record(task_id, FakeRecord(TASK))
+            holder.announce(make_entry(TASK, task_id=task_id))
+        await holder.flush_all(task_ids, 5.0)
+    scenario.cluster.board.silence(REPLICA_1)
+    with trio.fail_after(1.0):
+        copies = await scenario.seed.find_copies(task_ids, 5.0)
+        assert copies == dict.fromkeys(task_ids, sorted((SEED, CHILD)))
+        assert set() < set(await scenario.seed.sample_spare(5.0)) <= set(task_ids)
+        others = dict.fromkeys((TASK.task_id, *task_ids), (CHILD,))
+        assert await scenario.seed.request_evictions(others, 5.0) == task_ids
+
+
+async def test_find_copies_omits_task_when_no_replica_responds(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    scenario = await start_scenario(nursery)
+    for number in (101, 102, 103):
+        scenario.cluster.kill(number)
+    assert await scenario.seed.find_copies([TASK.task_id], 5.0) == {}
+
+
+async def test_find_copies_keeps_publisher_when_truncated(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    scenario = await start_scenario(nursery)
+    holders = sorted(range(200, 220), key=lambda number: identity(number).node_id)
+    publisher = identity(holders[-1])
+    signed = make_signed_manifest("popular", publisher=publisher)
+    scenario.cluster.publish(signed)
+    for number in holders:
+        holder = await scenario.cluster.start_node(nursery, number)
+        holder.announce(make_entry(signed))
+        await holder.flush(signed.task_id, 5.0)
+    lowest = [identity(number).node_id for number in holders[: MIN_COPIES_LIMIT - 1]]
+    assert await scenario.child.find_copies([signed.task_id], 5.0) == {
+        signed.task_id: [*lowest, publisher.node_id]
+    }
+
+
+async def test_under_replicated_task_is_reported_only_by_first_live_replica(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    scenario = await start_scenario(nursery)
+    scenario.cluster.publish(make_signed_manifest("a", copies=2))
+    assert await scenario.seed.sample_under_replicated(5.0) == ([TASK.task_id], 1)
+    scenario.cluster.kill(101)
+    assert await scenario.seed.sample_under_replicated(5.0) == ([], 0)
+    scenario.cluster.dead.add(REPLICA_1)
+    assert await scenario.seed.sample_under_replicated(5.0) == ([TASK.task_id], 1)

@@ -9,10 +9,12 @@ import pytest
 from gossipcache.errors import Busy, NotReady, ProtocolError
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import bitmap_to_runs, indexes_to_bitmap
-from gossipcache.protocol.codec import encode
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
     AnnouncedTask,
+    AnnounceResponse,
+    CopiesRequest,
+    Eviction,
     EvictRequest,
     HeartbeatRequest,
     HeartbeatResponse,
@@ -21,6 +23,8 @@ from gossipcache.protocol.messages.schedule import (
     ParentFailure,
     ParentReport,
     ReportPiecesRequest,
+    SampleKind,
+    SampleTasksRequest,
     SessionResponse,
 )
 from gossipcache.protocol.signing import Identity
@@ -40,8 +44,9 @@ from gossipcache.schedule.assignments import (
 from gossipcache.schedule.holder_index import (
     EVICTION_GRANT_TTL_S,
     LEASE_TTL_S,
-    MAX_DELETION_PROOFS_BYTES,
     MAX_OFFLINE_HOLDERS_PER_TASK,
+    RECOUNT_BATCH_SIZE,
+    SPARE_SAMPLE_SIZE,
 )
 from gossipcache.schedule.scheduler import (
     MAX_PARENT_BAN_S,
@@ -61,6 +66,8 @@ from tests.fakes.manifests import PUBLISHER, make_signed_manifest, make_signed_t
 from tests.schedule.fixtures import FakeRecord, SchedulerHarness, make_entry
 
 TASK = make_signed_manifest("a")
+NEXT_TASK = make_signed_manifest("a", pieces=5, generation=2)
+"""The version that replaces `TASK`."""
 LARGE_TASK = make_signed_manifest("large", pieces=64)
 SEED, OTHER_SEED = identity(2), identity(3)
 CHILDREN = [identity(10 + number) for number in range(8)]
@@ -104,6 +111,7 @@ def send_report(
 ) -> SessionResponse:
     fields: dict[str, Any] = {
         "task_id": task.task_id,
+        "blob_id": task.blob_id,
         "session": session,
         "have": tuple(bitmap_to_runs(indexes_to_bitmap(have, task.manifest.piece_count))),
         "reports": (),
@@ -116,8 +124,8 @@ def send_report(
 
 def request_eviction(replica: SchedulerHarness, holder: Identity, other: Identity) -> bool:
     """Return whether `holder` may evict its copy, given that `other` keeps one."""
-    request = EvictRequest(task_id=TASK.task_id, others=(other.node_id,))
-    return replica.scheduler.grant_eviction(request, holder.node_id, replica.now)
+    request = EvictRequest(evictions=(Eviction(TASK.task_id, (other.node_id,)),))
+    return bool(replica.scheduler.grant_evictions(request, holder.node_id, replica.now).granted)
 
 
 def advance(replica: SchedulerHarness, seconds: float) -> list[PushAssignment]:
@@ -146,16 +154,37 @@ class TestAnnouncements:
         replica.dead.add(SEED.node_id)
         assert list_holders(replica) == []
 
-    def test_entry_for_other_manifest_is_rejected(self, replica: SchedulerHarness) -> None:
-        other = make_signed_manifest("a", pieces=5)
-        response = replica.announce(identity(3), make_entry(other))
-        assert response.mismatched == (TASK.task_id,)
-        assert list_holders(replica) == [(SEED.node_id, 8)]
+    def test_holder_is_listed_only_for_its_own_blobs(self, replica: SchedulerHarness) -> None:
+        replica.announce(OTHER_SEED, make_entry(NEXT_TASK, 2))
+        replica.announce(identity(4), make_entry(TASK, 1, other_blobs=(NEXT_TASK.blob_id,)))
+        assert list_holders(replica) == [(SEED.node_id, 8), (identity(4).node_id, 1)]
+        found = replica.scheduler.find_holders(TASK.task_id, NEXT_TASK.blob_id).holders
+        assert [(entry.node_id, entry.complete) for entry in found] == [
+            (identity(4).node_id, True),
+            (OTHER_SEED.node_id, False),
+        ]
 
-    def test_wrong_piece_count_is_rejected(self, replica: SchedulerHarness) -> None:
-        response = replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.hash, 5, 5))
-        assert response.mismatched == (TASK.task_id,)
-        more_than_all = AnnouncedTask(TASK.task_id, TASK.hash, 9, 8)
+    @pytest.mark.parametrize(
+        ("version", "is_current", "expected"),
+        [
+            (1, True, AnnounceResponse(changed=(TASK.task_id,))),
+            (1, False, AnnounceResponse(changed=(TASK.task_id,))),
+            (2, True, AnnounceResponse()),
+            (3, True, AnnounceResponse(unknown=(TASK.task_id,))),
+            (3, False, AnnounceResponse()),
+        ],
+    )
+    def test_entry_is_accepted_whatever_its_version(
+        self, replica: SchedulerHarness, version: int, is_current: bool, expected: AnnounceResponse
+    ) -> None:
+        replica.add_records(NEXT_TASK)
+        entry = make_entry(TASK, version=version, is_current=is_current)
+        assert replica.announce(SEED, entry) == expected
+        assert not send_heartbeat(replica, SEED, entry).resync
+
+    def test_wrong_piece_count_is_not_listed(self, replica: SchedulerHarness) -> None:
+        replica.announce(identity(4), make_entry(TASK, 5, piece_count=5))
+        more_than_all = make_entry(TASK, 9)
         assert replica.announce(identity(3), more_than_all).refused == (TASK.task_id,)
         with pytest.raises(ProtocolError):
             replica.register(identity(3), TASK, piece_count=5)
@@ -165,7 +194,7 @@ class TestAnnouncements:
         self,
     ) -> None:
         replica = SchedulerHarness()
-        replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.hash, 5, 5))
+        replica.announce(identity(3), make_entry(TASK, 5, piece_count=5))
         replica.announce(SEED, make_entry(TASK))
         replica.register(identity(4), TASK, *range(5), piece_count=5)
         replica.add_records(TASK)
@@ -189,8 +218,7 @@ class TestAnnouncements:
     def test_rejected_entry_removes_previous_entry(self, replica: SchedulerHarness) -> None:
         other = make_entry(make_signed_manifest("b"))
         replica.announce(SEED, other)
-        replica.records[TASK.task_id] = FakeRecord(make_signed_manifest("a", pieces=5))
-        assert replica.announce(SEED, make_entry(TASK)).mismatched == (TASK.task_id,)
+        assert replica.announce(SEED, make_entry(TASK, 9)).refused == (TASK.task_id,)
         assert not send_heartbeat(replica, SEED, other).resync
 
     def test_entry_is_refused_when_not_replica(self, replica: SchedulerHarness) -> None:
@@ -201,28 +229,15 @@ class TestAnnouncements:
             identity(101).node_id,
         )
 
-    def test_announcing_deleted_task_returns_proof(self, replica: SchedulerHarness) -> None:
-        tombstone = make_signed_tombstone(TASK)
-        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone)
-        (proof,) = replica.announce(identity(3), make_entry(TASK)).deleted
-        assert (proof.tombstone, proof.manifest) == (tombstone.signed, TASK.signed)
+    def test_entry_is_flagged_changed_when_task_is_deleted(self, replica: SchedulerHarness) -> None:
+        replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
+        assert replica.announce(identity(3), make_entry(TASK)).changed == (TASK.task_id,)
         assert list_holders(replica) == []
 
-    def test_deletion_proofs_over_count_limit_are_deferred(self, replica: SchedulerHarness) -> None:
-        tasks = [make_signed_manifest(f"task {number}") for number in range(100)]
-        for task in tasks:
-            replica.records[task.task_id] = FakeRecord(tombstone=make_signed_tombstone(task))
-        response = replica.announce(SEED, *map(make_entry, tasks))
-        assert 0 < len(response.deleted) <= 32
-        assert len(response.deleted) + len(response.refused) == 100
-
-    def test_deletion_proofs_respect_size_limit(self, replica: SchedulerHarness) -> None:
-        tasks = [make_signed_manifest("long" * 200, tag=f"{number}") for number in range(32)]
-        for task in tasks:
-            replica.records[task.task_id] = FakeRecord(tombstone=make_signed_tombstone(task))
-        response = replica.announce(SEED, *map(make_entry, tasks))
-        sizes = [len(encode(proof)) for proof in response.deleted]
-        assert MAX_DELETION_PROOFS_BYTES - max(sizes) < sum(sizes) <= MAX_DELETION_PROOFS_BYTES
+    def test_lost_holders_are_kept_when_record_is_renewed(self, replica: SchedulerHarness) -> None:
+        replica.scheduler.on_member_down(SEED.node_id, replica.now)
+        replica.write_record(TASK.task_id, FakeRecord(TASK, renewals=1))
+        assert replica.scheduler.list_offline_holders(TASK.task_id) == (SEED.node_id,)
 
     def test_fresh_batch_replaces_previous_entries(self, replica: SchedulerHarness) -> None:
         other = make_signed_manifest("b")
@@ -245,7 +260,7 @@ class TestAnnouncements:
     @pytest.mark.parametrize(
         "later",
         [
-            FakeRecord(make_signed_manifest("a", generation=2)),
+            FakeRecord(NEXT_TASK),
             FakeRecord(tombstone=make_signed_tombstone(TASK)),
         ],
     )
@@ -254,7 +269,7 @@ class TestAnnouncements:
     ) -> None:
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         replica.records[TASK.task_id] = later
-        replica.scheduler.on_task_superseded(TASK.task_id)
+        replica.scheduler.on_record_changed(TASK.task_id)
         assert replica.scheduler.list_offline_holders(TASK.task_id) == ()
 
     def test_full_index_enforces_equal_quota_but_accepts_updates(
@@ -280,7 +295,7 @@ class TestAnnouncements:
         replica.add_records(deleted)
         replica.announce(SEED, *map(make_entry, (*complete, deleted)), make_entry(partial, 3))
         replica.records[deleted.task_id] = FakeRecord(tombstone=make_signed_tombstone(deleted))
-        replica.scheduler.on_task_superseded(deleted.task_id)
+        replica.scheduler.on_record_changed(deleted.task_id)
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         lost = [
             task
@@ -365,11 +380,84 @@ class TestLeases:
 
     def test_heartbeat_delivers_missed_deletion(self, replica: SchedulerHarness) -> None:
         replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
-        replica.scheduler.on_task_superseded(TASK.task_id)
-        (proof,) = send_heartbeat(replica, SEED, make_entry(TASK)).deleted
-        assert proof.task_id == TASK.task_id
+        replica.scheduler.on_record_changed(TASK.task_id)
+        assert send_heartbeat(replica, SEED, make_entry(TASK)).changed == (TASK.task_id,)
         replica.announce(SEED, withdrawn=(TASK.task_id,))
         assert send_heartbeat(replica, SEED) == HeartbeatResponse()
+
+    @pytest.mark.parametrize("later", [FakeRecord(NEXT_TASK), FakeRecord(TASK, renewals=1)])
+    def test_heartbeat_repeats_change_until_new_version_is_announced(
+        self, replica: SchedulerHarness, later: FakeRecord
+    ) -> None:
+        replica.write_record(TASK.task_id, later)
+        for _ in range(2):
+            response = send_heartbeat(replica, SEED, make_entry(TASK))
+            assert response == HeartbeatResponse(changed=(TASK.task_id,))
+        replica.announce(SEED, make_entry(TASK, version=2))
+        assert send_heartbeat(replica, SEED, make_entry(TASK, version=2)) == HeartbeatResponse()
+
+
+def sample(replica: SchedulerHarness, kind: SampleKind, node: Identity) -> tuple[bytes, ...]:
+    return replica.scheduler.sample_tasks(SampleTasksRequest(kind=kind), node.node_id).task_ids
+
+
+class TestCopies:
+    @pytest.mark.parametrize(
+        "entry",
+        [
+            make_entry(TASK, 7),
+            make_entry(TASK, is_current=False),
+            make_entry(NEXT_TASK),
+            make_entry(NEXT_TASK, other_blobs=(TASK.blob_id,)),
+        ],
+    )
+    def test_holder_is_no_copy_when_partial_or_not_current(
+        self, replica: SchedulerHarness, entry: AnnouncedTask
+    ) -> None:
+        replica.announce(OTHER_SEED, entry)
+        assert replica.scheduler.list_copies(TASK.task_id, TASK.blob_id) == [SEED.node_id]
+        assert not request_eviction(replica, SEED, OTHER_SEED)
+        assert sample(replica, "spare", SEED) == ()
+
+    def test_task_is_spare_until_surplus_copy_is_withdrawn(self, replica: SchedulerHarness) -> None:
+        replica.announce(OTHER_SEED, make_entry(TASK))
+        replica.announce(CHILDREN[0], make_entry(TASK, 1))
+        for holder in (SEED, OTHER_SEED):
+            assert sample(replica, "spare", holder) == (TASK.task_id,)
+        assert sample(replica, "spare", CHILDREN[0]) == ()
+        replica.announce(OTHER_SEED, withdrawn=(TASK.task_id,))
+        assert sample(replica, "spare", SEED) == sample(replica, "spare", OTHER_SEED) == ()
+
+    def test_spare_sample_includes_changed_task(self, replica: SchedulerHarness) -> None:
+        replica.write_record(TASK.task_id, FakeRecord(NEXT_TASK))
+        assert sample(replica, "spare", SEED) == (TASK.task_id,)
+
+    def test_lowest_copy_repairs_when_record_requires_more(self, replica: SchedulerHarness) -> None:
+        lowest, other = sorted((SEED, OTHER_SEED), key=lambda node: node.node_id)
+        replica.announce(OTHER_SEED, make_entry(TASK))
+        replica.write_record(TASK.task_id, FakeRecord(make_signed_manifest("a", copies=3)))
+        assert sample(replica, "under_replicated", lowest) == (TASK.task_id,)
+        assert sample(replica, "under_replicated", other) == ()
+        assert sample(replica, "spare", lowest) == ()
+        replica.scheduler.on_member_down(lowest.node_id, replica.now)
+        assert sample(replica, "under_replicated", other) == (TASK.task_id,)
+
+    def test_all_tasks_are_recounted_when_holder_dies(self, replica: SchedulerHarness) -> None:
+        tasks = [make_signed_manifest(f"{number}") for number in range(RECOUNT_BATCH_SIZE + 9)]
+        replica.add_records(*tasks)
+        for holder in (SEED, OTHER_SEED):
+            replica.announce(holder, *map(make_entry, tasks))
+        first, second = (set(sample(replica, "spare", SEED)) for _ in range(2))
+        assert len(first) == SPARE_SAMPLE_SIZE
+        assert first != second
+        replica.scheduler.on_member_down(OTHER_SEED.node_id, replica.now)
+        advance(replica, 0.0)
+        assert sample(replica, "spare", SEED) == ()
+
+    def test_copies_are_none_when_not_replica(self, replica: SchedulerHarness) -> None:
+        replica.foreign_tasks.add(LARGE_TASK.task_id)
+        request = CopiesRequest(task_ids=(LARGE_TASK.task_id, TASK.task_id, bytes(32)))
+        assert replica.scheduler.find_copies(request).copies == (None, (SEED.node_id,), ())
 
 
 class TestStalledParents:
@@ -501,12 +589,14 @@ class TestZones:
         zoned.register(CHILDREN[1], TASK)
         advance(zoned, 1.0)
         (zone_stripes,) = zoned.scheduler._assigner._zone_stripes.values()
-        left = zoned.scheduler._sessions.get_child(CHILDREN[1].node_id, TASK.task_id)
+        left = zoned.scheduler._sessions.get_child(
+            CHILDREN[1].node_id, (TASK.task_id, TASK.blob_id)
+        )
         assert left is not None
         before = zone_stripes.get_stripe_mask(left)
         zoned.scheduler.on_member_down(CHILDREN[0].node_id, zoned.now)
         assert (
-            zoned.scheduler._assigner._zone_stripes[TASK.task_id, "b"].get_stripe_mask(left)
+            zoned.scheduler._assigner._zone_stripes[left.swarm_key, "b"].get_stripe_mask(left)
             & before
             == before
         )
@@ -738,6 +828,29 @@ class TestSessions:
         replica.announce(identity(3), make_entry(other))
         assert replica.register(CHILDREN[0], TASK).parents == (SEED.node_id,)
 
+    def test_child_downloads_two_versions_concurrently(self, replica: SchedulerHarness) -> None:
+        replica.write_record(TASK.task_id, FakeRecord(NEXT_TASK, previous=TASK))
+        replica.announce(OTHER_SEED, make_entry(NEXT_TASK))
+        replica.register(CHILDREN[0], TASK)
+        replica.register(CHILDREN[0], NEXT_TASK, session=2)
+        assert send_report(replica, CHILDREN[0], 0).parents == (SEED.node_id,)
+        newer = send_report(replica, CHILDREN[0], 0, session=2, task=NEXT_TASK)
+        assert newer.parents == (OTHER_SEED.node_id,)
+
+    def test_publisher_is_parent_until_other_blob_has_holder(
+        self, replica: SchedulerHarness
+    ) -> None:
+        assert replica.register(CHILDREN[0], NEXT_TASK).parents == (PUBLISHER.node_id,)
+        replica.announce(SEED, make_entry(TASK, other_blobs=(NEXT_TASK.blob_id,)))
+        (push,) = advance(replica, MIN_REPORT_INTERVAL_S)
+        assert push.message.parents == (SEED.node_id,)
+
+    def test_session_survives_deletion_of_older_generation(self, replica: SchedulerHarness) -> None:
+        replica.register(CHILDREN[0], NEXT_TASK)
+        replica.write_record(TASK.task_id, FakeRecord(tombstone=make_signed_tombstone(TASK)))
+        assert send_report(replica, CHILDREN[0], task=NEXT_TASK).status == "assigned"
+        assert replica.register(CHILDREN[1], NEXT_TASK).status == "assigned"
+
     def test_children_of_dead_parent_are_reassigned_immediately(
         self, replica: SchedulerHarness
     ) -> None:
@@ -864,6 +977,7 @@ class TestSessions:
 
     def test_child_keeps_its_parents_after_failover(self) -> None:
         replica = SchedulerHarness()
+        replica.add_records(TASK)
         claimed = (SEED.node_id, CHILDREN[0].node_id)
         response = replica.register(CHILDREN[0], TASK, 0, 1, parents=claimed)
         assert response.parents == (SEED.node_id,)
@@ -871,7 +985,7 @@ class TestSessions:
     def test_finished_child_is_parent_before_it_announces(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
         replica.scheduler.on_leave(
-            LeaveTask(task_id=TASK.task_id, session=1, complete=True),
+            LeaveTask(task_id=TASK.task_id, blob_id=TASK.blob_id, session=1, complete=True),
             CHILDREN[0].node_id,
             replica.now,
         )
@@ -890,7 +1004,9 @@ class TestSessions:
         self, replica: SchedulerHarness
     ) -> None:
         replica.register(CHILDREN[0], TASK)
-        leave_message = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
+        leave_message = LeaveTask(
+            task_id=TASK.task_id, blob_id=TASK.blob_id, session=1, complete=True
+        )
         replica.scheduler.on_leave(leave_message, CHILDREN[0].node_id, replica.now)
         advance(replica, LEASE_TTL_S)
         assert list_holders(replica) == []
@@ -898,7 +1014,9 @@ class TestSessions:
     def test_finishing_renews_lease(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
         advance(replica, LEASE_TTL_S - 1)
-        leave_message = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
+        leave_message = LeaveTask(
+            task_id=TASK.task_id, blob_id=TASK.blob_id, session=1, complete=True
+        )
         replica.scheduler.on_leave(leave_message, CHILDREN[0].node_id, replica.now)
         advance(replica, LEASE_TTL_S - 1)
         assert list_holders(replica) == [(CHILDREN[0].node_id, 8)]
@@ -906,7 +1024,7 @@ class TestSessions:
     def test_child_that_leaves_incomplete_is_removed(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK, 1)
         replica.scheduler.on_leave(
-            LeaveTask(task_id=TASK.task_id, session=1, complete=False),
+            LeaveTask(task_id=TASK.task_id, blob_id=TASK.blob_id, session=1, complete=False),
             CHILDREN[0].node_id,
             replica.now,
         )
@@ -932,7 +1050,9 @@ class TestSessions:
         child = CHILDREN[0]
 
         def leave(session: int, *, complete: bool) -> None:
-            message = LeaveTask(task_id=TASK.task_id, session=session, complete=complete)
+            message = LeaveTask(
+                task_id=TASK.task_id, blob_id=TASK.blob_id, session=session, complete=complete
+            )
             replica.scheduler.on_leave(message, child.node_id, replica.now)
 
         for end in (
@@ -940,7 +1060,7 @@ class TestSessions:
             lambda: leave(2, complete=False),
             lambda: leave(1, complete=True),
             lambda: replica.scheduler.on_member_down(child.node_id, replica.now),
-            lambda: replica.scheduler.on_task_superseded(TASK.task_id),
+            lambda: replica.scheduler.on_record_changed(TASK.task_id),
         ):
             assert replica.register(child, TASK).parents == (SEED.node_id,)
             end()
@@ -951,20 +1071,23 @@ class TestSessions:
         replica.scheduler.on_member_down(child.node_id, replica.now)
         assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN_PER_PARENT
 
-    def test_deletion_closes_sessions_and_pushes_proof(self, replica: SchedulerHarness) -> None:
+    def test_deletion_closes_sessions_and_notifies_children(
+        self, replica: SchedulerHarness
+    ) -> None:
         replica.register(CHILDREN[0], TASK)
         replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
-        (push,) = replica.scheduler.on_task_superseded(TASK.task_id)
-        assert push.message.deleted is not None
+        (push,) = replica.scheduler.on_record_changed(TASK.task_id)
+        assert push.message.deleted
         assert replica.register(CHILDREN[1], TASK).status == "deleted"
-        assert send_report(replica, CHILDREN[0]).status == "deleted"
+        assert send_report(replica, CHILDREN[0]).status == "unregistered"
+        assert replica.register(CHILDREN[0], TASK).status == "deleted"
 
     def test_deletion_is_not_pushed_to_finished_child(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        done = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
+        done = LeaveTask(task_id=TASK.task_id, blob_id=TASK.blob_id, session=1, complete=True)
         replica.scheduler.on_leave(done, CHILDREN[0].node_id, replica.now)
         replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
-        assert replica.scheduler.on_task_superseded(TASK.task_id) == []
+        assert replica.scheduler.on_record_changed(TASK.task_id) == []
 
     def test_failure_reports_are_cleared_when_parent_restarts(
         self, replica: SchedulerHarness
@@ -984,8 +1107,8 @@ class TestSessions:
 
     def test_child_keeps_its_parents_when_task_is_replaced(self, replica: SchedulerHarness) -> None:
         parents = replica.register(CHILDREN[0], TASK).parents
-        replica.add_records(make_signed_manifest("a", generation=2))
-        replica.scheduler.on_task_superseded(TASK.task_id)
+        replica.add_records(NEXT_TASK)
+        replica.scheduler.on_record_changed(TASK.task_id)
         assert advance(replica, 10 * REASSIGN_INTERVAL_S) == []
         assert send_report(replica, CHILDREN[0]).parents == parents
 
@@ -994,11 +1117,11 @@ class TestSessions:
     ) -> None:
         for child in CHILDREN[:2]:
             replica.register(child, TASK)
-        replica.add_records(make_signed_manifest("a", generation=2))
-        replica.scheduler.on_task_superseded(TASK.task_id)
+        replica.add_records(NEXT_TASK)
+        replica.scheduler.on_record_changed(TASK.task_id)
         send_report(replica, CHILDREN[0], 0)
         send_report(replica, CHILDREN[1], 1)
-        replica.dead.add(SEED.node_id)
+        replica.dead |= {SEED.node_id, PUBLISHER.node_id}
         pushes = replica.scheduler.on_member_down(SEED.node_id, replica.now)
         assert {push.child_id: push.message.parents for push in pushes} == {
             CHILDREN[0].node_id: (CHILDREN[1].node_id,),

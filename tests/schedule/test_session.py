@@ -6,13 +6,11 @@ import random
 from typing import Literal
 
 import pytest
-from msgspec.structs import replace
 
 from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.protocol.messages.schedule import (
     AssignParents,
-    DeletionProof,
     PieceRun,
     RegisterPeerRequest,
     ReportPiecesRequest,
@@ -23,14 +21,13 @@ from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
 from gossipcache.schedule.session import (
     FIRST_ATTEMPT_TIMEOUT_S,
     INITIAL_BACKOFF_S,
-    INVALID_DELETION_PROOF_BACKOFF_S,
     MAX_BACKOFF_S,
     MIN_REPORT_INTERVAL_S,
     SendSessionRequest,
     SessionState,
 )
 from tests.fakes.identities import identity
-from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
+from tests.fakes.manifests import make_signed_manifest
 
 TASK = make_signed_manifest("a")
 OWNER, SECOND, THIRD, SEED, OTHER = (identity(n).node_id for n in (101, 102, 103, 2, 4))
@@ -261,14 +258,12 @@ def test_parent_failure_is_reported_again_after_reregistration(
     assert [item.parent for item in request.failed] == [SEED]
 
 
-def test_forged_deletion_proof_causes_long_backoff() -> None:
+def test_session_sends_no_more_requests_when_task_is_deleted() -> None:
     harness = SessionHarness()
-    assert harness.expect_request(0.0).replica == OWNER
-    forged = replace(make_signed_tombstone(TASK).signed, signature=bytes(64))
-    proof = DeletionProof(task_id=TASK.task_id, tombstone=forged, manifest=TASK.signed)
-    harness.state.on_response(SessionResponse(status="deleted", deleted=proof), 0.0)
-    assert harness.state.deletion is None
-    assert harness.expect_request(INVALID_DELETION_PROOF_BACKOFF_S / 2).replica == SECOND
+    harness.expect_request(0.0)
+    harness.state.on_response(SessionResponse(status="deleted"), 0.0)
+    assert harness.state.is_deleted
+    assert harness.state.next_request(MAX_BACKOFF_S) is None
 
 
 def test_leave_message_reports_completeness() -> None:

@@ -1,23 +1,14 @@
 """Tests for `SessionTable`."""
 
-from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.schedule.scheduler import SessionTable
 from gossipcache.schedule.swarm_state import ChildSession
+from tests.schedule.fixtures import make_child_session
 
-TASK = TaskId(bytes(16))
+SWARM = make_child_session().swarm_key
 
 
 def make_child(number: int, zone: str) -> ChildSession:
-    return ChildSession(
-        node_id=NodeId(bytes([number]) * 16),
-        task_id=TASK,
-        session=1,
-        manifest_name=b"m",
-        piece_count=4,
-        have=1,
-        lease_until=1.0,
-        zone=zone,
-    )
+    return make_child_session(number, have=1, zone=zone)
 
 
 class TestCleanup:
@@ -28,7 +19,7 @@ class TestCleanup:
             moving = make_child(2, f"zone {number}")
             table.add(moving)
             table.remove(moving)
-        assert list(table.get_swarm(TASK).uploaders_by_zone) == ["here"]
+        assert list(table.get_swarm(SWARM).uploaders_by_zone) == ["here"]
 
     def test_removing_last_session_clears_peer_state(self) -> None:
         table = SessionTable()
@@ -37,14 +28,14 @@ class TestCleanup:
         assert table.get_peer_sessions(child.node_id) == (child,)
         table.remove(child)
         assert table.get_peer_sessions(child.node_id) == ()
-        assert not table.get_swarm(TASK).children
+        assert not table.get_swarm(SWARM).children
         assert not table._pieces_by_peer
 
     def test_removing_last_session_drops_swarm(self) -> None:
         table = SessionTable()
         child = make_child(1, "here")
         table.add(child)
-        swarm = table.get_swarm(TASK)
-        assert table.get_swarm(TASK) is swarm
+        swarm = table.get_swarm(SWARM)
+        assert table.get_swarm(SWARM) is swarm
         table.remove(child)
-        assert table.get_swarm(TASK) is not swarm
+        assert table.get_swarm(SWARM) is not swarm

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.schedule.swarm_state import MAX_BANS_PER_CHILD, ChildSession
+from gossipcache.model.ids import NodeId
+from gossipcache.schedule.swarm_state import MAX_BANS_PER_CHILD
+from tests.schedule.fixtures import make_child_session
 
 
 def test_ban_expires_or_is_evicted_at_limit() -> None:
-    child = ChildSession(
-        node_id=NodeId(bytes(16)),
-        task_id=TaskId(bytes(16)),
-        session=1,
-        manifest_name=bytes(32),
-        piece_count=8,
-        have=0,
-        lease_until=1e9,
-    )
+    child = make_child_session()
     parents = [NodeId(bytes([number]) * 16) for number in range(1, MAX_BANS_PER_CHILD + 2)]
     for parent in parents[:-1]:
         child.ban(parent, now=1.0, duration_s=4.0)

@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 from gossipcache.schedule.zone_stripes import STRIPE_GRACE_PERIOD_S, ZoneStripes
+from tests.schedule.fixtures import make_child_session
 
 PIECES = 256
 
 
 def make_child(number: int) -> ChildSession:
-    return ChildSession(
-        node_id=NodeId(bytes([number]) * 16),
-        task_id=TaskId(bytes(32)),
-        session=1,
-        manifest_name=bytes(32),
-        piece_count=PIECES,
-        have=0,
-        lease_until=1e9,
-        last_progress_at=0.0,
-    )
+    return make_child_session(number, piece_count=PIECES, last_progress_at=0.0)
 
 
 def make_balanced_zone(count: int) -> tuple[ZoneStripes, list[ChildSession]]:

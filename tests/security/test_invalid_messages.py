@@ -86,8 +86,8 @@ def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
             async with connect_as(attacker, target.victim) as (pool, victim):
                 await join(pool, victim, attacker, Address(*mute.getsockname()))
                 for held in (
-                    AnnouncedTask(TASK, bytes(32), 1, 1),
-                    AnnouncedTask(TASK, bytes(32), 9, 1),
+                    AnnouncedTask(TASK, 1, bytes(32), 1, 1, is_current=True),
+                    AnnouncedTask(TASK, 1, bytes(32), 9, 1, is_current=True),
                 ):
                     message = make_announcement(attacker, victim, held, held)
                     await pool.request(victim, message, AnnounceResponse, LIMIT_S)

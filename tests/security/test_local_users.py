@@ -18,7 +18,7 @@ from gossipcache.direct.sender import SendSource, SourceReader
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import Home
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.fd_passing import pack_fd
+from gossipcache.system.fd_passing import pack_fds
 from gossipcache.transfer.files.ingest_tree import read_tree_files, scan_tree
 from tests.fakes.served import FakeDaemon, run_fake_daemon
 
@@ -34,7 +34,7 @@ def test_passed_file_descriptors_do_not_accumulate(fake: FakeDaemon) -> None:
     with socket.socket(socket.AF_UNIX) as caller, open(os.devnull) as file:
         caller.connect(str(fake.home.control_path))
         for letter in b"GET /health HTTP/1.1\r\nHost: " + bytes(b"a" * 1000):
-            caller.sendmsg([bytes([letter])], pack_fd(file.fileno()))
+            caller.sendmsg([bytes([letter])], pack_fds(file.fileno()))
         caller.sendall(b"\r\n\r\n")
         assert caller.recv(100).startswith(b"HTTP/1.1 200")
         assert len(os.listdir("/proc/self/fd")) < before + 10

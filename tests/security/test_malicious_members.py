@@ -30,7 +30,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
+from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
 from gossipcache.protocol.signing import Identity, Signed
 from sim.cluster.machine import SimMachine
 from tests.node.harness import make_delete_request
@@ -232,14 +232,16 @@ def test_member_cannot_overwrite_task_of_other_publisher() -> None:
         await cluster.world.import_content("n0", CID, SIZE)
         genuine = await read_manifest(cluster)
         for generation in (genuine.manifest.generation, genuine.manifest.generation + 1):
-            other = structs.replace(
-                genuine.manifest, generation=generation, digest="blake3:" + "0" * 64
-            )
+            other = structs.replace(genuine.manifest, generation=generation, root=bytes(32))
             mine = sign_manifest(other, attacker.identity).signed
             for honest in cluster.honest:
                 assert (
                     await try_record_change(cluster, attacker, honest, manifest=mine) == "conflict"
                 )
+        # A write of the same blob has no effect, whatever digest it claims.
+        other = structs.replace(other, root=genuine.manifest.root, digest="blake3:" + "0" * 64)
+        mine = sign_manifest(other, attacker.identity).signed
+        await try_record_change(cluster, attacker, "n0", manifest=mine)
         assert (await read_manifest(cluster)).hash == genuine.hash
         await cluster.world.export("n2", CID)
 
@@ -274,12 +276,12 @@ def forge_tombstones(
 async def try_to_delete(
     cluster: AttackScenario, attacker: SimMachine, numbers: tuple[int, ...]
 ) -> None:
-    """Send malicious tombstones to record replicas and holders by every available route."""
+    """Send malicious tombstones to the replicas, and change notices to the holders."""
     for tombstone in forge_tombstones(await read_manifest(cluster), attacker, numbers):
-        drop = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
+        notice = ReconcileRequest(task_ids=(tombstone.task_id,), ends_publish=True)
         for honest in cluster.honest:
             assert await try_record_change(cluster, attacker, honest, tombstone=tombstone.signed)
-            await cluster.request(attacker.name, honest, drop, DeleteCopyResponse)
+            await cluster.request(attacker.name, honest, notice, ReconcileResponse)
     held = cluster.world.node("n0").list_tasks()
     assert [task.cid for task in held] == [CID]
 

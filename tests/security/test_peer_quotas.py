@@ -9,11 +9,15 @@ import pytest
 import trio
 
 from gossipcache.errors import NoSpace
-from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import derive_task_id
-from gossipcache.node.content.replication import bring
+from gossipcache.model.config import StoreConfig, TransferConfig
+from gossipcache.node.content.replication import request_copies
+from gossipcache.protocol.messages.transfer import OpenBlobRequest
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
+from tests.node.content.helpers import (
+    get_current,
+    list_complete,
+)
 from tests.node.harness import PIECE_BYTES, query
 from tests.security.scenario import AttackScenario, run_scenario
 
@@ -41,10 +45,9 @@ async def replicate_tasks(
 
     async def push(cid: str, node: SimNode) -> None:
         services = node.services
-        stored = services.store.require(derive_task_id(cid, ""))
-        await bring(services, stored.signed, [cluster.node_id(target)])
-        services.store.remove(stored.task_id, "deleted")
-        services.announcer.withdraw(stored.task_id)
+        stored = get_current(cluster.world, peer, cid)
+        await request_copies(services, cluster.node_id(target), [stored.signed], "copy")
+        await services.reconciler.update([stored.task_id], lambda _reference: "deleted")
 
     for number in range(count):
         cid = f"{number} of {peer}"
@@ -54,7 +57,7 @@ async def replicate_tasks(
 
 
 def count_tasks_from(cluster: AttackScenario, node: str, publisher: str) -> int:
-    tasks = cluster.world.node(node).services.store.tasks()
+    tasks = cluster.world.node(node).services.store.index.list_current()
     return sum(one.signed.publisher == cluster.node_id(publisher) for one in tasks)
 
 
@@ -100,11 +103,11 @@ def test_resumed_copy_counts_toward_peer_quota() -> None:
         cid, world = f"0 of {peer}", cluster.world
         await world.import_content(peer, cid, SIZE)
         source, target = (world.node(name).services.store for name in (peer, small))
-        signed = source.require(derive_task_id(cid, "")).signed
-        target.begin(signed, source.tree(signed))
+        reference = get_current(world, peer, cid)
+        target.begin_download(reference, source.load_tree(reference.blob_id))
         await replicate_tasks(cluster, peer, small, 1)
-        assert target.require(signed.task_id).complete
-        assert target.require(signed.task_id).invite is not None
+        assert list_complete(world, small) == [cid]
+        assert get_current(world, small, cid).invite is not None
 
     run_scenario(test)
 
@@ -113,10 +116,10 @@ def test_local_import_removes_copy_from_peer_quota() -> None:
     async def test(cluster: AttackScenario) -> None:
         small, (peer,) = await start_with_peers(cluster, 1)
         await replicate_tasks(cluster, peer, small, 1)
-        cid, store = f"0 of {peer}", cluster.world.node(small).services.store
-        assert store.require(derive_task_id(cid, "")).invite is not None
+        cid = f"0 of {peer}"
+        assert get_current(cluster.world, small, cid).invite is not None
         await cluster.world.import_content(small, cid, SIZE)
-        assert store.require(derive_task_id(cid, "")).invite is None
+        assert get_current(cluster.world, small, cid).invite is None
 
     run_scenario(test)
 
@@ -169,5 +172,79 @@ def test_last_copy_over_quota_is_not_evicted_for_cached_content(way: str) -> Non
             )
         await trio.sleep(2.0)
         assert count_tasks_from(cluster, small, peer) == 16
+
+    run_scenario(test)
+
+
+def test_import_evicts_copy_over_quota_when_peer_sends_it_slowly() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        small, _ = await start_with_peers(cluster, 0)
+        slow = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=PIECE_BYTES // 8)
+        peer = world.add_machine(admitted=("peer",), transfer=slow).name
+        await world.start(peer)
+        await world.wait_converged(5)
+        await world.import_content(peer, "ballast", 16 * SIZE)
+        manifests, target = [get_current(world, peer, "ballast").signed], cluster.node_id(small)
+        await world.run_on_node(
+            peer, lambda node: request_copies(node.services, target, manifests, "copy", wait=False)
+        )
+        await trio.sleep(10.0)
+        assert count_tasks_from(cluster, small, peer) == 1
+        await world.import_content(small, "mine", SIZE)
+
+    run_scenario(test)
+
+
+@pytest.mark.parametrize("copy", ["spare", "over quota"])
+def test_import_evicts_copy_when_peer_keeps_upload_open(copy: str) -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        small, (peer,) = await start_with_peers(cluster, 1)
+        if copy == "spare":
+            await world.import_content("n0", f"0 of {peer}", 16 * SIZE)
+            await world.export(small, f"0 of {peer}", sync=True)
+        else:
+            await replicate_tasks(cluster, peer, small, 1, 16 * SIZE)
+        blob_id = get_current(world, small, f"0 of {peer}").blob_id
+
+        async def hold_channel(node: SimNode) -> None:
+            channel = await node.services.transport.open_channel(cluster.node_id(small))
+            await channel.send(OpenBlobRequest(blob_id=blob_id, follow=False))
+            await trio.sleep(10.0)
+            await channel.aclose()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.run_on_node, peer, hold_channel)
+            await trio.sleep(5.0)
+            assert world.node(small).services.store.index.is_leased(blob_id)
+            await world.import_content(small, "mine", SIZE)
+
+    run_scenario(test)
+
+
+@pytest.mark.parametrize("copy", ["spare", "over quota"])
+def test_import_keeps_copy_when_local_reader_has_it_open(copy: str) -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        small, (peer,) = await start_with_peers(cluster, 1)
+        cid = f"0 of {peer}"
+        if copy == "spare":
+            await world.import_content("n0", cid, 16 * SIZE)
+            await world.export(small, cid, sync=True)
+        else:
+            await replicate_tasks(cluster, peer, small, 1, 16 * SIZE)
+
+        async def read_slowly(node: SimNode) -> None:
+            async with node.open_reader(query(cid)) as reader:
+                await trio.sleep(30.0)
+                assert len(await reader.read(0, reader.size)) == 16 * SIZE
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.run_on_node, small, read_slowly)
+            await trio.sleep(5.0)
+            with pytest.raises(NoSpace):
+                await world.import_content(small, "mine", SIZE)
+        await world.import_content(small, "mine", SIZE)
 
     run_scenario(test)

@@ -14,6 +14,9 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
+from tests.node.content.helpers import (
+    get_current,
+)
 from tests.node.harness import SimCluster, run_in_cluster
 from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
@@ -43,8 +46,8 @@ def test_scheduler_refuses_renewal_when_it_reduces_ttl_or_copies(
         await world.import_content("n0", CID, SIZE, copies=2)
         await trio.sleep(6.0)
 
-        name = world.node("n0").services.store.require(TASK_ID).manifest_name
-        renewal = Renewal(manifest_name=name, expires_at=expires_at, copies=copies)
+        name = get_current(world, "n0", CID).manifest_hash
+        renewal = Renewal(manifest_hash=name, expires_at=expires_at, copies=copies)
         signed = peer.identity.sign(RENEWAL_DOMAIN, encode(renewal))
         change = RecordChange(task_id=TASK_ID, write_id=bytes(8), renewal=signed)
         request = WriteRecordsRequest(changes=(change,))

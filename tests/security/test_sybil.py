@@ -5,13 +5,15 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.model.ids import derive_task_id
-from gossipcache.node.content.eviction import may_drop
+from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.protocol.messages.schedule import ReportPiecesRequest
 from gossipcache.schedule import holder_index
 from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest
+from tests.node.content.helpers import (
+    get_current,
+)
 from tests.node.harness import SimCluster, run_in_cluster
 from tests.schedule.fixtures import SchedulerHarness, make_entry
 from tests.security.scenario import AttackScenario, run_scenario
@@ -54,7 +56,9 @@ def test_fake_holders_do_not_hide_publisher() -> None:
     replica.register(child, task)
     replica.now = PUBLISHER_FALLBACK_DELAY_S
     replica.scheduler.handle_timeout(replica.now)
-    told = ReportPiecesRequest(task_id=task.task_id, session=1, have=(), reports=(), failed=())
+    told = ReportPiecesRequest(
+        task_id=task.task_id, blob_id=task.blob_id, session=1, have=(), reports=(), failed=()
+    )
     assert (
         publisher.node_id in replica.scheduler.on_report(told, child.node_id, replica.now).parents
     )
@@ -73,16 +77,16 @@ def test_announcement_flood_leaves_capacity_for_others(monkeypatch: pytest.Monke
 def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", 10_000)
-        only = world.node("n0").services
-        stored = only.store.require(derive_task_id("model", ""))
+        stored = get_current(world, "n0", "model")
+        required = {stored.task_id: 1}
         for key in ("n1", "n2"):
             announcer = world.node(key).services.announcer
-            announcer.announce(stored.task_id, stored.manifest_name, 1, 1)
+            announcer.announce(make_entry(stored.signed))
             await announcer.flush(stored.task_id, 5.0)
         assert not await world.run_on_node(
-            "n0", lambda node: may_drop(node.services, stored.task_id)
+            "n0", lambda node: release_copies(node.services, required)
         )
-        await world.export("n2", "model")
-        assert await world.run_on_node("n0", lambda node: may_drop(node.services, stored.task_id))
+        await world.export("n2", "model", sync=True)
+        assert await world.run_on_node("n0", lambda node: release_copies(node.services, required))
 
     run_in_cluster(test)

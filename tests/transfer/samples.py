@@ -2,26 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
 
+from msgspec.structs import replace
+
+from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.filesystem import Disk, DiskFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress, inline_worker
+from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.transfer.files.ingest import IngestResult, StreamIngester, ingest_file
 from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
 from gossipcache.transfer.files.materialize import ContentFile, CopyMethod, materialize_content
-from gossipcache.transfer.store.blobs import Staging
+from gossipcache.transfer.store.files import Staging
+from gossipcache.transfer.store.integrity import verify_all_pieces
 from gossipcache.transfer.store.recovery import open_store
-from gossipcache.transfer.store.scrub import check_pieces
-from gossipcache.transfer.store.store import Store
-from tests.fakes.manifests import PIECE, TASK, build_digest_tree, manifest_for, manifest_for_ingest
+from gossipcache.transfer.store.rows import Blob, Reference
+from gossipcache.transfer.store.store import NewBlob, Store
+from tests.fakes.manifests import (
+    PIECE,
+    TASK,
+    build_digest_tree,
+    make_reference,
+    manifest_for,
+    manifest_for_ingest,
+)
 
 
 @dataclass
@@ -73,7 +84,7 @@ class StoreHarness:
         """Import `content` as a published task."""
         staging = self.store.stage()
         try:
-            stream = StreamIngester(self.disk, staging, want_sha256=False, piece_size=PIECE)
+            stream = StreamIngester(self.disk, staging, want_sha256=False, leaf_size=PIECE)
             stream.feed(content)
             ingested = stream.finish()
             signed = manifest_for_ingest(
@@ -85,9 +96,8 @@ class StoreHarness:
                 executable=executable,
                 expires_at=expires_at,
             )
-            self.store.adopt(
-                staging, signed, ingested.tree, pinned=pinned, published=True, user=user
-            )
+            self.commit_staged(replace(make_reference(signed), is_pinned=pinned), ingested, staging)
+            self.store.set_owners({signed.task_id: user})
         finally:
             staging.discard()
         return signed.task_id
@@ -98,41 +108,64 @@ class StoreHarness:
             self.write_source(f"{cid}/{name}", content)
         staging = self.store.stage()
         path = self.root / cid
-        ingested, _ = ingest_tree(self.disk, staging, path, piece_size=PIECE)
+        ingested, _ = ingest_tree(self.disk, staging, path, leaf_size=PIECE)
         signed = manifest_for_ingest(ingested, cid=cid)
-        self.store.adopt(staging, signed, ingested.tree, published=True)
+        self.commit_staged(make_reference(signed), ingested, staging)
         return signed
 
     def import_batch(self, content: bytes, *cids: str) -> list[TaskId]:
         """Import `content` under each of `cids` in one batch."""
-        packing = self.store.pack()
-        try:
-            for cid in cids:
-                packing.add(manifest_for(content, cid=cid), build_digest_tree(content), content)
-            task_ids = self.store.adopt_all(packing)
-        finally:
-            packing.discard()
-        self.store.mark_published(*task_ids)
-        return task_ids
+        manifests = [manifest_for(content, cid=cid) for cid in cids]
+        blob = NewBlob(manifests[0].manifest.blob, build_digest_tree(content), content)
+        self.commit([make_reference(signed) for signed in manifests], [blob])
+        return [signed.task_id for signed in manifests]
 
     def import_linked(self, path: PurePath) -> TaskId:
         """Import the file at `path` as a hard link."""
         staging = self.store.stage()
-        ingested = ingest(self.disk, staging, path, piece_size=PIECE, link=True)
+        ingested = ingest(self.disk, staging, path, leaf_size=PIECE, link=True)
         signed = manifest_for_ingest(ingested)
-        self.store.adopt(staging, signed, ingested.tree, published=True, linked=ingested.linked)
+        self.commit_staged(make_reference(signed), ingested, staging)
         return signed.task_id
+
+    def commit(self, references: Sequence[Reference], blobs: Sequence[NewBlob] = ()) -> None:
+        """Call `Store.commit`, and raise the first error that it returns."""
+        for error in self.store.commit(references, blobs).values():
+            raise error
+
+    def commit_staged(self, reference: Reference, ingested: IngestResult, staging: Staging) -> None:
+        blob = NewBlob(ingested.info, ingested.tree, staging, (ingested.digest,), ingested.link)
+        try:
+            self.commit([reference], [blob])
+        finally:
+            staging.discard()
+
+    def delete(self, task_id: TaskId = TASK) -> None:
+        """Remove all references of a task."""
+        self.store.update_references(
+            [task_id], lambda _, references: ["deleted" for _ in references]
+        )
 
     def manifest(self, task_id: TaskId = TASK) -> SignedManifest:
         """Return the task's current manifest."""
-        return self.store.require(task_id).signed
+        if (reference := self.store.index.find_current(task_id)) is None:
+            raise TaskNotFound("the task has no current reference")
+        return reference.signed
+
+    def blob(self, task_id: TaskId = TASK) -> Blob:
+        """Return the row of the task's current blob."""
+        return self.store.index.get_blob(self.manifest(task_id).blob_id)
+
+    def content_path(self, task_id: TaskId = TASK) -> PurePath:
+        """Return the path of the file that holds the task's current blob."""
+        return self.store.files.get_path(self.blob(task_id).location.file_number)
 
     def open_for_link(self, task_id: TaskId = TASK, umask: int = 0o077) -> DiskFile:
         """Open a task for hard links."""
         signed = self.manifest(task_id)
-        file = self.store.open_complete(signed)
+        file = self.store.open_complete(signed.blob_id)
         try:
-            self.store.share(signed, file, umask)
+            self.store.prepare_link(signed.blob_id, file, get_link_mode(signed, umask))
         except BaseException:
             file.close()
             raise
@@ -140,26 +173,41 @@ class StoreHarness:
 
     def content(self, task_id: TaskId = TASK) -> bytes:
         """Return the bytes that the store would serve for a task."""
-        task = self.store.require(task_id)
-        with closing(self.store.open_data(task.signed)) as file:
-            return file.read_at(0, task.size if task.packed else file.size())
+        with closing(self.store.open(self.manifest(task_id).blob_id)) as file:
+            return file.read_at(0, file.size())
+
+    def begin_download(self, content: bytes, signed: SignedManifest) -> Blob:
+        """Create a partial blob for `content`, as the current version of its task."""
+        tree = build_digest_tree(content, signed.manifest.leaf_size)
+        return self.store.begin_download(make_reference(signed), tree)
 
     def download(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
         """Write and checkpoint any of `pieces` that are missing, as a download would."""
-        have = self.store.require(signed.task_id).have
+        have = self.store.index.get_blob(signed.blob_id).have
         pieces = [index for index in pieces if index not in have]
         if not pieces:
             return
         self.write(content, signed, pieces)
-        self.store.mark(signed.task_id, pieces, manifest_name=signed.hash)
+        self.store.checkpoint_pieces(signed.blob_id, pieces)
+
+    def finish_download(self, task_id: TaskId = TASK) -> None:
+        """Mark a blob whose pieces have all been written as complete."""
+        blob_id = self.manifest(task_id).blob_id
+        self.store.finish_download(blob_id)
+        self.store.sync_download(blob_id)
 
     def write(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
-        """Write `pieces` unless the task is already complete."""
-        if self.store.require(signed.task_id).complete:
+        """Write `pieces` unless the blob is already complete."""
+        if self.store.index.has_complete_blob(signed.blob_id):
             return
-        with closing(self.store.open_data(signed)) as file:
+        size = signed.manifest.piece_size
+        with closing(self.store.open(signed.blob_id)) as file:
             for index in pieces:
-                file.write_at(index * PIECE, content[index * PIECE : (index + 1) * PIECE])
+                file.write_at(index * size, content[index * size : (index + 1) * size])
+
+
+def get_link_mode(signed: SignedManifest, umask: int) -> int:
+    return (0o555 if signed.manifest.executable else 0o444) & ~umask
 
 
 def ingest(disk: Disk, staging: Staging, path: PurePath, **options: Any) -> IngestResult:
@@ -169,11 +217,11 @@ def ingest(disk: Disk, staging: Staging, path: PurePath, **options: Any) -> Inge
 
 
 def ingest_tree(
-    disk: Disk, staging: Staging, path: PurePath, *, piece_size: int, follow_links: bool = False
+    disk: Disk, staging: Staging, path: PurePath, *, leaf_size: int, follow_links: bool = False
 ) -> tuple[IngestResult, list[str]]:
     """Ingest the directory at `path` and return the result and the skipped paths."""
     found = scan_tree(disk, path, follow_links=follow_links)
-    with closing(TreeStreamIngester(disk, staging, piece_size=piece_size)) as stream:
+    with closing(TreeStreamIngester(staging, leaf_size=leaf_size)) as stream:
         for part in serialize_tree(disk, path, found, follow_links=follow_links):
             stream.feed(part)
         return stream.finish(), found.skipped
@@ -191,12 +239,18 @@ def export_task(
     """Export `TASK` from the store, performing both the node's and the client's steps."""
     store, signed = harness.store, harness.manifest()
     manifest = signed.manifest
-    with closing(store.open_complete(signed)) as file:
-        check_pieces(file, manifest, store.tree(signed), inline_worker, ignore_progress)
+    with closing(store.open_complete(signed.blob_id)) as file:
+        verify_all_pieces(file, manifest.blob, store.load_tree(signed.blob_id))
         if link:
-            store.share(signed, file, umask)
+            store.prepare_link(signed.blob_id, file, get_link_mode(signed, umask))
         is_tree = manifest.kind == "tree"
-        content = ContentFile(file, manifest.size, manifest.listing_size, is_tree=is_tree)
+        content = ContentFile(
+            file,
+            manifest.size,
+            manifest.listing_size,
+            is_tree=is_tree,
+            leaf_size=manifest.leaf_size,
+        )
         options = OutputOptions(umask, overwrite)
         return materialize_content(
             harness.disk, content, target, options, token="t", link=link, progress=progress

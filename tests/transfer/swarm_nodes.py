@@ -16,13 +16,15 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, ParentSource, PieceReport
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.download.runner import Downloader
+from gossipcache.transfer.download.progress import DownloadResult
+from gossipcache.transfer.download.runner import Downloader, PieceDemand
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.upload.server import PieceServer
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
 from tests.fakes.env import fake_env
 from tests.fakes.links import FakeRpcNetwork
+from tests.fakes.manifests import make_reference
 from tests.transfer.samples import StoreHarness
 
 R = TypeVar("R")
@@ -58,6 +60,13 @@ class SwarmNode:
             self.limits,
             env.wall_time,
         )
+
+    async def download(
+        self, signed: SignedManifest, swarm: ParentSource, demand: PieceDemand | None = None
+    ) -> DownloadResult:
+        """Download a blob as the current version of its task."""
+        references = [make_reference(signed)]
+        return await self.downloader.download(signed, swarm, demand, references=references)
 
     def serve(self, wire: LinkFaults | None = None) -> None:
         """Start accepting piece channels."""

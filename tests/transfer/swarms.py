@@ -77,7 +77,7 @@ class SwarmSimulation:
         self.all_pieces = (1 << piece_count) - 1
         self.parents = parents
         self.core = DownloadCore(
-            TransferConfig(), self.manifest.manifest, BUDGET, random.Random(seed)
+            TransferConfig(), self.manifest.manifest.blob, BUDGET, random.Random(seed)
         )
         self.now = 0.0
         self.finished_at: float | None = None

@@ -5,24 +5,26 @@ import random
 import pytest
 
 from gossipcache.errors import IntegrityError
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.transfer.merkle import (
     FANOUT,
     MAX_PAGE_BYTES,
     DigestTree,
     DigestTreeBuilder,
     count_pages,
-    hash_piece,
+    hash_leaf,
+    hash_leaves,
 )
 
 
-def tree_of(piece_count: int) -> DigestTree:
-    return DigestTree(b"".join(hash_piece(b"%d" % index) for index in range(piece_count)))
+def tree_of(leaf_count: int) -> DigestTree:
+    return DigestTree(b"".join(hash_leaf(b"%d" % index) for index in range(leaf_count)))
 
 
-@pytest.mark.parametrize("piece_count", [0, 1, 2, FANOUT, FANOUT + 1, 3 * FANOUT + 7])
-def test_builder_accepts_pages_in_any_order(piece_count: int) -> None:
-    tree, rng = tree_of(piece_count), random.Random(1)
-    builder = DigestTreeBuilder(tree.root, piece_count)
+@pytest.mark.parametrize("leaf_count", [0, 1, 2, FANOUT, FANOUT + 1, 3 * FANOUT + 7])
+def test_builder_accepts_pages_in_any_order(leaf_count: int) -> None:
+    tree, rng = tree_of(leaf_count), random.Random(1)
+    builder = DigestTreeBuilder(tree.root, leaf_count)
     while builder.tree is None:
         level, index = rng.choice(builder.missing_pages())
         page = tree.get_page(level, index)
@@ -34,10 +36,10 @@ def test_builder_accepts_pages_in_any_order(piece_count: int) -> None:
 
 
 def test_page_counts_of_three_level_tree() -> None:
-    piece_count = FANOUT * FANOUT + 1
-    tree = DigestTree(bytes(32 * piece_count))
+    leaf_count = FANOUT * FANOUT + 1
+    tree = DigestTree(bytes(32 * leaf_count))
     assert tree.level_count == 3
-    assert [count_pages(piece_count, level) for level in range(3)] == [FANOUT + 1, 2, 1]
+    assert [count_pages(leaf_count, level) for level in range(3)] == [FANOUT + 1, 2, 1]
     assert len(tree.get_page(0, FANOUT)) == 32
 
 
@@ -50,7 +52,7 @@ def test_forged_page_is_rejected(forged: bytes) -> None:
 
 
 def test_page_digests_are_domain_separated_by_level() -> None:
-    # The level-1 page holds two digests, just like the leaf page of a two-piece file.
+    # The level-1 page holds two digests, just like the leaf page of a two-leaf file.
     tree = tree_of(FANOUT + 1)
     assert DigestTree(tree.get_page(1, 0)).root != tree.root
 
@@ -79,16 +81,28 @@ def test_empty_file_has_fixed_root() -> None:
 
 def test_find_zero_pieces_returns_only_full_size_pieces() -> None:
     pieces = (bytes(8), b"12345678", bytes(8), bytes(7))
-    tree = DigestTree(b"".join(map(hash_piece, pieces)))
-    assert tree.find_zero_pieces(8) == [0, 2]
-    assert tree_of(3).find_zero_pieces(8) == []
+    tree = DigestTree(b"".join(map(hash_leaf, pieces)))
+    assert tree.find_zero_pieces(BlobInfo(31, 8, tree.root)) == [0, 2]
+    assert tree_of(3).find_zero_pieces(BlobInfo(24, 8, tree.root)) == []
 
 
 def test_verify_piece_detects_corruption() -> None:
     tree = tree_of(3)
-    assert tree.verify_piece(1, b"1")
-    assert not tree.verify_piece(1, b"2")
+    blob = BlobInfo(3, 1, tree.root)
+    assert tree.verify_piece(blob, 1, b"1")
+    assert not tree.verify_piece(blob, 1, b"2")
     with pytest.raises(IndexError):
-        tree.get_piece_digest(3)
+        tree.get_leaf_digest(3)
     with pytest.raises(IndexError):
         tree.get_page(1, 0)
+
+
+def test_verify_piece_checks_every_leaf() -> None:
+    content = random.Random(1).randbytes(8 * 1024 + 9)
+    tree = hash_leaves(content, 8)
+    blob = BlobInfo(len(content), 8, tree.root)
+    assert blob.piece_size == 32
+    assert tree.verify_piece(blob, 1, content[32:64])
+    assert tree.verify_piece(blob, blob.piece_count - 1, content[-9:])
+    assert not tree.verify_piece(blob, 1, content[32:56] + bytes(8))
+    assert not tree.verify_piece(blob, 1, content[32:56])

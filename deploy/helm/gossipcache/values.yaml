@@ -19,6 +19,7 @@ resources:
     cpu: 100m
     memory: 256Mi
   limits:
-    memory: 1Gi
+    # An estimate for a million entries; see docs/how-to/limit-resources.md.
+    memory: 6Gi
 nodeSelector: {}
 tolerations: []

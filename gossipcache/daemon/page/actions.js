@@ -1,8 +1,8 @@
-// Actions on tasks: download, import, replace, push, pin and delete.
+// Actions on tasks: download, import, replace, roll back, push, pin and delete.
 
 import { call, taskPath, token, upload } from "./api.js";
 import { fail, form, notify } from "./dialogs.js";
-import { bytes, formatCount, h, name } from "./elements.js";
+import { address, bytes, currentPrefix, formatCount, h, name } from "./elements.js";
 
 function changed() {
   dispatchEvent(new Event("changed"));
@@ -13,8 +13,8 @@ function taskTitle(task) {
 }
 
 // Download by submitting a form, because a link would expose the token in its URL.
-export function save(task) {
-  const fields = { token: token.get(), cid: task.cid, tag: task.tag };
+export function save(task, path = "") {
+  const fields = { token: token.get(), cid: task.cid, tag: task.tag, path };
   const sent = h("form", { method: "post", action: "save", target: "saving", hidden: true },
     ...Object.entries(fields).map(([field, value]) => h("input", { type: "hidden", name: field, value })));
   document.body.append(sent);
@@ -28,8 +28,8 @@ document.querySelector("#saving").addEventListener("load", (event) => {
   if (text) fail(JSON.parse(text).error);
 });
 
-export function importFile() {
-  return send({ title: "Import a file", submit: "Import", name: { cid: "", tag: "" } });
+export function importFile(prefix) {
+  return send({ title: "Import a file", submit: "Import", name: { cid: prefix, tag: "" } });
 }
 
 export function replace(task) {
@@ -41,7 +41,7 @@ function send({ title, submit, name: { cid, tag }, isNew = true, query = {} }) {
     h("label", { class: "file" }, "File", h("input", { type: "file", name: "file", required: true })),
     h("label", {}, "Name", h("input", { name: "cid", value: cid, readonly: !isNew, placeholder: "defaults to the content's digest", autocomplete: "off", spellcheck: "false" })),
     h("label", {}, "Tag", h("input", { name: "tag", value: tag, readonly: !isNew, placeholder: "none", autocomplete: "off", spellcheck: "false" })),
-    h("label", {}, "Copies", h("input", { name: "copies", type: "number", min: 1, max: 1000, value: 2 })),
+    h("label", {}, "Copies", h("input", { name: "copies", type: "number", min: 1, max: 1000, value: isNew && 2, placeholder: "unchanged" })),
     isNew ? h("label", { class: "tick" }, h("input", { type: "checkbox", name: "replace", value: "true" }), "Replace if the name already exists") : null,
   ];
   const about = isNew ? null : "The replacement is atomic. It fails if someone else replaces the content first.";
@@ -99,6 +99,20 @@ export async function pin(task) {
   }
 }
 
+export function rollBack(task) {
+  return form({
+    title: "Roll back?",
+    about: h("span", {}, "The previous version of ", taskTitle(task), " will become current on all nodes. Roll back again to undo this."),
+    submit: "Roll back",
+    run: async () => {
+      // With the version, the request fails if the entry has changed since it was displayed.
+      await call("POST", taskPath(task, "rollback"), { body: { tag: task.tag, version: task.version } });
+      notify("Rolled back ", taskTitle(task), ".");
+      changed();
+    },
+  });
+}
+
 export function remove(task) {
   return form({
     title: "Delete everywhere?",
@@ -109,7 +123,7 @@ export function remove(task) {
       const result = await call("DELETE", taskPath(task), { query: { tag: task.tag, digest: task.digest ?? null } });
       const late = result.copies.filter((one) => !one.dropped).map((one) => one.name);
       notify("Deleted ", taskTitle(task), ".", late.length ? ` These nodes will remove their copies later: ${late.join(", ")}.` : "");
-      location.hash = "#/tasks";
+      location.hash = address({ prefix: currentPrefix() });
       changed();
     },
   });

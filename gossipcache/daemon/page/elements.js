@@ -97,13 +97,19 @@ export function name(text, attributes = {}) {
 }
 
 // Render a link to a task, followed by its tag.
-export function named({ cid, tag }, attributes = {}) {
-  return h("div", { class: "named" }, h("a", { href: address({ cid, tag }), ...attributes }, name(cid)),
+// The link omits `prefix`, and stays in the listing of that prefix.
+export function named({ cid, tag }, attributes = {}, prefix = "") {
+  return h("div", { class: "named" }, h("a", { href: address({ prefix, cid, tag }), ...attributes }, name(cid.slice(prefix.length) || cid)),
     tag ? name(tag, { class: "tag" }) : null);
 }
 
-export function address({ cid, tag }) {
-  return `#/tasks?${new URLSearchParams({ cid, tag })}`;
+// Return the URL fragment of the listing of `prefix`, with the task selected if there is a `cid`.
+export function address({ prefix, cid, tag }) {
+  return `#/tasks?${new URLSearchParams({ ...(prefix && { prefix }), ...(cid && { cid, tag }) })}`;
+}
+
+export function currentPrefix() {
+  return new URLSearchParams(location.hash.split("?")[1]).get("prefix") ?? "";
 }
 
 // Render a scrollable table, with `rest` below its rows.

@@ -38,8 +38,8 @@ async function signIn(problem) {
 
 async function loadPermission() {
   try {
-    const { right } = await call("GET", "right");
-    document.documentElement.dataset.right = right; // The stylesheet hides actions that this token does not permit.
+    const { permission } = await call("GET", "permission");
+    document.documentElement.dataset.permission = permission; // The stylesheet hides actions that this token does not permit.
   } catch (error) {
     if (error.code === "token") {
       token.forget();

@@ -1,9 +1,11 @@
-// The details panel for one task: its metadata, copies and versions.
+// The details panel for one task: its metadata, copies, versions and files.
 
 import { call, taskPath } from "./api.js";
-import { age, bytes, formatCount, h, name, node, show } from "./elements.js";
+import { address, age, bytes, currentPrefix, formatCount, h, name, node, show } from "./elements.js";
 import * as actions from "./actions.js";
-import { renderError, sentence } from "./dialogs.js";
+import { fail, renderError, sentence } from "./dialogs.js";
+
+const MAX_FILES = 500;
 
 const ACTIONS = {
   save: { title: "Download", run: actions.save },
@@ -14,6 +16,8 @@ const ACTIONS = {
 };
 
 let shown = null; // The latest response, which the action buttons operate on.
+let listing = {}; // The files of the directory with this digest, which never change.
+let requestedDigest = null;
 
 // Render `task` in `panel`, or hide the panel if `task` is null.
 export async function draw(panel, task) {
@@ -33,18 +37,44 @@ export async function draw(panel, task) {
   ]);
   if (panel.dataset.task !== key) return; // The selection changed while we were waiting.
   shown = found.value ?? (past.value ? { ...task, holders: [] } : null);
-  show(panel, ...title(task), ...(found.value ? about(shown) : missing(found.reason)),
-    ...(past.value ? versions(past.value.versions) : []));
+  const details = () => [...title(task), ...(found.value ? about(found.value) : missing(found.reason)),
+    ...(past.value ? versions(past.value.versions) : []), ...files(found.value)];
+  show(panel, ...details());
+  if (found.value && needsListing(found.value)) {
+    await loadListing(found.value);
+    if (panel.dataset.task === key) show(panel, ...details());
+  }
+}
+
+// Listing a directory that is not cached starts a download, which may evict other files, so the
+// user has to request it.
+function needsListing({ kind, digest, local }) {
+  return kind !== "file" && listing.digest !== digest && (local.complete || requestedDigest === digest);
+}
+
+async function loadListing({ cid, tag, digest }) {
+  requestedDigest = null;
+  try {
+    const response = await call("GET", taskPath({ cid }, "files"), { query: { tag, digest, timeout_s: 10 } });
+    listing = { digest, files: response.files };
+  } catch (error) {
+    fail(error);
+  }
 }
 
 function act(event) {
-  const chosen = event.target.closest("button")?.dataset.do;
-  if (chosen && shown) ACTIONS[chosen].run(shown);
+  const { do: chosen, path } = event.target.closest("button")?.dataset ?? {};
+  if (!chosen || !shown) return;
+  if (chosen === "rollback") actions.rollBack(shown);
+  else if (chosen === "list") {
+    requestedDigest = shown.digest;
+    dispatchEvent(new Event("changed"));
+  } else ACTIONS[chosen].run(shown, path);
 }
 
 function title(task) {
   return [h("header", {}, h("h2", {}, name(task.cid), task.tag ? name(task.tag, { class: "tag" }) : null),
-    h("a", { class: "close", href: "#/tasks", "aria-label": "Close" }, "×"))];
+    h("a", { class: "close", href: address({ prefix: currentPrefix() }), "aria-label": "Close" }, "×"))];
 }
 
 function missing(error) {
@@ -65,7 +95,7 @@ function about(task) {
   const called = (id) => node({ node: id, name: task.names[id] ?? id });
   const facts = {
     Size: `${bytes(task.size)} in ${formatCount(task.pieces, "piece")}`,
-    Kind: task.kind === "tree" ? "directory" : "file",
+    Kind: task.kind === "tree" ? "directory" : task.kind,
     Digest: h("code", {}, task.digest),
     "Published by": called(task.publisher),
     Record: h("span", {}, ...[task.owner, ...task.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
@@ -89,7 +119,24 @@ function holder(one, task) {
 }
 
 function versions(all) {
-  return [h("h3", {}, "Versions"), h("ol", { class: "versions" }, ...all.toReversed().map((one) => h("li", { "data-key": one.version },
-    h("span", {}, one.digest ? "published by " : "deleted by ", name(one.name, { title: one.publisher })),
+  const newestFirst = all.toReversed();
+  const [current] = newestFirst;
+  // Only the previous content is retained, and a deletion removes that too.
+  const previous = current?.digest ? newestFirst.find((one) => one.digest !== current.digest) : null;
+  return [h("h3", {}, "Versions"), h("ol", { class: "versions" }, ...newestFirst.map((one) => h("li", { "data-key": one.version },
+    h("span", { title: `version ${one.version}` }, one.digest ? "published by " : "deleted by ", name(one.name, { title: one.publisher })),
+    one.digest && one === current ? h("span", { class: "tag" }, "current") : null,
+    one.digest && one === previous ? h("button", { class: "write", "data-do": "rollback" }, "Roll back…") : null,
     h("span", { class: "number" }, age(one.at, " ago")), one.digest ? h("code", {}, one.digest) : null)))];
+}
+
+function files(task) {
+  if (!task || task.kind === "file") return [];
+  if (listing.digest !== task.digest) return [h("h3", {}, "Files"), h("button", { "data-do": "list", "data-key": "list" }, "List files")];
+  if (!listing.files.length) return [];
+  const hidden = listing.files.length - MAX_FILES;
+  return [h("h3", {}, `Files (${listing.files.length.toLocaleString("en")})`),
+    h("ul", { class: "files" }, ...listing.files.slice(0, MAX_FILES).map(({ path, size }) => h("li", { "data-key": path },
+      h("button", { "data-do": "save", "data-path": path }, name(path)), h("span", { class: "number" }, bytes(size))))),
+    hidden > 0 ? h("p", { class: "faint" }, `To list the other ${hidden.toLocaleString("en")}, run 'gossipcache ls NAME --files'.`) : null];
 }

@@ -1,7 +1,7 @@
-// The Files view: a table of all tasks, with a details panel for the selected one.
+// The Files view: a table of the tasks under a prefix, with a details panel for the selected one.
 
 import { call } from "./api.js";
-import { address, age, bytes, formatCount, h, named, node, show, incompleteWarning } from "./elements.js";
+import { address, age, bytes, formatCount, h, name, named, node, show, incompleteWarning } from "./elements.js";
 import { importFile } from "./actions.js";
 import { draw as drawTask } from "./task.js";
 
@@ -16,7 +16,8 @@ const COLUMNS = {
   age: { title: "Age", compare: (a, b) => b.created_at - a.created_at },
 };
 
-let search, summary, head, rows, rest, panel;
+let search, breadcrumbs, summary, head, rows, rest, panel;
+let prefix = ""; // Empty, or ends with a slash.
 let tasks = [];
 let isComplete = true;
 let silent = [];
@@ -29,6 +30,7 @@ export function frame() {
   search = h("input", { type: "search", placeholder: "Search files  /", "aria-label": "Search files", autocomplete: "off",
     spellcheck: "false", oninput: onSearch });
   summary = h("span", { class: "summary", role: "status" });
+  breadcrumbs = h("div", { class: "breadcrumbs", role: "navigation", "aria-label": "Prefix" });
   head = h("tr");
   rows = h("tbody");
   rest = h("div", { class: "rest" });
@@ -36,23 +38,30 @@ export function frame() {
   const table = h("table", { class: "tasks", onkeydown: onKey }, h("thead", { onclick: onSort }, head), rows);
   return [h("div", { class: "columns" },
     h("section", { class: "list" },
-      h("div", { class: "toolbar" }, search, summary, h("button", { class: "primary write", onclick: () => importFile() }, "Import…")),
+      h("div", { class: "toolbar" }, search, summary, h("button", { class: "primary write", onclick: () => importFile(prefix) }, "Import…")),
+      breadcrumbs,
       h("div", { class: "scroll" }, table, rest)),
     panel)];
 }
 
 export async function refresh(query) {
   chosen = query.has("cid") ? { cid: query.get("cid"), tag: query.get("tag") ?? "" } : null;
+  if (prefix !== (query.get("prefix") ?? "")) {
+    prefix = query.get("prefix") ?? "";
+    tasks = tasks.filter((task) => task.cid.startsWith(prefix));
+    search.value = "";
+    drawn = PAGE_ROWS;
+  }
   draw();
   await Promise.all([drawTask(panel, chosen), load()]);
 }
 
 async function load() {
-  const prefix = isComplete ? "" : search.value.trim();
+  const typed = isComplete ? "" : search.value.trim();
   const found = [];
   let page = { next: ["", ""] };
   for (let after = {}; page.next && found.length < MAX_TASKS; after = { after_cid: page.next[0], after_tag: page.next[1] }) {
-    page = await call("GET", "tasks", { query: { all: true, prefix, ...after } });
+    page = await call("GET", "tasks", { query: { all: true, prefix: prefix + typed, ...after } });
     found.push(...page.tasks);
     if (found.length > tasks.length) {
       tasks = found;
@@ -61,7 +70,7 @@ async function load() {
     if (!page.next) break;
   }
   tasks = found;
-  isComplete = !prefix && !page.next;
+  isComplete = !typed && !page.next;
   silent = page.silent;
   draw();
 }
@@ -95,28 +104,50 @@ addEventListener("keydown", (event) => {
 
 function close() {
   const { cid, tag } = chosen;
-  location.hash = "#/tasks";
-  [...rows.querySelectorAll("a")].find((link) => link.hash === address({ cid, tag }))?.focus();
+  location.hash = address({ prefix });
+  [...rows.querySelectorAll("a")].find((link) => link.hash === address({ prefix, cid, tag }))?.focus();
 }
 
 function draw() {
   const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
   const found = words.length ? tasks.filter((task) => matchesSearch(task, words)) : [...tasks];
   const { compare } = COLUMNS[order];
-  found.sort(isReversed ? (a, b) => compare(b, a) : compare);
+  const items = words.length ? found : groupByDirectory(found);
+  items.sort((a, b) => Boolean(b.members) - Boolean(a.members) || (isReversed ? compare(b, a) : compare(a, b)));
   const size = found.reduce((sum, task) => sum + task.size, 0);
   const count = words.length && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(tasks.length, "file")}` : formatCount(found.length, "file");
   show(summary, `${count}${isComplete ? "" : " and more"} · ${bytes(size)}`);
   show(head, ...Object.entries(COLUMNS).map(([column, { title }]) => h("th", {
     scope: "col", class: column, "aria-sort": column === order ? (isReversed ? "descending" : "ascending") : null,
   }, h("button", { "data-do": column }, title))));
-  show(rows, ...found.slice(0, drawn).map(row));
-  show(rest, ...notes(found));
+  breadcrumbs.hidden = !prefix;
+  show(breadcrumbs, ...renderBreadcrumbs());
+  show(rows, ...items.slice(0, drawn).map((item) => (item.members ? directoryRow(item) : row(item))));
+  show(rest, ...notes(items));
+}
+
+// Replace the tasks whose names continue with the same directory by one summary. A directory that
+// contains a single name is not worth a click, so that name is listed with its full path.
+function groupByDirectory(found) {
+  const groups = Map.groupBy(found, ({ cid }) => cid.slice(0, cid.indexOf("/", prefix.length) + 1));
+  return [...groups].flatMap(([directory, members]) => {
+    if (!directory || members.every((task) => task.cid === members[0].cid)) return members;
+    const newest = members.reduce((a, b) => (b.created_at > a.created_at ? b : a));
+    const size = members.reduce((sum, task) => sum + task.size, 0);
+    const copies = members.reduce((fewest, task) => Math.min(fewest, task.copies), Infinity);
+    return { ...newest, cid: directory, tag: "", size, copies, members };
+  });
+}
+
+function renderBreadcrumbs() {
+  const parts = prefix.split("/").slice(0, -1);
+  return [h("a", { href: address({}) }, "All files"), ...parts.flatMap((part, index) => [" / ",
+    h("a", { href: address({ prefix: `${parts.slice(0, index + 1).join("/")}/` }) }, name(part))])];
 }
 
 function notes(found) {
   const elements = [incompleteWarning("files", silent)];
-  if (!found.length) elements.push(search.value ? h("p", { class: "empty" }, "No matching files.") : empty());
+  if (!found.length) elements.push(search.value || prefix ? h("p", { class: "empty" }, "No matching files.") : empty());
   if (found.length > drawn) {
     elements.push(h("button", { class: "more", "data-key": "more", onclick: () => { drawn += PAGE_ROWS; draw(); } },
       `Show more (${(found.length - drawn).toLocaleString("en")} left)`));
@@ -130,10 +161,21 @@ function empty() {
     h("p", {}, "Files imported on any node appear here. To add one, run:"), h("pre", {}, "gossipcache import FILE"));
 }
 
+function directoryRow({ cid, size, copies, members, publisher, created_at: createdAt }) {
+  return h("tr", { "data-key": cid, class: "directory" },
+    h("th", { scope: "row" }, h("div", { class: "named" }, h("a", { href: address({ prefix: cid }) }, name(cid.slice(prefix.length))),
+      h("span", { class: "count" }, formatCount(members.length, "file")))),
+    h("td", { class: "size number" }, bytes(size)),
+    h("td", { class: "copies" }, h("span", { class: `number${copies < 2 ? " few" : ""}` }, copies),
+      members.some((task) => task.copies > copies) ? h("span", { class: "holders" }, " or more") : null),
+    h("td", { class: "publisher" }, node(publisher)),
+    h("td", { class: "age number" }, age(createdAt)));
+}
+
 function row(task) {
   const isChosen = chosen !== null && address(task) === address(chosen);
   return h("tr", { "data-key": task.task_id, class: isChosen && "chosen" },
-    h("th", { scope: "row" }, named(task, { "aria-current": isChosen && "true" })),
+    h("th", { scope: "row" }, named(task, { "aria-current": isChosen && "true" }, prefix)),
     h("td", { class: "size number" }, bytes(task.size)),
     h("td", { class: "copies" }, h("span", { class: `number${task.copies < 2 ? " few" : ""}` }, task.copies), " ",
       h("span", { class: "holders" }, ...task.holders.flatMap((one, at) => [at ? ", " : "", node(one)]))),

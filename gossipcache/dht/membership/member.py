@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from gossipcache.errors import IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId, is_unicast
+from gossipcache.model.setting_types import MAX_NAME_BYTES
 from gossipcache.protocol.codec import (
     MAX_PROTOCOL_VERSION,
     MIN_PROTOCOL_VERSION,
@@ -44,7 +45,6 @@ INCARNATION_COUNTER_BITS = 32
 INCARNATION_EPOCH_S = 1_704_067_200
 """Boot epochs count seconds from 2024-01-01, so that 31 bits last until 2092."""
 MAX_INCARNATION = 2**63 - 1
-MAX_NAME_BYTES = 64
 MAX_SAVED_MEMBERS = 32
 MAX_MEMBER_RECORD_BYTES = 384
 """The payload limit for a member record, chosen so that two records fit in one datagram."""

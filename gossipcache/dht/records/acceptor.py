@@ -14,12 +14,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
+from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from gossipcache.dht.ring import Ring
+from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import (
     MAX_RESPONSE_ROWS_BYTES,
@@ -56,6 +57,8 @@ from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordVal
 
 MAX_SCANNED_PER_PAGE = 5000
 """Limits how long one state transfer request can block the event loop."""
+COMPARED_PER_PAGE = 512
+"""How many records the digest in a state transfer request covers."""
 ROW_OVERHEAD_BYTES = 128
 """An upper bound on the encoded size of a response row, excluding its value."""
 NEXT_RING_KEY = TaskId(b"")
@@ -176,7 +179,9 @@ class Acceptor:
         if key == _STATE_KEY:
             self.state = decode(value, AcceptorState, _MAX_STATE_BYTES)
         else:
-            register = decode(value, Register)
+            stored = decode_noncanonical(value, Register)
+            promised, accepted = _intern_ballot(stored.promised), _intern_ballot(stored.accepted)
+            register = Register(promised, accepted, stored.version, stored.value)
             self.max_loaded_version = max(self.max_loaded_version, register.version)
             self._set_in_memory(TaskId(key), register)
 
@@ -213,10 +218,11 @@ class Acceptor:
             self._pending_writes.append(PendingWrite(key, None, before))
 
     def _set_in_memory(self, key: TaskId, register: Register) -> None:
-        if register.value:
-            self.unindexed_keys[key] = None
-        if key not in self.registers:
+        known = self.registers.get(key)
+        if known is None:
             self._is_sorted = False
+        if register.value and (known is None or known.value != register.value):
+            self.unindexed_keys[key] = None
         self.registers[key] = register
 
     def _remove_from_memory(self, key: TaskId) -> Register | None:
@@ -355,9 +361,33 @@ class Acceptor:
     def _delete_unassigned_records(self) -> None:
         """Delete the records that we neither replicate nor have to hand off."""
         groups = [self.ring.members, *(ring.members for ring in self.ring.earlier)]
+        if any(map(self._replicates_all_records, groups)):
+            return
         for key in list(self.registers):
             if not any(self.me in get_replicas(members, key) for members in groups):
                 self._delete_register(key)
+
+    def _replicates_all_records(self, members: RingMembers) -> bool:
+        return self.me in members and len(members) <= RECORD_REPLICAS
+
+    def _list_keys(self, after: bytes, limit: int) -> tuple[list[TaskId], bytes]:
+        """Return the next keys in order, and the cursor for the rest, which is empty at the end."""
+        if not after and not self._is_sorted:
+            # The snapshot may miss later records, but those reach a quorum of ready replicas.
+            self._sorted_keys, self._is_sorted = sorted(self.registers), True
+        start = bisect_right(self._sorted_keys, after)
+        keys = self._sorted_keys[start : start + limit]
+        return keys, keys[-1] if start + limit < len(self._sorted_keys) else b""
+
+    def list_compared_rows(self, after: bytes) -> tuple[tuple[TransferredRegister, ...], bytes]:
+        """Return the records that a state transfer compares next, and the cursor for the rest."""
+        keys, until = self._list_keys(after, COMPARED_PER_PAGE)
+        rows = tuple(
+            TransferredRegister(key, register.accepted, register.version, register.value)
+            for key in keys
+            if (register := self.registers.get(key)) is not None
+        )
+        return rows, until
 
     def _handle_state_transfer(
         self, message: StateTransferRequest, requester: NodeId
@@ -365,13 +395,15 @@ class Acceptor:
         if not self._adopt_and_match_ring(message.ring):
             return StateTransferResponse(ring=self.ring)
         members, earlier = self.ring.members, self.ring.earlier
-        if not message.after and not self._is_sorted:
-            # The snapshot may miss later records, but those reach a quorum of ready replicas.
-            self._sorted_keys, self._is_sorted = sorted(self.registers), True
-        keys = self._sorted_keys
+        # When one of three schedulers leaves, the other two must exchange all of their records,
+        # and cannot vote until they have. Nearly all of those are identical.
+        if message.digest and any(self._replicates_all_records(ring.members) for ring in earlier):
+            compared, until = self.list_compared_rows(message.after)
+            if hash_rows(compared) == message.digest:
+                return replace(self._build_state_transfer_response([], until), is_match=True)
+        scanned, until = self._list_keys(message.after, MAX_SCANNED_PER_PAGE)
         rows: list[TransferredRegister] = []
-        size_bytes, start = 0, bisect_right(keys, message.after)
-        scanned = keys[start : start + MAX_SCANNED_PER_PAGE]
+        size_bytes = 0
         for index, key in enumerate(scanned):
             if (
                 requester in get_replicas(members, key)
@@ -386,9 +418,7 @@ class Acceptor:
                 rows.append(
                     TransferredRegister(key, register.accepted, register.version, register.value)
                 )
-        return self._build_state_transfer_response(
-            rows, scanned[-1] if start + len(scanned) < len(keys) else b""
-        )
+        return self._build_state_transfer_response(rows, until)
 
     def _build_state_transfer_response(
         self, rows: list[TransferredRegister], until: bytes
@@ -402,30 +432,44 @@ class Acceptor:
             born=self.state.first_ring_number,
         )
 
-    def install_transferred_records(self, pages: Iterable[StateTransferResponse]) -> None:
-        """Store the records received in a state transfer, and mark this acceptor as ready."""
-        candidates: dict[TaskId, list[Register]] = {}
+    def install_transferred_records(self, pages: Iterable[StateTransferResponse]) -> list[TaskId]:
+        """Store the records of a state transfer, become ready, and return the changed keys."""
+        candidates: dict[TaskId, tuple[TransferredRegister, ...]] = {}
         floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
         for page in pages:
             floor = max(floor, page.floor)
             max_purged_version = max(max_purged_version, page.forgotten)
             for row in page.rows:
-                register = Register(row.accepted, row.accepted, row.version, row.value)
-                candidates.setdefault(TaskId(row.key), []).append(register)
-        for key in [key for key in self.registers if not self.can_vote_on(key)]:
-            if self.me in get_replicas(self.ring.members, key) and key not in candidates:
+                key = TaskId(row.key)
+                candidates[key] = (*candidates.get(key, ()), row)
+        for key in [key for key in self.registers if key not in candidates]:
+            if self.me in get_replicas(self.ring.members, key) and not self.can_vote_on(key):
                 self._delete_register(key)
-        for key, registers in candidates.items():
-            if not self.can_vote_on(key):
-                best = _merge_registers(registers)
-                promised = max(self.get_register(key).promised, best.accepted)
+        changed: list[TaskId] = []
+        for key, rows in candidates.items():
+            known = self.get_register(key)
+            is_same = key in self.registers and all(
+                row.value == known.value and row.accepted == known.accepted for row in rows
+            )
+            if not is_same and not self.can_vote_on(key):
+                best = _merge_registers(
+                    [Register(row.accepted, row.accepted, row.version, row.value) for row in rows]
+                )
+                promised = max(known.promised, best.accepted)
                 self._store_register(key, replace(best, promised=promised))
+                changed.append(key)
         self._update_state(
             is_ready=True,
             rings_since_ready=(),
             ballot_floor=floor,
             max_purged_version=max_purged_version,
         )
+        return changed
+
+
+def hash_rows(rows: Sequence[TransferredRegister]) -> bytes:
+    """Return the value of `StateTransferRequest.digest` for some records."""
+    return blake2b(msgspec.msgpack.encode(rows), digest_size=32).digest() if rows else b""
 
 
 def has_remained_replica(
@@ -472,6 +516,12 @@ def _merge_registers(registers: Sequence[Register]) -> Register:
     ordered = sorted(revisions.values(), key=lambda revision: revision.version)
     history = tuple(ordered[-MAX_HISTORY_ENTRIES:])
     return replace(best, value=encode_value(replace(value, history=history)))
+
+
+@lru_cache(maxsize=1024)
+def _intern_ballot(ballot: Ballot) -> Ballot:
+    """Return a shared instance, because the records of a batch have the same ballot."""
+    return ballot
 
 
 def _estimate_row_size(result: RegisterResult) -> int:

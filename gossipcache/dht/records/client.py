@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from math import inf
 from pathlib import PurePath
@@ -44,6 +45,7 @@ from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
+from gossipcache.protocol.codec import encode_builtins
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
 from gossipcache.protocol.messages.records import (
@@ -61,7 +63,9 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
     WriteResult,
+    split_into_messages,
 )
+from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
@@ -74,9 +78,8 @@ INITIAL_SYNC_TIMEOUT_S = 8.0
 BATCH_TIMEOUT_S = 10.0
 RESTORE_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 0.1
+MAX_CONCURRENT_WRITES = 32
 RETRY_VERSION_INCREMENT_MS = 10
-WRITE_BATCH_SIZE = 48
-"""The number of manifests per request, chosen to keep messages below 64 KiB."""
 RECORD_CACHE_SIZE = 1000
 """The number of recently read records kept as a fallback for when no scheduler responds."""
 LIST_PAGE_TIMEOUT_S = 2.0
@@ -92,18 +95,29 @@ ResponseT = TypeVar("ResponseT", ReadRecordsResponse, WriteRecordsResponse)
 
 
 @dataclass(frozen=True)
-class PublishResult:
-    """The outcome of a successful publish.
-
-    Attributes:
-        manifest: The manifest that is now current.
-        record_replicas: The minimum number of schedulers on which the record is durable.
-        adopted: Whether an existing manifest with the same content was kept.
-    """
+class ManifestWrite:
+    """A conditional write of a manifest."""
 
     manifest: SignedManifest
-    record_replicas: int
-    adopted: bool
+    sign_for_version: Callable[[int], SignedManifest]
+    """Signs the manifest again if its version turns out to be stale."""
+    condition: str = ""
+    """What the record may currently hold; see `RecordChange`."""
+    seen_version: int | None = None
+    """The record version that the caller last read."""
+
+
+@dataclass(frozen=True)
+class PublishResult:
+    """The outcome of a successful write."""
+
+    record: TaskRecord
+    """The record after the write. It lacks the history and the previous manifest if `is_written`.
+
+    If the write was retried, this may already reflect later writes.
+    """
+    is_written: bool
+    """Whether the record holds the submitted manifest."""
 
 
 @dataclass(frozen=True)
@@ -193,6 +207,17 @@ class RecordClient:
             return None
         return decode_record(self._server.acceptor.get_register(task_id).value)
 
+    def has_local_members(self) -> bool:
+        """Return whether the local replica has a live task with the retention "indexed"."""
+        registers = () if self._server is None else self._server.acceptor.registers.values()
+        # A substring search is far cheaper than decoding every record.
+        marker = encode_builtins("indexed")
+        records = (decode_record(item.value) for item in registers if marker in item.value)
+        return any(
+            record and record.manifest and record.manifest.manifest.retention == "indexed"
+            for record in records
+        )
+
     def list_local_tags(self, cid: str) -> tuple[str, ...]:
         """Return the tags of `cid` found in the local replica."""
         return () if self._server is None else self._server.list_tags(cid)
@@ -233,7 +258,11 @@ class RecordClient:
         return None if record is None else record.manifest
 
     async def read_many(
-        self, task_ids: Sequence[TaskId], timeout_s: float = BATCH_TIMEOUT_S
+        self,
+        task_ids: Sequence[TaskId],
+        timeout_s: float = BATCH_TIMEOUT_S,
+        *,
+        include_expired: bool = False,
     ) -> dict[TaskId, TaskRecord | None]:
         """Read several records. Tasks whose read timed out are omitted from the result."""
         found: dict[TaskId, TaskRecord | None] = {}
@@ -253,9 +282,8 @@ class RecordClient:
                 )
                 for task_id, value in zip(batch, response.values, strict=False):
                     if value is not None:
-                        found[task_id] = record = _decode_record_unless_expired(
-                            value, response.wall_s
-                        )
+                        record = _decode_record_unless_expired(value, response.wall_s)
+                        found[task_id] = decode_record(value) if include_expired else record
                         self._update_cache(task_id, record)
                 if batch[0] not in found:
                     await self._sleep_before_retry(deadline)
@@ -331,9 +359,14 @@ class RecordClient:
             with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
                 await self.wait_synced()
         schedulers = self._dependencies.ring().members or tuple(self._dependencies.schedulers())
-        responses = await self._fetch_pages_from_schedulers(
-            schedulers, ListTasksRequest(prefix=prefix, after=after)
-        )
+        while True:
+            was_loading = self._server is not None and self._server.is_loading
+            responses = await self._fetch_pages_from_schedulers(
+                schedulers, ListTasksRequest(prefix=prefix, after=after)
+            )
+            if responses or not was_loading:
+                break
+            await trio.sleep(RETRY_INTERVAL_S)
         if not responses:
             raise TimedOut(
                 "cannot list files: no scheduler responded",
@@ -407,106 +440,90 @@ class RecordClient:
     # Writing
 
     async def publish(
-        self,
-        manifest: SignedManifest,
-        sign_for_version: Callable[[int], SignedManifest],
-        *,
-        condition: str = "",
-        seen_version: int | None = None,
-        timeout_s: float,
-    ) -> PublishResult:
-        """Publish a manifest with a conditional write.
+        self, writes: Sequence[ManifestWrite], timeout_s: float
+    ) -> list[PublishResult | GossipcacheError]:
+        """Write the manifests of distinct tasks, and return the outcome of each.
 
-        Args:
-            manifest: The manifest to publish.
-            sign_for_version: Signs the manifest again if its version turns out to be stale.
-            condition: What the record may currently hold (see `RecordChange`). By default it must
-                be empty or hold the same content, which is then adopted.
-            seen_version: The record version that the caller last read.
-            timeout_s: The time allowed for all attempts together.
-
-        Raises:
+        The errors are:
             Conflict: The condition does not hold.
             NotPermitted: The cluster policy forbids replacing the current content.
             ClockSkew: The manifest's version is too far in the future.
             TimedOut: The outcome is unknown, and the write may still take effect.
         """
         deadline = trio.current_time() + timeout_s
-        change = self._build_change(
-            manifest.task_id, manifest=manifest.signed, condition=condition, seen=seen_version
-        )
+        changes = [
+            self._build_change(
+                write.manifest.task_id,
+                manifest=write.manifest.signed,
+                condition=write.condition,
+                seen=write.seen_version,
+            )
+            for write in writes
+        ]
+        outcomes: dict[int, PublishResult | GossipcacheError] = {}
+
+        async def write_batch(positions: Sequence[int]) -> None:
+            batch = tuple(changes[at] for at in positions)
+            batch_deadline = min(deadline, trio.current_time() + BATCH_TIMEOUT_S)
+            with suppress(GossipcacheError):
+                response = await self._send_hedged(
+                    WriteRecordsRequest(changes=batch), WriteRecordsResponse, batch_deadline
+                )
+                for at, result in zip(positions, response.results, strict=False):
+                    if not result.code:
+                        outcomes[at] = _build_publish_result(writes[at].manifest, result)
+                        continue
+                    error = from_code(result.code, result.message)
+                    if not isinstance(error, (StaleVersion, *_TRANSIENT_ERRORS)):
+                        outcomes[at] = error
+
+        async def write_one(at: int) -> None:
+            work = partial(self._publish_with_retries, writes[at], changes[at], deadline, is_batch)
+            outcomes[at] = await result_or_error(work)
+
+        if is_batch := len(writes) > 1:
+            batches = split_into_messages(
+                range(len(writes)), lambda at: writes[at].manifest.signed.encoded_size_bound
+            )
+            await for_each_concurrent(batches, write_batch, limit=MAX_CONCURRENT_WRITES)
+        remaining = [at for at in range(len(writes)) if at not in outcomes]
+        await for_each_concurrent(remaining, write_one, limit=MAX_CONCURRENT_WRITES)
+        return [outcomes[at] for at in range(len(writes))]
+
+    async def _publish_with_retries(
+        self, write: ManifestWrite, change: RecordChange, deadline: float, is_retry: bool
+    ) -> PublishResult:
+        manifest = write.manifest
         for attempt in count(1):
             try:
-                result = await self._write_with_retries(change, deadline)
+                result = await self._write_with_retries(change, deadline, is_retry=is_retry)
             except StaleVersion as error:
                 # Increase the headroom exponentially, so that contention cannot starve us.
-                manifest = sign_for_version(
+                manifest = write.sign_for_version(
                     self.next_version(error.version) + RETRY_VERSION_INCREMENT_MS * 2**attempt
                 )
-                change = replace(change, manifest=manifest.signed)
+                change, is_retry = replace(change, manifest=manifest.signed), False
             else:
-                return self._build_publish_result(manifest, result)
+                return _build_publish_result(manifest, result)
         raise AssertionError
 
     def _build_change(self, task_id: TaskId, **fields: Any) -> RecordChange:
         write_id = self._env.rng.randbytes(WRITE_ID_BYTES)
         return RecordChange(task_id=task_id, write_id=write_id, **fields)
 
-    def _build_publish_result(self, manifest: SignedManifest, result: WriteResult) -> PublishResult:
-        if not result.value:
-            return PublishResult(manifest, self.write_quorum, adopted=False)
-        record = decode_record(result.value)
-        if record is None or record.manifest is None:
-            raise Conflict("the entry was deleted concurrently", "try again")
-        return PublishResult(
-            record.manifest, self.write_quorum, adopted=record.manifest.hash != manifest.hash
-        )
-
     def next_version(self, last: int | None = None) -> int:
         """Return the cluster time in milliseconds, or `last + 1` if that is greater."""
         return max(int(self.clock.now() * 1000), (last or 0) + 1)
 
-    async def publish_many(
-        self, manifests: Sequence[SignedManifest]
-    ) -> dict[TaskId, PublishResult]:
-        """Publish new tasks in batches.
-
-        Tasks missing from the result must be retried individually with `publish`.
-        """
-        changes = [
-            self._build_change(manifest.task_id, manifest=manifest.signed) for manifest in manifests
-        ]
-        deadline = trio.current_time() + BATCH_TIMEOUT_S
-        found: dict[TaskId, PublishResult] = {}
-
-        async def write_batch(offset: int) -> None:
-            request = WriteRecordsRequest(
-                changes=tuple(changes[offset : offset + WRITE_BATCH_SIZE])
-            )
-            try:
-                response = await self._send_hedged(request, WriteRecordsResponse, deadline)
-            except GossipcacheError:
-                return
-            for submitted, result in zip(manifests[offset:], response.results, strict=False):
-                if not result.code and not result.value:
-                    found[submitted.task_id] = PublishResult(
-                        submitted, self.write_quorum, adopted=False
-                    )
-
-        async with trio.open_nursery() as nursery:
-            for start in range(0, len(changes), WRITE_BATCH_SIZE):
-                nursery.start_soon(write_batch, start)
-        return found
-
-    async def renew(self, renewed: SignedManifest, timeout_s: float) -> PublishResult:
-        """Extend the TTL or raise the copy count of the current manifest.
+    async def renew(self, renewed: SignedManifest, timeout_s: float) -> TaskRecord:
+        """Raise the guarantees of the current manifest, and return the record as `publish` does.
 
         Raises:
             Conflict: The task was deleted or replaced, or this would undo part of another renewal.
         """
         change = self._build_change(renewed.task_id, renewal=renewed.renewal)
-        await self._write_with_retries(change, trio.current_time() + timeout_s)
-        return PublishResult(renewed, self.write_quorum, adopted=True)
+        result = await self._write_with_retries(change, trio.current_time() + timeout_s)
+        return _build_publish_result(renewed, result).record
 
     async def delete(
         self, tombstone: SignedTombstone, timeout_s: float, version: int | None = None
@@ -555,10 +572,13 @@ class RecordClient:
         current = None if record is None else record.manifest
         return not result.value or (current is not None and current.hash == manifest.hash)
 
-    async def _write_with_retries(self, change: RecordChange, deadline: float) -> WriteResult:
+    async def _write_with_retries(
+        self, change: RecordChange, deadline: float, *, is_retry: bool = False
+    ) -> WriteResult:
         """Commit one change, retrying transient errors until `deadline`."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
+        request = retry_request if is_retry else request
         while True:
             response = await self._send_hedged(
                 request, WriteRecordsResponse, deadline, retry_request
@@ -648,3 +668,9 @@ def _decode_record_unless_expired(value: bytes, now_s: float) -> TaskRecord | No
     record = decode_record(value)
     task = None if record is None else record.manifest
     return None if task is not None and task.manifest.is_expired(now_s) else record
+
+
+def _build_publish_result(submitted: SignedManifest, result: WriteResult) -> PublishResult:
+    record = decode_record(result.value) or TaskRecord(submitted, None, result.version, ())
+    is_written = record.manifest is not None and record.manifest.hash == submitted.hash
+    return PublishResult(record, is_written)

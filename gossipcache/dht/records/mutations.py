@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
+from operator import attrgetter
 
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value, get_replicas
 from gossipcache.errors import ClockSkew, Conflict, NotPermitted, StaleVersion, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.codec import decode, encode_builtins
+from gossipcache.protocol.codec import decode, decode_noncanonical, encode_builtins
 from gossipcache.protocol.manifest import (
-    MAX_MANIFEST_BYTES,
     MAX_RENEWAL_BYTES,
     MAX_TOMBSTONE_BYTES,
     Manifest,
@@ -36,6 +36,7 @@ from gossipcache.protocol.messages.records import (
     RecordRevision,
     RecordValue,
 )
+from gossipcache.protocol.signing import Signed
 
 MAX_CLOCK_SKEW_MS = 300_000
 """How far a publisher's clock may run ahead. If it lags by more than this, the record is given a
@@ -49,11 +50,7 @@ MAX_COPIES_BY_NON_PUBLISHER = 3
 
 def decode_manifest(value: RecordValue) -> SignedManifest | None:
     """Decode a record's manifest and apply its renewal, if any."""
-    if value.manifest is None:
-        return None
-    manifest = decode(value.manifest.payload, Manifest, MAX_MANIFEST_BYTES)
-    signed = SignedManifest(value.manifest, manifest)
-    return signed if value.renewal is None else apply_renewal(signed, value.renewal)
+    return _decode_renewed(value.manifest, value.renewal)
 
 
 def decode_live_manifest(value: RecordValue | None, now_s: float) -> SignedManifest | None:
@@ -72,19 +69,44 @@ class TaskRecord:
     tombstone: SignedTombstone | None
     version: int
     history: tuple[RecordRevision, ...]
+    previous: SignedManifest | None = None
+    """The manifest that `manifest` replaced."""
 
     @property
     def generation(self) -> int:
-        """The generation of the current or deleted content.
-
-        Holders compare this with the generation of their own copy.
-        """
+        """The generation of the current or deleted content."""
         if self.tombstone is not None:
             return self.tombstone.tombstone.generation
         return self.version if self.manifest is None else self.manifest.manifest.generation
 
+    def get_live_manifest(self, now_s: float) -> SignedManifest | None:
+        """Return the current manifest, unless the task is deleted or expired."""
+        return _unless_expired(self.manifest, now_s)
 
-@lru_cache(maxsize=8192)
+    def get_live_previous(self, now_s: float) -> SignedManifest | None:
+        """Return the previous manifest, unless it or the task is deleted or expired."""
+        return self.get_live_manifest(now_s) and _unless_expired(self.previous, now_s)
+
+    def get_generation(self, version: int) -> int:
+        """Translate a version in `history` to the generation of its manifest.
+
+        The two are usually equal. They differ for a renewal, and if the publisher's clock lagged.
+        """
+        return next((item.generation for item in self.history if item.version == version), version)
+
+
+def _unless_expired(signed: SignedManifest | None, now_s: float) -> SignedManifest | None:
+    return None if signed is None or signed.manifest.is_expired(now_s) else signed
+
+
+def _decode_renewed(signed: Signed | None, renewal: Signed | None) -> SignedManifest | None:
+    if signed is None:
+        return None
+    manifest = SignedManifest(signed, decode_noncanonical(signed.payload, Manifest))
+    return manifest if renewal is None else apply_renewal(manifest, renewal)
+
+
+@lru_cache(maxsize=2048)
 def decode_record(value: bytes) -> TaskRecord | None:
     """Decode a register value without verifying signatures. Return None if it is empty."""
     found = decode_value(Register(value=value))
@@ -92,7 +114,8 @@ def decode_record(value: bytes) -> TaskRecord | None:
     if found is None or task is None:
         return None
     if found.tombstone is None:
-        return TaskRecord(task, None, found.version, found.history)
+        previous = _decode_renewed(found.previous, found.previous_renewal)
+        return TaskRecord(task, None, found.version, found.history, previous)
     tombstone = decode(found.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES)
     signed_tombstone = SignedTombstone(found.tombstone, task, tombstone)
     return TaskRecord(None, signed_tombstone, found.version, found.history)
@@ -145,13 +168,12 @@ class RecordMutation:
         self.is_redundant = changed is None
         if changed is None:
             return None
-        digest, publisher = "", self.sender
-        if self.manifest is not None:
-            digest, publisher = self.manifest.manifest.digest, self.manifest.publisher
-        elif changed.tombstone is None and (renewed := decode_manifest(changed)) is not None:
-            digest = renewed.manifest.digest
+        digest, generation = "", 0
+        if changed.tombstone is None and (written := self.manifest or decode_manifest(changed)):
+            digest, generation = written.manifest.digest, written.manifest.generation
+        publisher = self.sender if self.manifest is None else self.manifest.publisher
         revision = RecordRevision(
-            changed.version, int(self.now_s), publisher, digest, change.write_id
+            changed.version, int(self.now_s), publisher, digest, change.write_id, generation
         )
         changed = replace(changed, history=(*history, revision)[-MAX_HISTORY_ENTRIES:])
         return Register(version=changed.version, value=encode_value(changed))
@@ -186,8 +208,16 @@ class RecordMutation:
             renewed = verify_renewal(self.manifest, change.renewal)
             if self._may_request_copies(change.renewal.signer, self.manifest, renewed):
                 renewal = change.renewal
+        # A digest names only one content, so whatever it replaces was forged.
+        previous = decode_live_manifest(value, self.now_s)
+        if previous is not None and previous.manifest.is_content_addressed:
+            previous = None
         return RecordValue(
-            version=max(version, last + 1), manifest=change.manifest, renewal=renewal
+            version=max(version, last + 1),
+            manifest=change.manifest,
+            renewal=renewal,
+            previous=None if previous is None else previous.signed,
+            previous_renewal=None if previous is None else previous.renewal,
         )
 
     def _may_request_copies(
@@ -216,23 +246,10 @@ class RecordMutation:
         return True
 
     def _should_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
-        """Check the write's precondition, and return whether the write is needed.
-
-        It is not needed if the same content is already published.
-        """
-        condition, live = self.change.condition, decode_live_manifest(value, self.now_s)
-        if live is None:
-            if condition not in ("", "none", "any"):
-                raise Conflict(f"expected digest {condition}, but the entry does not exist")
-            return True
-        live_digest = live.manifest.digest
-        if condition == "none" or (condition not in ("", "any") and live_digest != condition):
-            raise Conflict(f"the entry already exists with digest {live_digest}")
-        if live_digest == manifest.manifest.digest:
+        live = decode_live_manifest(value, self.now_s)
+        if not check_condition(self.change.condition, live, manifest.manifest):
             return False
-        if not condition:
-            raise Conflict(f"the entry already exists with digest {live_digest}")
-        if not self.may_write(manifest.publisher, live.publisher):
+        if live is not None and not self.may_write(manifest.publisher, live.publisher):
             raise NotPermitted("only the publisher may replace this entry")
         return True
 
@@ -241,18 +258,17 @@ class RecordMutation:
         if value is None or current is None or self.change.renewal is None:
             raise Conflict("the entry was deleted or has expired")
         renewal = decode(self.change.renewal.payload, Renewal, MAX_RENEWAL_BYTES)
-        if renewal.manifest_name != current.hash:
+        if renewal.manifest_hash != current.hash:
             raise Conflict("the entry has been replaced")
         renewed = verify_renewal(current, self.change.renewal)
         if not self._may_request_copies(self.sender, current, renewed):
             raise NotPermitted(
                 f"only the publisher may request more than {MAX_COPIES_BY_NON_PUBLISHER} copies"
             )
-        if renewed.manifest.needed_by != renewal.needed_by:
-            raise Conflict("the entry has gained new referrers")
         # A record holds a single renewal, so the new one must subsume the old.
         merged = renewed.manifest
-        if (renewal.expires_at, renewal.copies) != (merged.expires_at, merged.copies):
+        requested = renewal.expires_at, renewal.copies, renewal.retention
+        if requested != (merged.expires_at, merged.copies, merged.retention):
             raise Conflict("the entry already has a longer TTL or more copies")
         return replace(value, version=version, renewal=renewed.renewal)
 
@@ -265,13 +281,34 @@ class RecordMutation:
             raise Conflict("the record was modified concurrently")
         target_hash = decode(
             self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES
-        ).manifest_name
+        ).manifest_hash
         if (known := decode_manifest(value)) is not None and target_hash != known.hash:
             raise Conflict("the entry has been replaced")
         tombstone = verify_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
-        if not self.may_write(tombstone.signer, tombstone.manifest.publisher):
+        # Schedulers sweep the members of indexes, whoever published them.
+        is_swept = self.is_trusted and known is not None and known.manifest.retention == "indexed"
+        if not (is_swept or self.may_write(tombstone.signer, tombstone.manifest.publisher)):
             raise NotPermitted("only the publisher may delete this entry")
         return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)
+
+
+def check_condition(condition: str, live: SignedManifest | None, new: Manifest) -> bool:
+    """Check the precondition for publishing `new`, and return whether that would change anything.
+
+    `live` is the task's current manifest, and `condition` is described in `RecordChange`. Raises
+    `Conflict` if the condition does not hold.
+    """
+    if live is None:
+        if condition not in ("", "none", "any"):
+            raise Conflict(f"expected {condition}, but the entry does not exist")
+        return True
+    old = live.manifest
+    if not condition and old.is_equivalent(new):
+        return False
+    if condition not in ("any", old.digest, str(old.generation)):
+        raise Conflict(f"the entry already exists with digest {old.digest}")
+    attributes = attrgetter("kind", "metadata", "executable")
+    return not old.is_equivalent(new) or attributes(old) != attributes(new)
 
 
 def get_required_policy_number(change: RecordChange) -> int:

@@ -1,20 +1,20 @@
 """A sorted secondary index of one scheduler's records, used to list tasks by name.
 
-The acceptor is keyed by task ID, which is a hash of the name. The index is built lazily from the
-records when a listing is requested.
+The acceptor is keyed by task ID, which is a hash of the name. The index exists only in memory. It
+follows the records in the background, and a listing first lets it catch up.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
-from itertools import chain
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.mutations import decode_record
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.messages.records import (
+    MAX_LISTED_ETAG_BYTES,
     MAX_LISTED_HOLDERS,
     MAX_TASKS_PER_PAGE,
     ListedTask,
@@ -27,7 +27,7 @@ INDEX_BATCH_SIZE = 200
 """How many records to index between Trio checkpoints (about 3 ms of work)."""
 MAX_SCANNED_PER_PAGE = 2000
 """Limits the work per page, because most of the scanned entries may be deleted tasks."""
-_ROW_OVERHEAD_BYTES = 80
+_ROW_OVERHEAD_BYTES = 180
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
 _IndexEntry = tuple[str, str, TaskId]
@@ -42,6 +42,7 @@ class NameIndex:
         self._entries: list[_IndexEntry] = []
         """The sorted index. Deleted tasks are removed lazily, when a listing encounters them."""
         self._unsorted: dict[_IndexEntry, None] = {}
+        """The entries that are not in `_entries` yet."""
 
     def index_next_batch(self) -> bool:
         """Index a batch of new records, newest first, and return whether any remain."""
@@ -51,7 +52,15 @@ class NameIndex:
             record = decode_record(registers[key].value)
             if record is not None and record.manifest is not None:
                 manifest = record.manifest.manifest
-                self._unsorted[manifest.cid, manifest.tag, key] = None
+                entry = manifest.cid, manifest.tag, key
+                position = bisect_left(self._entries, entry)
+                if self._entries[position : position + 1] != [entry]:
+                    self._unsorted[entry] = None
+        # A merge takes linear time, so we wait for a number of entries proportional to that.
+        if len(self._unsorted) > len(self._entries) // 8:
+            self._merge_unsorted()
+        if not unindexed:
+            unindexed.clear()  # Deleting keys does not shrink a dict.
         return bool(unindexed)
 
     def list_page(
@@ -62,7 +71,7 @@ class NameIndex:
     ) -> ListTasksResponse:
         """Return the next tasks in name order, as many as fit in one message.
 
-        `get_holders` returns the nodes that have a complete copy of a given manifest.
+        `get_holders` returns the nodes that have a complete copy of a given blob.
         """
         self._merge_unsorted()
         start = bisect_left(self._entries, (message.prefix,))
@@ -105,29 +114,32 @@ class NameIndex:
             return None
         if self._acceptor.me not in get_replicas(self._acceptor.ring.members, key):
             return None  # We no longer replicate this record, so it may be stale.
-        holders = get_holders(key, task.hash)
+        holders = get_holders(key, task.blob_id)
         return ListedTask(
             TaskName(manifest.cid, manifest.tag),
             record.version,
-            manifest.size,
+            manifest.indexed_size if manifest.kind == "index" else manifest.size,
             manifest.created_at,
             task.publisher,
             len(holders),
             tuple(holders[:MAX_LISTED_HOLDERS]),
+            manifest.kind,
+            manifest.digest,
+            dict(manifest.metadata).get("etag", "")[:MAX_LISTED_ETAG_BYTES],
+            manifest.retention,
         )
 
     def _merge_unsorted(self) -> None:
         new, self._unsorted = self._unsorted, {}
         if len(new) > INDEX_BATCH_SIZE:
-            self._entries = sorted(dict.fromkeys(chain(self._entries, new)))
-            return
-        for name in new:
-            index = bisect_left(self._entries, name)
-            if self._entries[index : index + 1] != [name]:
-                self._entries.insert(index, name)
+            self._entries += new
+            self._entries.sort()
+        else:
+            for entry in new:
+                insort(self._entries, entry)
 
 
 def _estimate_row_size(task: ListedTask) -> int:
     """Return an upper bound on the encoded size of `task`, in bytes."""
-    name_bytes = len(task.name.cid.encode()) + len(task.name.tag.encode())
+    name_bytes = len(task.name.cid.encode()) + len((task.name.tag + task.etag).encode())
     return name_bytes + len(task.holders) * (NODE_ID_BYTES + 1) + _ROW_OVERHEAD_BYTES

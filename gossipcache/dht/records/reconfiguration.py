@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from gossipcache.dht.records.acceptor import NEXT_RING_KEY
+from gossipcache.dht.records.acceptor import NEXT_RING_KEY, hash_rows
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.dht.records.proposer import Proposer
 from gossipcache.model.ids import NodeId, TaskId
@@ -57,6 +57,7 @@ class Reconfigurer:
 
     Args:
         get_live_schedulers: Returns the live schedulers, including this one.
+        on_transferred: Called with the keys of the records that a state transfer has installed.
         allow_minority: Whether to proceed without a majority. Only tests disable this.
     """
 
@@ -65,8 +66,10 @@ class Reconfigurer:
         proposer: Proposer,
         get_live_schedulers: Callable[[], Iterable[NodeId]],
         *,
+        on_transferred: Callable[[list[TaskId]], None] = lambda _keys: None,
         allow_minority: bool = True,
     ) -> None:
+        self._on_transferred = on_transferred
         self._allow_minority = allow_minority
         self._proposer = proposer
         self._acceptor = proposer.acceptor
@@ -220,7 +223,7 @@ class Reconfigurer:
             ring, now, TRANSFER_QUORUM_TIMEOUT_S
         )
         if has_quorum or (skip_quorum and done.keys() >= sources.keys() & set(live)):
-            acceptor.install_transferred_records(pages)
+            self._on_transferred(acceptor.install_transferred_records(pages))
             self._stalled_since = None
 
     async def find_missed_writes(self) -> list[TaskId] | None:
@@ -254,21 +257,29 @@ class Reconfigurer:
 
         Returns the pages, and the first ring number of each source that finished.
         """
-        requests = dict.fromkeys(sources, first)
+        cursors = dict.fromkeys(sources, b"")
         pages: list[StateTransferResponse] = []
         done: dict[NodeId, int] = {}
-        while requests:
+        while cursors:
+            own_rows = {
+                node: self._acceptor.list_compared_rows(after)[0] for node, after in cursors.items()
+            }
+            requests = {
+                node: replace(first, after=after, digest=hash_rows(own_rows[node]))
+                for node, after in cursors.items()
+            }
             responses = await self._transport.multicast(requests, lambda _responses: False)
-            requests = {}
+            cursors = {}
             for node, response in responses.items():
                 if not isinstance(response, StateTransferResponse):
                     continue
                 if response.ring is not None:
                     self._acceptor.adopt_ring(response.ring)
                     continue
-                pages.append(response)
+                rows = own_rows[node] if response.is_match else response.rows
+                pages.append(replace(response, rows=rows))
                 if response.until:
-                    requests[node] = replace(first, after=response.until)
+                    cursors[node] = response.until
                 else:
                     done[node] = response.born
         return pages, done

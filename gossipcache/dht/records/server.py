@@ -91,6 +91,7 @@ PAXOS_TIMEOUT_S = 1.0
 MIN_RECONFIGURE_INTERVAL_S, MAX_RECONFIGURE_INTERVAL_S = 0.1, 1.0
 """The backoff range between reconfiguration steps while the ring is unstable."""
 IDLE_RECONFIGURE_INTERVAL_S = 60.0
+REPORT_BATCH_SIZE = 256
 REPAIR_INTERVAL_S = 1.0
 MAX_REPAIR_QUEUE_SIZE = 10_000
 MAX_RECORDS = 4_000_000
@@ -137,9 +138,9 @@ class RecordDependencies:
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
     get_holders: Callable[[TaskId, bytes], Sequence[NodeId]]
-    """Returns the nodes known to have a complete copy of a manifest."""
-    on_superseded: Callable[[TaskId], None]
-    """Called when a task is deleted or its content is replaced."""
+    """Returns the nodes known to have a complete copy of a task's blob."""
+    on_changed: Callable[[TaskId], None]
+    """Called when this replica accepts or copies a new version of a record."""
 
 
 class RecordServer:
@@ -180,6 +181,8 @@ class RecordServer:
         self._recent_changes: tuple[ChangedTask, ...] = ()
         self._recent_changes_expire_at = -inf
         self._scan_lock = trio.Lock()
+        self.is_loading = False
+        """Whether the journal is being loaded, which takes time in proportion to its size."""
         self.synced = trio.Event()
         """Set once we have joined the ring and copied our records, or all its members are dead."""
         self._reset_paxos_state()
@@ -196,7 +199,11 @@ class RecordServer:
         self._name_index = NameIndex(self.acceptor)
         self._log = WriteAheadLog(self._env, self._path, self._metrics, self.acceptor)
         self._proposer = Proposer(self.acceptor, self, self._env.rng)
-        self._reconfigurer = Reconfigurer(self._proposer, self._dependencies.schedulers)
+        self._transferred: list[TaskId] = []
+        """The records from a state transfer that `on_changed` has not been called for yet."""
+        self._reconfigurer = Reconfigurer(
+            self._proposer, self._dependencies.schedulers, on_transferred=self._transferred.extend
+        )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load the journal and serve records until cancelled.
@@ -208,7 +215,10 @@ class RecordServer:
         """
         self._reset_paxos_state()
         try:
+            self.is_loading = True
             await self._log.open()
+            await self._update_name_index()
+            self.is_loading = False
             async with trio.open_nursery() as self._nursery:
                 task_status.started()
                 for name, loop in (
@@ -219,7 +229,7 @@ class RecordServer:
                 await self._log.corrupted.wait()
                 raise OSError("record journal is corrupt")
         finally:
-            self._nursery = None
+            self._nursery, self.is_loading = None, False
             await self._log.close()
 
     # Requests between schedulers
@@ -287,9 +297,8 @@ class RecordServer:
         for key, old in before.items():
             if (watch := self._watches.pop(key, None)) is not None:
                 watch.set()
-            new = self.acceptor.get_register(key)
-            if old.value and _get_manifest_and_tombstone(new) != _get_manifest_and_tombstone(old):
-                self._dependencies.on_superseded(key)
+            if self.acceptor.get_register(key).value != old.value:
+                self._dependencies.on_changed(key)
         if known != (self.acceptor.ring, self.acceptor.wiped_members):
             self.trigger_reconfiguration()
         if isinstance(response, PaxosResponse):
@@ -318,6 +327,7 @@ class RecordServer:
             )
             if is_orphan or (self._me in state.ring.members and state.is_ready):
                 self.synced.set()
+            await self._report_transferred()
             if not has_caught_up and self._reconfigurer.is_stable:
                 missed = await self._reconfigurer.find_missed_writes()
                 has_caught_up = missed is not None
@@ -332,15 +342,22 @@ class RecordServer:
             with trio.move_on_after(wait_s):
                 await wakeup.wait()
 
+    async def _report_transferred(self) -> None:
+        while self._transferred:
+            self._dependencies.on_changed(self._transferred.pop())
+            if not len(self._transferred) % REPORT_BATCH_SIZE:
+                await trio.lowlevel.checkpoint()  # Each call may decode a record.
+
     def _enqueue_repairs(self, keys: Iterable[TaskId]) -> None:
         for key in keys:
             if len(self._repair_queue) < MAX_REPAIR_QUEUE_SIZE:
                 self._repair_queue[key] = None
 
     async def _repair_loop(self) -> None:
-        """Rewrite queued records to all their replicas."""
+        """Index the names of new records, and rewrite queued records to all their replicas."""
         while True:
             await trio.sleep(REPAIR_INTERVAL_S)
+            await self._update_name_index()
             if not self._reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
             keys = tuple(islice(self._repair_queue, MAX_TASKS_PER_MESSAGE))
@@ -349,6 +366,10 @@ class RecordServer:
                 self._repair_queue.pop(key, None)
             # Failed repairs go to the back of the queue.
             self._enqueue_repairs(key for key in keys if key not in repaired)
+
+    async def _update_name_index(self) -> None:
+        while self._name_index.index_next_batch():
+            await trio.lowlevel.checkpoint()
 
     async def _purge_old_records(self) -> None:
         """Purge records that were deleted or expired more than `TOMBSTONE_RETENTION_S` ago."""
@@ -381,8 +402,7 @@ class RecordServer:
     async def _handle_list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
         if self._nursery is None or not self.acceptor.state.is_ready:
             raise NotReady("scheduler is still loading its records")
-        while self._name_index.index_next_batch():
-            await trio.lowlevel.checkpoint()
+        await self._update_name_index()
         return self._name_index.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
@@ -420,8 +440,8 @@ class RecordServer:
     def list_tags(self, cid: str) -> tuple[str, ...]:
         """Return the tags of `cid` in the local replica.
 
-        To avoid blocking, this indexes only one batch. Shortly after startup, it may therefore miss
-        older tasks.
+        To avoid blocking, this indexes only one batch. After a burst of writes, it may therefore
+        miss some tasks.
         """
         self._name_index.index_next_batch()
         message = ListTasksRequest(prefix=cid, after=None)
@@ -632,8 +652,3 @@ def _build_write_result(
         return WriteResult(version, b"", outcome.code, outcome.message[:1000])
     value = outcome.value if write is None or write.is_redundant else b""
     return WriteResult(outcome.version, value, "", "")
-
-
-def _get_manifest_and_tombstone(register: Register) -> object:
-    value = decode_value(register)
-    return None if value is None else (value.manifest, value.tombstone)

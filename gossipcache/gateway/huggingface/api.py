@@ -1,27 +1,19 @@
 """The Hugging Face Hub API, as used by `hf` and `huggingface_hub`.
 
-Each revision (a branch, tag or commit id) is a ref named `hub/models/ID`, with the revision as its
-tag. It points to a `Commit`, which lists the files. Readers of a branch therefore see a consistent
-snapshot, and a new commit stores only the files that changed.
+A repository is the task `OWNER/MODEL`, with a tag for each branch or tag other than `main`. Its
+content is a `Commit`, an index that lists the files and the parent commit. Readers of a branch
+therefore see a consistent snapshot, and a new commit stores only the files that changed. An
+imported directory is served like a commit, but is read-only.
 
 Small files are sent inline with the commit. Large ones are uploaded beforehand through Git LFS.
 """
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import re
-from collections.abc import (
-    AsyncGenerator,
-    AsyncIterator,
-    Callable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
-from datetime import UTC, datetime
 from functools import partial
 from itertools import accumulate
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
@@ -34,36 +26,30 @@ import trio
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
-    IntegrityError,
     NotFound,
     NotPermitted,
     PreconditionFailed,
     UsageError,
 )
 from gossipcache.gateway.auth import Permission
-from gossipcache.gateway.frontend import (
-    UNKNOWN_PATH_HINT,
-    Frontend,
-    FrontendContext,
-    build_auth_challenge_headers,
-)
+from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
 from gossipcache.gateway.huggingface.commits import (
-    COMMIT_MEDIA_TYPE,
     DEFAULT_OWNER,
     MAIN_BRANCH,
     Commit,
     HubNotFound,
     RepoFile,
     Repository,
+    build_directory_commit,
     compute_git_blob_id,
     decode_commit,
-    encode_commit,
+    derive_commit_id,
+    format_commit_date,
     validate_repo_path,
 )
-from gossipcache.gateway.huggingface.mirror import HubMirror, Revision
-from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE
+from gossipcache.gateway.huggingface.mirror import HubMirror
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
-from gossipcache.gateway.objects.refs import OCTETS, Content, Value
+from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, expect_manifest
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import (
     Exchange,
@@ -72,11 +58,29 @@ from gossipcache.httpd.exchange import (
     parse_uint,
     status_for_error,
 )
-from gossipcache.model.ids import derive_task_id
-from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_BATCHED_FILE_BYTES
+from gossipcache.model.ids import is_hex_digest
+from gossipcache.node.commands.sweep import protect_members
+from gossipcache.node.content.indexes import read_document, select_blob
+from gossipcache.protocol.index import (
+    COMMIT_MEDIA_TYPE,
+    MAX_INDEX_BYTES,
+    compute_sha256_cid,
+    is_commit,
+)
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import (
+    MAX_BATCH_ENTRIES,
+    MAX_BATCHED_FILE_BYTES,
+    DeleteRequest,
+    ImportRequest,
+    Metadata,
+    TaskQuery,
+)
+from gossipcache.system.concurrency import map_concurrent
 from gossipcache.system.filesystem import Buffer
 
 JSON_HEADER = ("content-type", "application/json; charset=utf-8")
+UNKNOWN_PATH_HINT = "files are served under /cache/, and container images under /v2/"
 MAX_COMMIT_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
 """A line of a commit request can hold one small file in base64."""
 INLINE_BATCH_BYTES = 16 * 2**20
@@ -84,32 +88,39 @@ MAX_ERROR_HEADER_BYTES = 1000
 MAX_REQUEST_BYTES = 8 * 2**20
 MAX_FILES_PER_COMMIT = 100_000
 """Applies separately to the files and to the directories of a commit."""
-MAX_COMMIT_BYTES = 32 * 2**20
 OFFLOAD_THRESHOLD_FILES = 500
 """Commits with more files than this are processed in a worker thread."""
 TREE_PAGE_SIZE = 5000
 MAX_HISTORY_COMMITS = 100
-MAX_CACHED_COMMITS = 16
+MAX_CACHED_COMMITS = 1000
 MAX_CACHED_FILES = 200_000
+MAX_CONCURRENT_LOOKUPS = 16
+TAG_MARKER = ("hub-ref", "tags")
+"""The metadata that distinguishes a tag from a branch."""
 UPLOAD_URL_LIFETIME_S = 24 * 3600
 _REPO_KINDS = ("models", "datasets", "spaces")
 _REPO_ACTION_PATTERN = re.compile(
     "branch|commits?|info|paths-info|preupload|refs|resolve|revision|tag|tree|xet-write-token"
 )
 """The path segments that can follow a repository id."""
-_RESERVED_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "s3", "spaces", "v2"))
+_RESERVED_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "oci", "s3", "spaces", "v2"))
 """Path prefixes that would be ambiguous as the owner of a model."""
 _REPO_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
 _COMMIT_ID_PATTERN = re.compile(r"[0-9a-f]{40}")
-_SHA256_PATTERN = re.compile(r"[0-9a-f]{64}")
 
 T = TypeVar("T")
-RefKind = Literal["heads", "tags"]
 
 
-class _StoredCommit(NamedTuple):
-    id: str
-    content: Content
+class _Revision(NamedTuple):
+    """A commit, and the task from which it was read."""
+
+    commit: Commit
+    signed: SignedManifest | None = None
+
+    @property
+    def directory(self) -> SignedManifest | None:
+        """The manifest, if this is an imported directory."""
+        return self.signed if self.signed and self.signed.manifest.kind == "tree" else None
 
 
 class HubFrontend(Frontend):
@@ -121,16 +132,19 @@ class HubFrontend(Frontend):
 
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
-        self._commits: dict[str, Commit] = {}
-        """LRU cache of decoded commits, by digest."""
+        self._commits: dict[bytes, Commit] = {}
+        """LRU cache of decoded commits, by manifest hash."""
         address = context.node.services.config.gateway.hub_origin
-        self._mirror = HubMirror(context, None if address is None else UpstreamHub(address))
+        self._origin = None if address is None else UpstreamHub(address)
+        self._mirror = HubMirror(context, self._origin)
         self._offload_lock = trio.Lock()
         self._commit_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the mirror's background tasks."""
-        await self._mirror.run(task_status=task_status)
+        if self._origin is None:
+            task_status.started()
+        else:
+            await self._origin.run(task_status=task_status)
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
         """Return the required permission. `paths-info` is a POST, but needs only read access."""
@@ -150,14 +164,11 @@ class HubFrontend(Frontend):
         until, signature = request.query.get("until", ""), request.query.get("signature", "")
         if (parse_uint(until) or 0) < self.get_cluster_time():
             return None
-        permissions = [
-            permission
-            for permission, token in self.access.tokens
-            if hmac.compare_digest(
-                _sign_upload_url(token, request.path[-1], until).encode(), signature.encode()
-            )
-        ]
-        return permissions[0] if permissions else None
+        for permission, token in self.access.tokens:
+            expected = _sign_upload_url(token, request.path[-1], until)
+            if hmac.compare_digest(expected.encode(), signature.encode()):
+                return permission
+        return None
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -170,8 +181,9 @@ class HubFrontend(Frontend):
                 await self._create_repo(exchange)
             case "DELETE", "api", "repos", "delete":
                 await self._delete_repo(exchange)
-            case "PUT", "lfs", oid if _SHA256_PATTERN.fullmatch(oid):
-                await self.blobs.receive(exchange, f"sha256:{oid}")
+            case "PUT", "lfs", oid if is_hex_digest(oid):
+                async with aclosing(exchange.iter_body()) as body:
+                    await self.objects.put_member(body, f"sha256:{oid}")
                 await exchange.respond(200, b"", [])
             case _:
                 await self._handle_repo_request(exchange, *_parse_repo_path(request))
@@ -211,7 +223,7 @@ class HubFrontend(Frontend):
             case "POST", "tag":
                 await self._create_tag(exchange, repository, revision)
             case "DELETE", "branch" | "tag":
-                if revision == MAIN_BRANCH or not await self.refs.delete(repository.cid, revision):
+                if revision == MAIN_BRANCH or not await self._delete_revision(repository, revision):
                     raise _make_revision_not_found_error(repository, revision)
                 await exchange.respond(200, b"", [])
             case "GET", "xet-write-token":
@@ -238,46 +250,87 @@ class HubFrontend(Frontend):
 
     async def _resolve_commit(self, repository: Repository, revision: str) -> Commit:
         """Return the commit that a revision points to, or raise `HubNotFound`."""
-        return await self._read_commit((await self._resolve_revision(repository, revision)).value)
+        return (await self._resolve_revision(repository, revision)).commit
 
-    async def _resolve_revision(self, repository: Repository, revision: str) -> Revision:
-        """Resolve a revision, or raise `HubNotFound`."""
-        if (found := await self._mirror.resolve_revision(repository, revision)) is not None:
-            return found
-        if (
-            revision != MAIN_BRANCH
-            and await self.refs.find(repository.cid, MAIN_BRANCH) is not None
-        ):
+    async def _resolve_revision(self, repository: Repository, revision: str) -> _Revision:
+        """Resolve a branch, tag or commit id, or raise `HubNotFound`."""
+        if _COMMIT_ID_PATTERN.fullmatch(revision):
+            signed = await self._mirror.find_cached(repository, revision)
+            if signed is None and (found := await self._find_commit(repository, revision)):
+                return found
+        else:
+            signed = await self._mirror.find_published(repository, revision)
+        match signed or await self._mirror.resolve_upstream(repository, revision):
+            case SignedManifest() as signed:
+                return await self._read_revision(signed)
+            case Commit() as commit:
+                return _Revision(commit)
+        if revision != MAIN_BRANCH and await self._mirror.find_published(repository, MAIN_BRANCH):
             raise _make_revision_not_found_error(repository, revision)
         raise HubNotFound(
             "RepoNotFound", f"no such repository: {repository.path}", "upload it first"
         )
 
-    async def _read_commit(self, value: Value) -> Commit:
-        commit = self._commits.pop(value.digest, None)
-        if commit is None:
-            content = value.contents[0]
-            if content.size > MAX_COMMIT_BYTES:
-                raise _make_commit_too_large_error()
-            data = await self.blobs.read(content)
-            commit = await self._run_in_thread_if_slow(
-                partial(_verify_and_decode_commit, data, value.digest),
-                is_long=len(data) > MAX_BATCHED_FILE_BYTES,
+    async def _find_commit(self, repository: Repository, commit_id: str) -> _Revision | None:
+        """Search the repository's branches and tags for a commit, starting with `main`."""
+        if found := await self._search_history(repository, MAIN_BRANCH, commit_id):
+            return found
+        for task in await self.objects.list_tags(repository.path):
+            if task.tag and (found := await self._search_history(repository, task.tag, commit_id)):
+                return found
+        return None
+
+    async def _search_history(
+        self, repository: Repository, name: str, commit_id: str
+    ) -> _Revision | None:
+        """Search the ancestors of a branch or tag, and then the content that it replaced."""
+        if (head := await self._mirror.find_published(repository, name)) is None:
+            return None
+        if found := await self._search_ancestors(head, commit_id):
+            return found
+        previous = await self._mirror.find_previous(head)
+        return None if previous is None else await self._search_ancestors(previous, commit_id)
+
+    async def _search_ancestors(self, head: SignedManifest, commit_id: str) -> _Revision | None:
+        if head.manifest.kind == "tree" and derive_commit_id(head.manifest.digest) != commit_id:
+            return None
+        revision: _Revision | None = await self._read_revision(head)
+        while revision is not None and revision.commit.id != commit_id:
+            revision = await self._read_parent(revision.commit)
+        return revision
+
+    async def _read_parent(self, commit: Commit) -> _Revision | None:
+        signed = await self.objects.find(TaskQuery(commit.parent)) if commit.parent else None
+        return None if signed is None else await self._read_revision(signed)
+
+    async def _read_revision(self, signed: SignedManifest) -> _Revision:
+        commit = self._commits.pop(signed.hash, None)
+        if commit is None and signed.manifest.kind == "tree":
+            async with self.node.open_reader(select_blob(signed), prefetch=False) as reader:
+                files = await reader.list_files()
+            commit = await self._offload(
+                partial(build_directory_commit, signed.manifest, files),
+                is_large=len(files) > OFFLOAD_THRESHOLD_FILES,
             )
-        self._commits[value.digest] = commit
+        elif commit is None:
+            data = await read_document(self.node.services, select_blob(signed))
+            commit = await self._offload(
+                partial(decode_commit, data), is_large=len(data) > MAX_BATCHED_FILE_BYTES
+            )
+        self._commits[signed.hash] = commit
         while len(self._commits) > MAX_CACHED_COMMITS or (
             len(self._commits) > 1
             and sum(len(item.files) for item in self._commits.values()) > MAX_CACHED_FILES
         ):
             del self._commits[next(iter(self._commits))]
-        return commit
+        return _Revision(commit, signed)
 
-    async def _run_in_thread_if_slow(self, work: Callable[[], T], *, is_long: bool) -> T:
-        """Call `work`, in a worker thread if `is_long` is set, to keep the event loop responsive.
+    async def _offload(self, work: Callable[[], T], *, is_large: bool) -> T:
+        """Call `work`, in a worker thread if `is_large` is set, to keep the event loop responsive.
 
         Only one such thread runs at a time, because each competes with the event loop for the GIL.
         """
-        if not is_long:
+        if not is_large:
             return work()
         async with self._offload_lock:
             return await self.node.services.env.workers.run(work)
@@ -286,30 +339,39 @@ class HubFrontend(Frontend):
         self, exchange: Exchange, commit: Commit, build_body: Callable[[], object]
     ) -> None:
         """Build a JSON response from a commit, in a worker thread if necessary, and send it."""
-        body = await self._run_in_thread_if_slow(
+        body = await self._offload(
             lambda: msgspec.json.encode(build_body()),
-            is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES,
+            is_large=len(commit.files) > OFFLOAD_THRESHOLD_FILES,
         )
         await exchange.respond(200, body, [JSON_HEADER])
 
     async def _send_file(
         self, exchange: Exchange, repository: Repository, revision: str, path: str
     ) -> None:
-        commit = await self._resolve_commit(repository, revision)
-        file = commit.files.get(path)
+        found = await self._resolve_revision(repository, revision)
+        file = found.commit.files.get(path)
         if file is None:
             raise _make_entry_not_found_error(repository, path)
         etag = f'"{file.etag}"'
         headers = [
-            ("x-repo-commit", commit.id),
+            ("x-repo-commit", found.commit.id),
             ("x-linked-size", str(file.size)),
             ("x-linked-etag", etag),
-            ("content-type", OCTETS),
+            ("content-type", DEFAULT_CONTENT_TYPE),
         ]
-        if exchange.request.method == "GET" and self._mirror.needs_verification(file):
+        if exchange.request.method == "HEAD" or not file.size:
+            # The listing has everything that we need, so the content is never opened.
+            headers += [("etag", etag), ("accept-ranges", "bytes"), SANDBOX_HEADER]
+            await exchange.start_response(200, [*headers, ("content-length", str(file.size))])
+            await exchange.finish()
+        elif found.directory is not None:
+            async with self.objects.open(select_blob(found.directory), path) as reader:
+                await self.objects.send(exchange, reader, etag, headers)
+        elif self._mirror.needs_verification(file):
             await self._mirror.send_verified_file(exchange, repository, path, file, headers)
         else:
-            await self.blobs.send(exchange, [Content(file.digest, file.size)], etag, headers)
+            async with self.objects.open(TaskQuery(file.digest)) as reader:
+                await self.objects.send(exchange, reader, etag, headers)
 
     async def _send_directory_listing(
         self, exchange: Exchange, repository: Repository, revision: str, directory: str
@@ -324,8 +386,8 @@ class HubFrontend(Frontend):
             found = _list_directory(commit.files, directory, recursive=is_recursive)
             return found, sorted(path for path in found if path > start)
 
-        found, paths = await self._run_in_thread_if_slow(
-            list_paths, is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES
+        found, paths = await self._offload(
+            list_paths, is_large=len(commit.files) > OFFLOAD_THRESHOLD_FILES
         )
         if directory and not found:
             raise _make_entry_not_found_error(repository, directory)
@@ -369,39 +431,29 @@ class HubFrontend(Frontend):
         await self._respond_json_in_thread(exchange, commit, build_body)
 
     async def _send_branches_and_tags(self, exchange: Exchange, repository: Repository) -> None:
-        revisions = {
-            MAIN_BRANCH: (await self._resolve_revision(repository, MAIN_BRANCH)).value.metadata
-        }
-        async for name in self._iter_revisions(repository):
-            if name != MAIN_BRANCH and not _COMMIT_ID_PATTERN.fullmatch(name):
-                revision = await self._mirror.find_stored_revision(repository, name)
-                if revision is not None:
-                    revisions[name] = revision.value.metadata
+        revisions = {MAIN_BRANCH: await self._resolve_revision(repository, MAIN_BRANCH)}
+        for task in await self.objects.list_tags(repository.path):
+            # One unreadable revision must not hide the others.
+            with suppress(GossipcacheError):
+                if task.tag and (signed := await self._mirror.find_published(repository, task.tag)):
+                    revisions.setdefault(task.tag, await self._read_revision(signed))
         found: dict[str, list[dict[str, str]]] = {"heads": [], "tags": []}
-        for name, metadata in sorted(revisions.items()):
-            kind, commit = metadata.get("kind", ""), metadata.get("commit")
-            if kind in found:
-                ref = f"refs/{kind}/{name}"
-                found[kind].append({"name": name, "ref": ref, "targetCommit": commit or ""})
+        for name, (commit, signed) in sorted(revisions.items()):
+            kind = "tags" if signed and TAG_MARKER in signed.manifest.metadata else "heads"
+            found[kind].append(
+                {"name": name, "ref": f"refs/{kind}/{name}", "targetCommit": commit.id}
+            )
         await _respond_json(
             exchange, {"branches": found["heads"], "tags": found["tags"], "converts": []}
         )
-
-    async def _iter_revisions(self, repository: Repository) -> AsyncGenerator[str, None]:
-        async with aclosing(self.refs.entries(repository.cid)) as entries:
-            async for entry in entries:
-                if entry.cid != repository.cid:
-                    return
-                if entry.value is not None and entry.value.type != CLAIM_MEDIA_TYPE:
-                    yield entry.tag  # noqa: ASYNC119 (no cancel scope)
 
     async def _send_commit_history(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         commit = await self._resolve_commit(repository, revision)
         history = [_build_commit_info(commit)]
-        while commit.parent and len(history) < MAX_HISTORY_COMMITS:
-            commit = await self._resolve_commit(repository, commit.parent)
+        while len(history) < MAX_HISTORY_COMMITS and (parent := await self._read_parent(commit)):
+            commit = parent.commit
             history.append(_build_commit_info(commit))
         await _respond_json(exchange, history)
 
@@ -411,12 +463,12 @@ class HubFrontend(Frontend):
         repository = _decode_json_body(await exchange.read_body(), _RepoRequest).repository
         await self._mirror.check_upload_allowed(repository)
         link = {"url": f"{_get_base_url(exchange.request)}/{repository.path}"}
-        if await self.refs.find(repository.cid, MAIN_BRANCH) is None:
-            first = await self._store_commit(
-                repository, Commit({}, "initial commit", self._format_current_time())
-            )
+        name = repository.build_query(MAIN_BRANCH)
+        exists = await self.objects.find(name) is not None
+        if not (exists or await self._mirror.find_cached(repository, MAIN_BRANCH)):
+            first = Commit({}, "initial commit", format_commit_date(self.get_cluster_time()))
             with suppress(PreconditionFailed):  # Another client created it concurrently.
-                await self._set_revision(repository, MAIN_BRANCH, first, instead_of="none")
+                await self._publish_commit(name, msgspec.json.encode(first))
                 await _respond_json(exchange, link)
                 return
         # Clients that pass exist_ok=True read the URL from this response.
@@ -424,28 +476,39 @@ class HubFrontend(Frontend):
         await exchange.respond(409, msgspec.json.encode(body), [JSON_HEADER])
 
     async def _delete_repo(self, exchange: Exchange) -> None:
-        """Delete a repository's refs, but not its blobs, which other repositories may share."""
+        """Delete a repository. The sweep then deletes the files that no other one shares."""
         repository = _decode_json_body(await exchange.read_body(), _RepoRequest).repository
-        await self._resolve_commit(repository, MAIN_BRANCH)
+        _check_writable(repository, await self._resolve_revision(repository, MAIN_BRANCH))
         # Delete `main` last, so that the deletion can be retried after a failure.
-        names = [name async for name in self._iter_revisions(repository)]
-        for name in sorted(names, key=MAIN_BRANCH.__eq__):
-            await self.refs.delete(repository.cid, name)
+        tags = [task.tag for task in await self.objects.list_tags(repository.path) if task.tag]
+        for name in (*tags, MAIN_BRANCH):
+            await self._delete_revision(repository, name)
         await exchange.respond(200, b"", [])
+
+    async def _delete_revision(self, repository: Repository, name: str) -> bool:
+        """Delete a branch or tag, and return whether it existed. Other kinds of tasks are kept."""
+        query = repository.build_query(name)
+        signed = await self.objects.find(query)
+        if signed is None or not is_commit(signed.manifest):
+            return False
+        return await self.objects.delete(
+            DeleteRequest(query._replace(digest=signed.manifest.digest))
+        )
 
     async def _handle_preupload(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         """Tell the client which files to send inline and which already exist."""
         plan = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _PreuploadRequest)
-        commit = await self._resolve_commit(repository, revision)
+        head = await self._resolve_revision(repository, revision)
+        _check_writable(repository, head)
         results = []
         for file in plan.files:
             # `datasets.push_to_hub` deletes its Parquet files before committing, so they need LFS.
             is_small = file.size <= MAX_BATCHED_FILE_BYTES and not file.path.endswith(".parquet")
             mode = "regular" if is_small else "lfs"
             result = {"path": file.path, "uploadMode": mode, "shouldIgnore": False}
-            if (present := commit.files.get(file.path)) is not None:
+            if (present := head.commit.files.get(file.path)) is not None:
                 result["oid"] = present.etag
             results.append(result)
         await _respond_json(exchange, {"files": results})
@@ -453,11 +516,14 @@ class HubFrontend(Frontend):
     async def _handle_lfs_batch(self, exchange: Exchange) -> None:
         """Return upload URLs for the missing objects (Git LFS batch API)."""
         batch = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatchRequest)
-        found = await self.blobs.find_all(f"sha256:{item.oid}" for item in batch.objects)
+        digests = [f"sha256:{item.oid}" for item in batch.objects]
+        found = await map_concurrent(
+            digests, self.objects.reuse_member, limit=MAX_CONCURRENT_LOOKUPS
+        )
         results: list[dict[str, Any]] = []
-        for item in batch.objects:
+        for item, is_stored in zip(batch.objects, found, strict=True):
             result: dict[str, Any] = {"oid": item.oid, "size": item.size}
-            if f"sha256:{item.oid}" not in found:
+            if not is_stored:
                 link = self._build_upload_url(exchange.request, item.oid)
                 result["actions"] = {"upload": {"href": link}}
             results.append(result)
@@ -489,15 +555,16 @@ class HubFrontend(Frontend):
                 ):
                     await self._store_inline_files(changes)
         await self._store_inline_files(changes)
-        found = await self.blobs.find_all(changes.lfs_digests.values())
-        for path, digest in changes.lfs_digests.items():
-            if digest not in found:
+        queries = [TaskQuery(digest) for digest in changes.lfs_digests.values()]
+        found = await map_concurrent(queries, self.objects.find, limit=MAX_CONCURRENT_LOOKUPS)
+        for (path, digest), signed in zip(changes.lfs_digests.items(), found, strict=True):
+            if signed is None:
                 raise UsageError(
                     f"the content of {path!r} has not been uploaded", "retry the upload"
                 )
-            changes.files[path] = RepoFile(found[digest].size, digest)
+            changes.files[path] = RepoFile(signed.manifest.size, digest)
         # Serialize commits, because all but one of several concurrent ones would have to retry.
-        async with self._commit_locks.setdefault(repository.cid, trio.Lock()):
+        async with self._commit_locks.setdefault(repository.path, trio.Lock()):
             commit_id = await self._commit_to_branch(repository, revision, changes)
         link = f"{_get_base_url(exchange.request)}/{repository.path}/commit/{commit_id}"
         result = {"success": True, "commitOid": commit_id, "commitUrl": link, "hookOutput": ""}
@@ -505,9 +572,11 @@ class HubFrontend(Frontend):
 
     async def _store_inline_files(self, changes: _CommitChanges) -> None:
         small, changes.inline_files, changes.inline_bytes = changes.inline_files, {}, 0
-        contents = await self.blobs.put_batch(list(small.values()))
-        for (path, data), content in zip(small.items(), contents, strict=True):
-            changes.files[path] = RepoFile(content.size, content.digest, compute_git_blob_id(data))
+        results = await map_concurrent(
+            list(small.values()), self.objects.put_member, limit=MAX_BATCH_ENTRIES
+        )
+        for (path, data), result in zip(small.items(), results, strict=True):
+            changes.files[path] = RepoFile(len(data), result.digest, blob=compute_git_blob_id(data))
 
     async def _commit_to_branch(
         self, repository: Repository, branch: str, changes: _CommitChanges
@@ -517,47 +586,53 @@ class HubFrontend(Frontend):
         Raises:
             PreconditionFailed: The client named a parent that is no longer the branch's head.
         """
+        name = repository.build_query(branch)
         while True:
+            current = await self.objects.find(name)
             head = await self._resolve_revision(repository, branch)
-            if head.version is None:
+            _check_writable(repository, head)
+            parent = head.commit
+            if current is not None and (head.signed is None or head.signed.hash != current.hash):
+                latest = await self.objects.find(name)
+                if latest is None or latest.hash != current.hash:
+                    continue
                 raise NotPermitted(
-                    f"branch {branch!r} of {repository.path} is owned by another node",
-                    "use another name, or upload through the gateway of that node",
+                    f"cannot commit to {branch!r} of {repository.path}: the name is in use",
+                    "use another name, or upload through the node that has published it",
                 )
-            parent = await self._read_commit(head.value)
             if changes.parent not in ("", parent.id):
                 raise PreconditionFailed(
                     f"the parent commit is no longer the head of {branch}",
                     "download the latest revision and try again",
                 )
-            is_long = len(parent.files) + len(changes.files) > OFFLOAD_THRESHOLD_FILES
-            files = await self._run_in_thread_if_slow(
-                partial(changes.apply, parent.files), is_long=is_long
-            )
+            is_large = len(parent.files) + len(changes.files) > OFFLOAD_THRESHOLD_FILES
+            files = await self._offload(partial(changes.apply, parent.files), is_large=is_large)
             if files == parent.files:
                 return parent.id
-            commit = Commit(
-                files, changes.title, self._format_current_time(), parent.id, about=parent.about
-            )
-            saved = await self._store_commit(repository, commit)
-            try:
-                await self._set_revision(repository, branch, saved, instead_of=head.version)
-            except PreconditionFailed:
-                continue
-            return saved.id
+            # The parent needs a name of its own to outlive this update.
+            stored = await self.objects.put_member(await self._encode_revision(head))
+            date = format_commit_date(self.get_cluster_time())
+            commit = Commit(files, changes.title, date, stored.digest, about=parent.about)
+            document = await self._offload(partial(msgspec.json.encode, commit), is_large=is_large)
+            with suppress(PreconditionFailed):
+                await self._publish_commit(name, document, current)
+                return derive_commit_id(compute_sha256_cid(document))
+
+    async def _encode_revision(self, revision: _Revision) -> bytes:
+        if revision.signed is None:
+            return msgspec.json.encode(revision.commit)
+        return await read_document(self.node.services, select_blob(revision.signed))
 
     async def _create_branch(self, exchange: Exchange, repository: Repository, name: str) -> None:
-        start = _decode_json_body(
-            await exchange.read_body() or b"{}", _CreateBranchRequest
-        ).starting_point
-        await self._create_named_revision(exchange, repository, name, start, "heads")
+        body = _decode_json_body(await exchange.read_body() or b"{}", _CreateBranchRequest)
+        await self._create_named_revision(exchange, repository, name, body.starting_point, ())
 
     async def _create_tag(self, exchange: Exchange, repository: Repository, revision: str) -> None:
         name = _decode_json_body(await exchange.read_body(), _CreateTagRequest).tag
-        await self._create_named_revision(exchange, repository, name, revision, "tags")
+        await self._create_named_revision(exchange, repository, name, revision, (TAG_MARKER,))
 
     async def _create_named_revision(
-        self, exchange: Exchange, repository: Repository, name: str, start: str, kind: RefKind
+        self, exchange: Exchange, repository: Repository, name: str, start: str, metadata: Metadata
     ) -> None:
         """Create a branch or tag at the revision `start`."""
         if _COMMIT_ID_PATTERN.fullmatch(name):
@@ -565,52 +640,41 @@ class HubFrontend(Frontend):
                 "a branch or tag name must not look like a commit ID", "use another name"
             )
         await self._mirror.check_upload_allowed(repository)
-        value = (await self._resolve_revision(repository, start)).value
-        saved = _StoredCommit(value.metadata["commit"], value.contents[0])
+        revision = await self._resolve_revision(repository, start)
+        _check_writable(repository, revision)
+        document = await self._encode_revision(revision)
         try:
-            await self._set_revision(repository, name, saved, kind, instead_of="none")
+            await self._publish_commit(repository.build_query(name), document, metadata=metadata)
         except PreconditionFailed as error:
             raise Conflict(f"revision {name!r} already exists", "use another name") from error
         await exchange.respond(200, b"", [])
 
-    async def _store_commit(self, repository: Repository, commit: Commit) -> _StoredCommit:
-        """Store a commit and create the ref for its id."""
-        is_long = len(commit.files) > OFFLOAD_THRESHOLD_FILES
-        commit_id, data = await self._run_in_thread_if_slow(
-            partial(encode_commit, commit), is_long=is_long
-        )
-        if len(data) > MAX_COMMIT_BYTES:
-            raise _make_commit_too_large_error()
-        referrer = derive_task_id(f"sha256:{hashlib.sha256(data).hexdigest()}", "")
-        await self.collector.note_need(
-            [file.digest for file in commit.files.values() if not file.source], referrer
-        )
-        saved = _StoredCommit(commit_id, await self.blobs.put_bytes(data))
-        await self._set_revision(repository, commit_id, saved)
-        return saved
-
-    def _format_current_time(self) -> str:
-        now = datetime.fromtimestamp(self.get_cluster_time(), UTC)
-        return now.strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
-
-    async def _set_revision(
+    async def _publish_commit(
         self,
-        repository: Repository,
-        revision: str,
-        saved: _StoredCommit,
-        kind: RefKind = "heads",
+        name: TaskQuery,
+        document: bytes,
+        current: SignedManifest | None = None,
         *,
-        instead_of: str | None = None,
+        metadata: Metadata = (),
     ) -> None:
-        """Point a revision at a commit; see `Names.put`."""
-        metadata = {"commit": saved.id, "kind": kind}
-        await self.put_ref(
-            repository.cid,
-            saved.content,
-            revision,
-            kind=COMMIT_MEDIA_TYPE,
-            metadata=metadata,
-            instead_of=instead_of,
+        """Point a branch or tag at a commit, or raise `PreconditionFailed` if it is not `current`.
+
+        `current` must be the commit's parent, or None if the name is unused.
+        """
+        if len(document) > MAX_INDEX_BYTES:
+            raise _make_commit_too_large_error()
+        metadata = (("content-type", COMMIT_MEDIA_TYPE), *metadata)
+        services = self.node.services
+        async with protect_members(services, document, replaces_parent=current is not None) as size:
+            request = ImportRequest(None, name.cid, name.tag, metadata=metadata, indexed_size=size)
+            await self.objects.put(expect_manifest(request, current), document)
+
+
+def _check_writable(repository: Repository, revision: _Revision) -> None:
+    if revision.directory is not None:
+        raise NotPermitted(
+            f"cannot modify {repository.path}: it is an imported directory",
+            "use 'gossipcache import --replace' or 'gossipcache delete', or another name",
         )
 
 
@@ -800,14 +864,6 @@ def _iter_parent_directories(path: str) -> Iterator[str]:
     return accumulate(parts, "{}/{}".format)
 
 
-def _verify_and_decode_commit(data: bytes, digest: str) -> Commit:
-    """Decode a commit, raising `IntegrityError` if `data` does not match the digest."""
-    # If a peer forged the manifest, we may have read only a range, and ranges are not verified.
-    if (found := f"sha256:{hashlib.sha256(data).hexdigest()}") != digest:
-        raise IntegrityError(f"commit digest mismatch: expected {digest}, found {found}")
-    return decode_commit(data)
-
-
 def _sign_upload_url(token: str, oid: str, until: str) -> str:
     return hmac.new(token.encode(), f"PUT {oid} {until}".encode(), "sha256").hexdigest()
 
@@ -822,8 +878,8 @@ def _parse_repo_path(request: HttpRequest) -> tuple[Repository, str, Sequence[st
         kind, parts = (parts[1], parts[2:]) if len(parts) > 1 else ("", ())
     elif parts[0] in _REPO_KINDS:
         kind, parts = parts[0], parts[1:]
-    is_verb = [_REPO_ACTION_PATTERN.fullmatch(part) is not None for part in parts[1:3]]
-    if len(parts) == 1 or is_verb in ([True], [True, False]):
+    is_action = [_REPO_ACTION_PATTERN.fullmatch(part) is not None for part in parts[1:3]]
+    if len(parts) == 1 or is_action in ([True], [True, False]):
         parts = (DEFAULT_OWNER, *parts)
     owner, name, action, *rest = *parts, *("", "", "revision")[len(parts) :]
     name = name.removesuffix(".git")

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, Literal
 
 import msgspec
 
 from gossipcache.errors import NotFound, UsageError
 from gossipcache.httpd.exchange import decode_json
+from gossipcache.model.results import DirectoryFile
+from gossipcache.model.units import clamp_timestamp
+from gossipcache.protocol.index import IndexedFile, compute_sha256_cid
+from gossipcache.protocol.manifest import Manifest
+from gossipcache.requests import TaskQuery
 
 DEFAULT_OWNER = "gossipcache"
 """The owner that we assign to repositories without one, such as `gpt2`."""
 MAIN_BRANCH = "main"
-COMMIT_MEDIA_TYPE = "application/json; charset=utf-8"
+COMMIT_ID_DIGITS = 40
 MAX_PATH_BYTES = 1024
 MAX_PATH_DEPTH = 32
 """Bounded because a listing repeats the full path of every parent directory."""
@@ -25,21 +33,16 @@ HubErrorCode = Literal["RepoNotFound", "RevisionNotFound", "EntryNotFound"]
 class HubNotFound(NotFound):
     """A repository, revision or file does not exist."""
 
-    def __init__(self, missing: HubErrorCode, message: str, hint: str | None = None) -> None:
+    def __init__(self, code: HubErrorCode, message: str, hint: str | None = None) -> None:
         super().__init__(message, hint)
-        self.hub_error_code = missing
+        self.hub_error_code = code
 
 
-class RepoFile(msgspec.Struct, frozen=True):
+class RepoFile(IndexedFile, frozen=True):
     """One file in a commit."""
 
-    size: int
-    digest: str
-    """`sha256:…`, or empty for a small upstream file, whose SHA-256 the Hub does not report."""
     blob: str = ""
     """The Git blob id, or empty for an LFS file."""
-    source: str = ""
-    """The upstream commit that contains the file, or empty if it was uploaded to the cluster."""
 
     @property
     def etag(self) -> str:
@@ -72,9 +75,9 @@ class Commit(msgspec.Struct, frozen=True):
     date: str = ""
     """In ISO 8601 format."""
     parent: str = ""
-    """The id of the parent commit."""
+    """The `sha256:` name of the parent commit."""
     id: str = ""
-    """40 hex digits, like a Git commit id."""
+    """The upstream Git commit id. The id of any other commit is derived from its digest."""
     about: dict[str, Any] = {}
     """Additional repository metadata from the upstream Hub."""
 
@@ -87,14 +90,13 @@ class Repository:
     id: str
 
     @property
-    def cid(self) -> str:
-        """The cid of the repository. Each revision is stored under it as a tag."""
-        return f"hub/{self.kind}/{self.id}"
-
-    @property
     def path(self) -> str:
-        """The URL path of the repository."""
+        """The URL path of the repository, which is also its cid."""
         return self.id if self.kind == "models" else f"{self.kind}/{self.id}"
+
+    def build_query(self, revision: str) -> TaskQuery:
+        """Return the name of a branch or tag."""
+        return TaskQuery(self.path, "" if revision == MAIN_BRANCH else revision)
 
     def to_upstream(self) -> Repository:
         """Return the repository under its upstream name, which omits our placeholder owner."""
@@ -112,10 +114,25 @@ def create_git_blob_hasher(size: int) -> hashlib._Hash:
     return hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
 
 
-def encode_commit(commit: Commit) -> tuple[str, bytes]:
-    """Assign an id to a commit, and return the id and the commit's JSON encoding."""
-    commit_id = hashlib.sha256(msgspec.json.encode(commit)).hexdigest()[:40]
-    return commit_id, msgspec.json.encode(msgspec.structs.replace(commit, id=commit_id))
+def derive_commit_id(digest: str) -> str:
+    return digest.partition(":")[2][:COMMIT_ID_DIGITS]
+
+
+def format_commit_date(timestamp: float) -> str:
+    date = datetime.fromtimestamp(clamp_timestamp(timestamp), UTC)
+    return date.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def build_directory_commit(manifest: Manifest, files: Iterable[DirectoryFile]) -> Commit:
+    """Describe an imported directory as a commit, omitting paths that the Hub does not allow."""
+    found: dict[str, RepoFile] = {}
+    for file in files:
+        with suppress(UsageError, UnicodeError):
+            validate_repo_path(file.path)
+            # Clients use the blob id only as a cache key, so any content hash will do.
+            found[file.path] = RepoFile(file.size, "", blob=derive_commit_id(file.digest))
+    date = format_commit_date(manifest.created_at)
+    return Commit(found, "imported directory", date, id=derive_commit_id(manifest.digest))
 
 
 def decode_commit(data: bytes) -> Commit:
@@ -126,7 +143,9 @@ def decode_commit(data: bytes) -> Commit:
         raise UsageError(f"invalid commit: {error}", "upload the files again") from error
     for path in commit.files:
         validate_repo_path(path)
-    return commit
+    return msgspec.structs.replace(
+        commit, id=commit.id or derive_commit_id(compute_sha256_cid(data))
+    )
 
 
 def validate_repo_path(path: str) -> None:

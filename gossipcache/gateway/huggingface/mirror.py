@@ -1,20 +1,20 @@
 """Mirror the repositories of a Hugging Face Hub without trusting peers.
 
 A commit's listing contains the hashes of its files, but the listing itself cannot be verified. A
-gateway therefore accepts a revision only from the upstream Hub, or from a ref published by this
-node or by a scheduler. Schedulers cache upstream responses under the repository's name, where all
-gateways can use them. Other nodes cache them under a name specific to that node.
+gateway therefore accepts a revision only from the upstream Hub, or if this node or a scheduler has
+published it. Schedulers cache upstream responses under an internal name that all gateways use.
+Other nodes cache them under a name specific to that node.
 
 Files may come from any node, because each is verified against the listing before it is served.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import msgspec
 import trio
@@ -25,31 +25,33 @@ from gossipcache.errors import (
     NodeUnreachable,
     NoSpace,
     NotPermitted,
-    PreconditionFailed,
 )
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.huggingface.commits import (
-    COMMIT_MEDIA_TYPE,
     MAIN_BRANCH,
+    Commit,
     RepoFile,
     Repository,
     create_git_blob_hasher,
 )
-from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE, SingleFlight
+from gossipcache.gateway.huggingface.single_flight import SingleFlight
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
-from gossipcache.gateway.objects.blobs import SANDBOX
-from gossipcache.gateway.objects.refs import Standing, Value, unless_gone
+from gossipcache.gateway.objects import CACHE_TTL_S
 from gossipcache.httpd.connection import Headers
-from gossipcache.httpd.exchange import Exchange
-from gossipcache.httpd.ranges import send_content
-from gossipcache.model.ids import derive_task_id
+from gossipcache.httpd.exchange import Exchange, parse_uint
+from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.read import TaskReader
-from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import run_and_log_errors, run_with_background
+from gossipcache.node.content.indexes import select_blob
+from gossipcache.protocol.index import MAX_INDEX_BYTES, is_commit
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
+from gossipcache.system.concurrency import run_with_background
 
-SHA256_METADATA_KEY = "sha256"
-UPSTREAM_METADATA_KEY = "origin"
-"""The metadata key that marks a cached upstream response, which can become stale."""
+MIRROR_PREFIX = f"{INTERNAL_PREFIX}hub/"
+COMMIT_ID_KEY = "commit"
+CHECKED_AT_KEY = "checked-at"
+"""The metadata key for when a response that can become stale was received, in milliseconds."""
 REVISION_CACHE_TTL_S = 60.0
 MAX_RESPONSE_DELAY_S = 4.0
 """Maximum time that we leave a client without a response. Clients time out after 10 s."""
@@ -60,192 +62,143 @@ MIN_PEER_RATE_BYTES_S = 2**20
 T = TypeVar("T")
 
 
-class Revision(NamedTuple):
-    """The target of a branch, tag or commit ID."""
-
-    value: Value
-    version: str | None = None
-    """The ref's version, or None if the value is not stored under the repository's name."""
-
-
-@dataclass
-class _RevisionRefresh:
-    result: Revision
-    done: trio.Event = field(default_factory=trio.Event)
-
-
 class HubMirror:
     """A cache of the revisions and files of the upstream Hub.
 
-    If no upstream is configured, refs from all nodes are trusted.
+    If no upstream is configured, revisions from all nodes are trusted.
     """
 
     def __init__(self, context: FrontendContext, origin: UpstreamHub | None) -> None:
         self._node = context.node
-        self._refs = context.refs
-        self._blobs = context.blobs
-        self._collector = context.collector
+        self._objects = context.objects
+        self._background = context.background
         self._origin = origin
-        self._single_flight = SingleFlight(context.node, context.refs)
-        self._refreshes: dict[tuple[Repository, str], _RevisionRefresh] = {}
-        self._nursery: trio.Nursery | None = None
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run upstream requests in the background, so that they can outlive their clients."""
-        async with trio.open_nursery() as self._nursery:
-            if self._origin is not None:
-                await self._nursery.start(self._origin.run)
-            await self._nursery.start(self._single_flight.run)
-            task_status.started()
+        self._revision_jobs = SingleFlight[SignedManifest | Commit](context)
+        self._file_jobs = SingleFlight[TaskQuery](context)
+        self._refreshes: dict[tuple[Repository, str], trio.Event] = {}
 
     # Revisions
 
-    async def resolve_revision(self, repository: Repository, revision: str) -> Revision | None:
-        """Resolve a revision, or return None if it does not exist.
+    async def find_published(self, repository: Repository, revision: str) -> SignedManifest | None:
+        """Return the commit or directory under a revision's name, unless the upstream wins."""
+        signed = await self._objects.find(repository.build_query(revision))
+        if signed is None or not _is_revision(signed):
+            return None
+        if self._origin is None or self._node.services.is_trusted(signed.publisher):
+            return signed
+        try:
+            return signed if await self._is_missing_upstream(self._origin, repository) else None
+        except GossipcacheError:
+            return None
 
-        If the upstream has to be queried, errors from `UpstreamHub.fetch_commit` propagate.
+    async def find_previous(self, current: SignedManifest) -> SignedManifest | None:
+        """Return the commit or directory that `current` has replaced, if it is just as trusted."""
+        records = self._node.services.records
+        record = await records.read(current.task_id, timeout_s=LOOKUP_TIMEOUT_S)
+        previous = None if record is None else record.previous
+        if previous is None or not _is_revision(previous):
+            return None
+        if self._origin is None or previous.publisher == current.publisher:
+            return previous
+        return previous if self._node.services.is_trusted(previous.publisher) else None
+
+    async def find_cached(self, repository: Repository, revision: str) -> SignedManifest | None:
+        """Return the latest trusted upstream response for a revision."""
+        if self._origin is None:
+            return None
+        shared = await self._find_trusted(self._build_cid(repository, is_shared=True), revision)
+        if shared is not None and not self._is_stale(shared):
+            return shared
+        own = await self._find_trusted(self._build_cid(repository, is_shared=False), revision)
+        return max(filter(None, (shared, own)), key=_get_checked_at, default=None)
+
+    async def resolve_upstream(
+        self, repository: Repository, revision: str
+    ) -> SignedManifest | Commit | None:
+        """Return a revision of the upstream, or None if no upstream is configured.
+
+        The result is the manifest of the cached commit, or the commit itself if this node has just
+        fetched it. Errors from `UpstreamHub.fetch_commit` propagate.
         """
         origin = self._origin
         if origin is None:
-            return _ref_to_revision(await self._refs.find(repository.cid, revision))
-        if (known := await self._find_trusted_revision(repository, revision)) is not None:
-            if self._is_stale(known.value):
-                return await self._refresh_revision(origin, repository, revision, known)
-            return known
-        publisher = await self._refs.find_publisher(repository.cid, revision, wait_for_ring=True)
-        is_by_peer = publisher is not None and not self._refs.is_trusted(publisher)
-        if is_by_peer and await self._is_missing_upstream(origin, repository):
-            return _ref_to_revision(await self._refs.find(repository.cid, revision))
-        cid = repository.cid if self._is_scheduler else self._build_private_cid(repository)
-        fetch = partial(self._fetch_revision, origin, repository, revision)
-        value = await self._single_flight.run_once(cid, fetch, tag=revision)
-        known = await self._find_trusted_revision(repository, revision)
-        return known or await self._cache_revision(repository, revision, Revision(value))
-
-    async def find_stored_revision(self, repository: Repository, revision: str) -> Revision | None:
-        """Return the revision stored in the cluster, or None if the upstream takes precedence."""
-        if self._origin is not None:
-            if (known := await self._find_trusted_revision(repository, revision)) is not None:
+            return None
+        find = partial(self.find_cached, repository, revision)
+        if (known := await find()) is not None:
+            if not self._is_stale(known):
                 return known
-            try:
-                if not await self._is_missing_upstream(self._origin, repository):
-                    return None
-            except GossipcacheError:
-                return None
-        return _ref_to_revision(await self._refs.find(repository.cid, revision))
+            await self._refresh_revision(origin, repository, revision, known)
+            return await find() or known
+        key = self._build_cid(repository, is_shared=self._is_scheduler).removeprefix(MIRROR_PREFIX)
+        fetch = partial(self._fetch_revision, origin, repository, revision)
+        return await self._revision_jobs.run_once(key, find, fetch, tag=revision)
 
     async def check_upload_allowed(self, repository: Repository) -> None:
         """Raise `NotPermitted` if other gateways would ignore an upload made through this node."""
         if self._origin is None or self._is_scheduler:
             return
-        known = await self._find_trusted_revision(repository, MAIN_BRANCH)
-        is_mirrored = known is not None and UPSTREAM_METADATA_KEY in known.value.metadata
-        with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
-            is_mirrored = is_mirrored or not await self._is_missing_upstream(
-                self._origin, repository
-            )
+        is_mirrored = await self.find_cached(repository, MAIN_BRANCH) is not None
+        if not is_mirrored:
+            with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
+                is_mirrored = not await self._is_missing_upstream(self._origin, repository)
         if is_mirrored:
             raise NotPermitted(
                 f"cannot upload to {repository.path}: it already exists on {self._origin.address}",
                 "use another name, or upload through the gateway of a scheduler",
             )
 
-    async def _find_trusted_revision(
-        self, repository: Repository, revision: str
-    ) -> Revision | None:
-        """Return a trusted upload if there is one, or else the latest cached upstream response."""
-        shared = _ref_to_revision(await self._refs.find_trusted(repository.cid, revision))
-        if shared is not None and not self._is_stale(shared.value):
-            return shared
-        own = _ref_to_revision(
-            await self._refs.find_trusted(self._build_private_cid(repository), revision)
-        )
-        if own is None or (shared is not None and shared.value.modified_at > own.value.modified_at):
-            return shared
-        return Revision(own.value)
+    async def _find_trusted(self, cid: str, tag: str = "") -> SignedManifest | None:
+        signed = await self._objects.find(TaskQuery(cid, tag))
+        return signed if signed and self._node.services.is_trusted(signed.publisher) else None
 
     async def _cache_revision(
-        self, repository: Repository, revision: str, found: Revision
-    ) -> Revision:
-        """Cache an upstream response, sharing it with all gateways if possible.
-
-        Returns the stored revision. Raises `PreconditionFailed` if the repository's ref has changed
-        since `found.version`.
-        """
-        put = partial(self._refs.put, value=found.value, tag=revision)
-        if found.version is not None and self._is_scheduler:
-            with suppress(NotPermitted):
-                return Revision(found.value, await put(repository.cid, instead_of=found.version))
-        with suppress(NotPermitted):  # If a peer owns this name, we query the origin each time.
-            await put(self._build_private_cid(repository))
-        return Revision(found.value)
+        self, repository: Repository, revision: str, commit_id: str, document: bytes
+    ) -> None:
+        """Cache an upstream response, sharing it with all gateways if possible."""
+        metadata: Metadata = ((COMMIT_ID_KEY, commit_id),)
+        if revision != commit_id:
+            metadata += self._build_timestamp()
+        for is_shared in (True, False) if self._is_scheduler else (False,):
+            cid = self._build_cid(repository, is_shared=is_shared)
+            with suppress(NotPermitted):  # A peer has taken the name.
+                request = ImportRequest(None, cid, revision, replace=True, metadata=metadata)
+                await self._objects.put(request, document)
+                return
 
     async def _refresh_revision(
-        self, origin: UpstreamHub, repository: Repository, revision: str, known: Revision
-    ) -> Revision:
-        """Check the upstream for a newer commit on a branch.
-
-        Falls back to `known` if the upstream is slow or returns an error.
-        """
+        self, origin: UpstreamHub, repository: Repository, revision: str, known: SignedManifest
+    ) -> None:
+        """Check the upstream for a newer commit on a branch, unless it is slow or fails."""
         key = repository, revision
+        commit_id = dict(known.manifest.metadata).get(COMMIT_ID_KEY, "")
 
-        async def update(refresh: _RevisionRefresh) -> None:
+        async def refresh() -> None:
             try:
                 with suppress(GossipcacheError):
                     # Recording the time first keeps other gateways from querying too.
-                    value = msgspec.structs.replace(
-                        known.value, modified_at=self._get_cluster_time()
-                    )
-                    refresh.result = await self._cache_revision(
-                        *key, Revision(value, known.version)
-                    )
-                    latest = await self._fetch_revision(origin, *key, value)
-                    if latest is not value:
-                        version = refresh.result.version
-                        refresh.result = await self._cache_revision(*key, Revision(latest, version))
+                    if found := await self._objects.read(select_blob(known), MAX_INDEX_BYTES):
+                        await self._cache_revision(*key, commit_id, found[1])
+                    await self._fetch_revision(origin, *key, commit_id if found else "")
             finally:
-                del self._refreshes[key]
-                refresh.done.set()
+                self._refreshes.pop(key).set()
 
-        if (refresh := self._refreshes.get(key)) is None:
-            refresh = self._refreshes[key] = _RevisionRefresh(known)
-            assert self._nursery is not None, "the gateway is not running"
-            self._nursery.start_soon(
-                run_and_log_errors,
-                self._node.metrics,
-                "refreshing a mirrored branch",
-                update,
-                refresh,
-            )
+        if key not in self._refreshes:
+            self._refreshes[key] = trio.Event()
+            self._background.start_soon("refreshing a mirrored branch", refresh)
         with trio.move_on_after(MAX_RESPONSE_DELAY_S):
-            await refresh.done.wait()
-        return refresh.result
+            await self._refreshes[key].wait()
 
     async def _fetch_revision(
-        self, origin: UpstreamHub, repository: Repository, revision: str, known: Value | None = None
-    ) -> Value:
-        """Fetch a revision from the upstream, and store its listing if it differs from `known`."""
+        self, origin: UpstreamHub, repository: Repository, revision: str, known_id: str = ""
+    ) -> Commit:
+        """Fetch a revision from the upstream, and cache it unless its commit is `known_id`."""
         commit = await origin.fetch_commit(repository.to_upstream(), revision)
-        if known is not None and known.metadata["commit"] == commit.id:
-            return known  # Other fields, such as the download count, change all the time.
-        content = await self._blobs.put_bytes(msgspec.json.encode(commit))
-        value = Value(
-            digest=content.digest,
-            size=content.size,
-            modified_at=self._get_cluster_time(),
-            type=COMMIT_MEDIA_TYPE,
-            metadata={"commit": commit.id, "kind": "heads"},
-        )
-        if revision == commit.id:
-            return value
-        if await self._find_trusted_revision(repository, commit.id) is None:
-            try:
-                await self._cache_revision(repository, commit.id, Revision(value, "none"))
-            except PreconditionFailed:
-                await self._cache_revision(repository, commit.id, Revision(value))
-        return msgspec.structs.replace(
-            value, metadata=value.metadata | {UPSTREAM_METADATA_KEY: origin.address}
-        )
+        # Compare only the ids, because fields such as the download count change all the time.
+        if commit.id != known_id:
+            document = msgspec.json.encode(commit)
+            for name in dict.fromkeys((commit.id, revision)):
+                await self._cache_revision(repository, name, commit.id, document)
+        return commit
 
     async def _is_missing_upstream(self, origin: UpstreamHub, repository: Repository) -> bool:
         """Return whether a repository is missing upstream, in which case peers may use its name.
@@ -253,42 +206,41 @@ class HubMirror:
         The absence is recorded, so that uploads from peers remain available while the upstream is
         down.
         """
-        cid = self._build_private_cid(repository, "absent")
-        known = await self._refs.find_trusted(cid)
+        cid = f"{self._private_prefix}absent/{repository.path}"
+        known = await self._find_trusted(cid)
         if known is None:
             if await origin.has_repository(repository.to_upstream()):
                 return False
-        elif self._is_stale(known.value):
+        elif self._is_stale(known):
             exists = False
             with trio.move_on_after(MAX_RESPONSE_DELAY_S), suppress(GossipcacheError):
                 exists = await origin.has_repository(repository.to_upstream())
             if exists:
-                await self._refs.delete(cid)
+                await self._objects.delete(DeleteRequest(TaskQuery(cid)))
                 return False
         else:
             return True
-        value = Value(
-            digest="",
-            size=0,
-            modified_at=self._get_cluster_time(),
-            metadata={UPSTREAM_METADATA_KEY: origin.address},
-        )
         with suppress(NotPermitted):
-            await self._refs.put(cid, value)
+            metadata = self._build_timestamp()
+            await self._objects.put(ImportRequest(None, cid, replace=True, metadata=metadata), b"")
         return True
 
-    def _build_private_cid(self, repository: Repository, purpose: str = "revisions") -> str:
-        return f"hub/nodes/{self._node.node_id.hex()}/{purpose}/{repository.kind}/{repository.id}"
+    def _build_cid(self, repository: Repository, *, is_shared: bool) -> str:
+        return f"{MIRROR_PREFIX if is_shared else self._private_prefix}revisions/{repository.path}"
+
+    @property
+    def _private_prefix(self) -> str:
+        return f"{MIRROR_PREFIX}nodes/{self._node.node_id.hex()}/"
 
     @property
     def _is_scheduler(self) -> bool:
         return self._node.services.policy.trust.is_scheduler(self._node.node_id)
 
-    def _is_stale(self, value: Value) -> bool:
-        return (
-            UPSTREAM_METADATA_KEY in value.metadata
-            and value.modified_at + REVISION_CACHE_TTL_S < self._get_cluster_time()
-        )
+    def _build_timestamp(self) -> Metadata:
+        return ((CHECKED_AT_KEY, str(int(self._get_cluster_time() * 1000))),)
+
+    def _is_stale(self, signed: SignedManifest) -> bool:
+        return _get_checked_at(signed) + REVISION_CACHE_TTL_S < self._get_cluster_time()
 
     def _get_cluster_time(self) -> float:
         # Not the local clock, because other gateways judge staleness by the times that we record.
@@ -297,13 +249,13 @@ class HubMirror:
     # Files
 
     def needs_verification(self, file: RepoFile) -> bool:
-        """Return whether `file` must be verified and served by `send_file`.
+        """Return whether `file` must be verified and served by `send_verified_file`.
 
         If an upstream is configured, this applies to uploaded files too. A scheduler's upload can
         override a public model, and a peer may have published a forged manifest for one of its
         files.
         """
-        return file.size > 0 and (bool(file.source) or self._origin is not None)
+        return bool(file.source) or self._origin is not None
 
     async def send_verified_file(
         self,
@@ -319,92 +271,79 @@ class HubMirror:
         they have received and request the rest. Raises `IntegrityError` if verification fails.
         Errors from `UpstreamHub.stream_file` propagate.
         """
-        digest, etag = file.digest, f'"{file.etag}"'
         if file.source:
-            digest = await _run_with_keepalive(
-                exchange, partial(self._fetch_file, repository, path, file)
-            )
+            fetch = partial(self._fetch_file, repository, path, file)
+            query = await _run_with_keepalive(exchange, fetch)
         else:
-            file = RepoFile(file.size, digest)  # The SHA-256 is known, so we skip the blob id.
-            await self._collector.evict_for_read(digest, file.size)
-        query = TaskQuery(digest)
+            query = TaskQuery(file.digest)
         # We verify what we have opened, because a peer may have replaced the task meanwhile.
-        async with self._node.open_reader(query) as reader:
-            verify = partial(_verify_file, reader, file)
-            await _run_with_keepalive(exchange, partial(unless_gone, self._node, query, verify))
-            await send_content(
-                exchange,
-                file.size,
-                etag,
-                [SANDBOX, *headers],
-                lambda start, stop: aclosing(reader.iter_chunks(start, stop)),
-            )
+        async with self._objects.open(query) as reader:
+            await _run_with_keepalive(exchange, partial(self._verify_file, reader, file))
+            await self._objects.send(exchange, reader, f'"{file.etag}"', headers)
 
-    async def _fetch_file(self, repository: Repository, path: str, file: RepoFile) -> str:
-        """Download a file from other nodes or from the upstream, and return its SHA-256 digest."""
-        # This ref only maps a Git blob ID to a digest, so it does not prevent eviction of the file.
-        name = f"hub/files/{file.etag}"
+    async def _fetch_file(self, repository: Repository, path: str, file: RepoFile) -> TaskQuery:
+        """Download a file from other nodes or from the upstream, and return its name."""
+        query = TaskQuery(file.digest or f"{MIRROR_PREFIX}blobs/{file.blob}")
 
-        def get_digest(value: Value) -> str:
-            return file.digest or f"sha256:{value.metadata.get(SHA256_METADATA_KEY)}"
-
-        async def is_available(digest: str) -> bool:
-            query = TaskQuery(digest)
+        async def find() -> TaskQuery | None:
             try:
-                content = await self._blobs.find(digest)
-                if content is None or content.size != file.size:
-                    return False
-                await self._collector.evict_for_read(digest, file.size)
-                async with self._node.open_reader(query) as reader:
-                    await unless_gone(self._node, query, partial(_verify_file, reader, file))
+                signed = await self._objects.find(query)
+                if signed is None or signed.manifest.size != file.size:
+                    return None
+                async with self._objects.open(select_blob(signed)) as reader:
+                    await self._verify_file(reader, file)
             except NoSpace:
                 raise  # An upstream download counts as an import and would evict build results.
             except GossipcacheError:
-                return False
-            return True
+                return None
+            return select_blob(signed)
 
-        async def download() -> Value:
+        async def download() -> TaskQuery:
             if self._origin is None:
                 raise NodeUnreachable(
                     f"{path!r} is not cached and no upstream Hub is configured",
                     "set gateway.hub_origin",
                 )
-            digest, referrers = file.digest or None, (derive_task_id(name, ""),)
-            async with aclosing(
-                self._origin.stream_file(repository.to_upstream(), path, file)
-            ) as parts:
-                content = await self._blobs.put(parts, digest, referrers, no_wait=True)
-            found = {SHA256_METADATA_KEY: content.digest.partition(":")[2]}
-            return Value(digest="", size=0, modified_at=self._get_cluster_time(), metadata=found)
+            cid: str | None = query.cid
+            if not file.digest and not await self._may_write(query):
+                cid = None  # A peer has taken the name. It cannot do that to the SHA-256 digest.
+            request = ImportRequest(
+                None, cid, ttl_s=CACHE_TTL_S, replace=True, no_wait=True, retention="cache"
+            )
+            stream = self._origin.stream_file(repository.to_upstream(), path, file)
+            async with aclosing(stream) as chunks:
+                return TaskQuery((await self._objects.put(request, chunks)).cid)
 
-        if file.digest and await is_available(file.digest):
-            return file.digest
-        value = await self._single_flight.run_once(
-            name,
-            download,
-            is_valid=lambda value: is_available(get_digest(value)),
-            peer_timeout_s=PEER_DOWNLOAD_GRACE_S + file.size / MIN_PEER_RATE_BYTES_S,
+        timeout_s = PEER_DOWNLOAD_GRACE_S + file.size / MIN_PEER_RATE_BYTES_S
+        return await self._file_jobs.run_once(
+            f"files/{file.etag}", find, download, peer_timeout_s=timeout_s
         )
-        return get_digest(value)
+
+    async def _may_write(self, query: TaskQuery) -> bool:
+        signed, trust = await self._objects.find(query), self._node.services.policy.trust
+        return signed is None or trust.may_write(self._node.node_id, signed.publisher)
+
+    async def _verify_file(self, reader: TaskReader, file: RepoFile) -> None:
+        """Raise `IntegrityError` unless the content has the expected size and hash."""
+        if reader.size != file.size:
+            raise IntegrityError(f"size mismatch for {file.etag}: expected {file.size} bytes")
+        await self._objects.verify(reader)
+        if not file.digest:
+            blob_hash = create_git_blob_hasher(file.size)
+            async for chunk in reader.iter_chunks():
+                blob_hash.update(chunk)
+            if (found := blob_hash.hexdigest()) != file.blob:
+                raise IntegrityError(f"blob id mismatch: expected {file.blob}, found {found}")
 
 
-def _ref_to_revision(ref: Standing | None) -> Revision | None:
-    if ref is None or ref.value.type == CLAIM_MEDIA_TYPE:
-        return None
-    return Revision(ref.value, ref.version)
+def _is_revision(signed: SignedManifest) -> bool:
+    return is_commit(signed.manifest) or signed.manifest.kind == "tree"
 
 
-async def _verify_file(reader: TaskReader, file: RepoFile) -> None:
-    """Raise `IntegrityError` if the content's SHA-256, size or Git blob ID is not as expected."""
-    if reader.size != file.size:
-        raise IntegrityError(f"size mismatch for {file.etag}: expected {file.size} bytes")
-    await reader.wait_complete()
-    if file.blob:
-        blob_hash = create_git_blob_hasher(file.size)
-        async for chunk in reader.iter_chunks():
-            blob_hash.update(chunk)
-        if (found := blob_hash.hexdigest()) != file.blob:
-            raise IntegrityError(f"blob id mismatch: expected {file.blob}, found {found}")
+def _get_checked_at(signed: SignedManifest) -> float:
+    """Return when a response was received, or infinity if it never becomes stale."""
+    checked_at_ms = parse_uint(dict(signed.manifest.metadata).get(CHECKED_AT_KEY))
+    return math.inf if checked_at_ms is None else checked_at_ms / 1000
 
 
 async def _run_with_keepalive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T:

@@ -1,202 +1,187 @@
 """Cluster-wide single flight: one node runs a job and the others wait for its result.
 
-The result is stored in a ref. A node acquires the job by writing a claim to that ref with a
-conditional write. If the claimant becomes unreachable or restarts, another node takes over. A
-malicious peer could hold the ref indefinitely, so a node that cannot acquire it in time runs the
-job without it.
+A node acquires a job by publishing a claim, an empty internal task, with a conditional write. If
+the claimant becomes unreachable or restarts, another node takes over. A malicious peer could hold a
+claim indefinitely, so a node that cannot acquire it in time runs the job without it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
+from typing import Generic, TypeVar
 
 import trio
 
-from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
+from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member
 from gossipcache.errors import (
     Busy,
+    Conflict,
     GossipcacheError,
     NodeUnreachable,
     NotPermitted,
     NotReady,
-    PreconditionFailed,
     TimedOut,
 )
-from gossipcache.gateway.objects.refs import Names, Value
-from gossipcache.model.results import MemberInfo
-from gossipcache.node.node import Node
-from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import log_errors
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.objects import expect_manifest
+from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
+from gossipcache.system.concurrency import result_or_error
 
-CLAIM_MEDIA_TYPE = "application/vnd.gossipcache.claim"
+CLAIM_PREFIX = f"{INTERNAL_PREFIX}hub/claims/"
+PROCESS_KEY = "process"
 LIVENESS_CHECK_INTERVAL_S = 1.5
 """How often a waiting node checks that the claimant is alive."""
 MAX_FAILED_LIVENESS_CHECKS = 3
 """Number of failed checks after which another node takes over."""
-CLAIMANT_ID_KEY = "node"
-CLAIMANT_START_TIME_KEY = "start"
-"""Identifies the claimant's process, so that a restart invalidates its claims."""
 CLAIM_DELAY_PER_JOB_S = 0.1
 """Delay before claiming a job, for each job already running here. This balances the load."""
-WRITE_RETRY_DELAY_S = 1.0
+RELEASE_RETRY_DELAY_S = 1.0
 MAX_CONCURRENT_JOBS = 8
 
-JobFunction = Callable[[], Awaitable[Value]]
-ResultValidator = Callable[[Value], Awaitable[bool]]
+T = TypeVar("T")
 
 
-class SingleFlight:
+@dataclass
+class _Job(Generic[T]):
+    """A job that local requests are waiting for."""
+
+    done: trio.Event = field(default_factory=trio.Event)
+    outcome: T | GossipcacheError = field(
+        default_factory=lambda: GossipcacheError("the job failed")
+    )
+
+
+class SingleFlight(Generic[T]):
     """A coordinator that runs each job on only one node of the cluster."""
 
-    def __init__(self, node: Node, refs: Names) -> None:
-        self._node = node
-        self._refs = refs
+    def __init__(self, context: FrontendContext) -> None:
+        self._node = context.node
+        self._objects = context.objects
+        self._background = context.background
         self._limiter = trio.CapacityLimiter(MAX_CONCURRENT_JOBS)
-        self._jobs: dict[tuple[str, str], _Job] = {}
-        self._nursery: trio.Nursery | None = None
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run jobs in the background, so that they continue if their client disconnects."""
-        async with trio.open_nursery() as self._nursery:
-            task_status.started()
-            await trio.sleep_forever()
+        self._jobs: dict[TaskQuery, _Job[T]] = {}
 
     async def run_once(
         self,
-        cid: str,
-        work: JobFunction,
+        key: str,
+        find: Callable[[], Awaitable[T | None]],
+        work: Callable[[], Awaitable[T]],
         *,
         tag: str = "",
-        is_valid: ResultValidator | None = None,
         peer_timeout_s: float = 0.0,
-    ) -> Value:
-        """Return the value of a ref, running `work` on one node to produce it if necessary.
+    ) -> T:
+        """Return what `find` finds, running `work` on one node to create it if necessary.
 
-        Claims and values written by peers are honored only for `peer_timeout_s`, and are ignored by
-        default. Errors from `work` propagate.
+        Claims by peers are honored only for `peer_timeout_s`. Errors from `work` propagate. The job
+        continues in the background if the caller is cancelled.
         """
-        job = self._jobs.get((cid, tag))
+        name = TaskQuery(CLAIM_PREFIX + key, tag)
+        job = self._jobs.get(name)
         if job is None:
-            job = self._jobs[cid, tag] = _Job()
-            assert self._nursery is not None, "the gateway is not running"
-            result = partial(
-                self._await_result_or_claim_job, cid, tag, work, is_valid, peer_timeout_s
+            job = self._jobs[name] = _Job()
+            deadline = trio.current_time() + peer_timeout_s
+            produce = partial(self._find_or_run, name, find, work, deadline)
+            self._background.start_soon(
+                f"single-flight job {name.cid}", self._run_job, job, name, produce
             )
-            self._nursery.start_soon(self._run_job, job, cid, tag, result)
         await job.done.wait()
         if isinstance(job.outcome, GossipcacheError):
             raise job.outcome
         return job.outcome
 
-    async def _run_job(self, job: _Job, cid: str, tag: str, result: JobFunction) -> None:
+    async def _run_job(
+        self, job: _Job[T], name: TaskQuery, produce: Callable[[], Awaitable[T]]
+    ) -> None:
         try:
-            with log_errors(self._node.metrics, f"single-flight job {cid}"):
-                try:
-                    job.outcome = await result()
-                except GossipcacheError as error:
-                    job.outcome = error
+            job.outcome = await result_or_error(produce)
         finally:
-            del self._jobs[cid, tag]
+            del self._jobs[name]
             job.done.set()
 
-    async def _await_result_or_claim_job(
+    async def _find_or_run(
         self,
-        cid: str,
-        tag: str,
-        work: JobFunction,
-        is_valid: ResultValidator | None,
-        peer_timeout_s: float,
-    ) -> Value:
-        missed, known = 0, 0
-        deadline = trio.current_time() + peer_timeout_s
-        while True:
-            publisher = await self._refs.find_publisher(cid, tag)
-            is_by_peer = publisher is not None and not self._refs.is_trusted(publisher)
-            if is_by_peer and trio.current_time() >= deadline:
-                break
-            try:
-                current = await self._refs.find(cid, tag, publisher) if publisher else None
-            except GossipcacheError:
-                break  # The value is malformed, or its holders are gone.
-            if current is not None and current.value.type == CLAIM_MEDIA_TYPE:
-                missed = 0 if self._is_claimant_alive(current.value) else missed + 1
-                if missed < MAX_FAILED_LIVENESS_CHECKS:
-                    query = TaskQuery(cid, tag)
-                    update = await self._node.wait_for_version(
-                        query, known, timeout_s=LIVENESS_CHECK_INTERVAL_S
-                    )
-                    known = known if update.version is None else update.version.version
-                    continue
-            elif current is not None and (is_valid is None or await is_valid(current.value)):
-                return current.value
+        name: TaskQuery,
+        find: Callable[[], Awaitable[T | None]],
+        work: Callable[[], Awaitable[T]],
+        peer_deadline: float,
+    ) -> T:
+        while (found := await find()) is None:
+            claim = await self._wait_for_claimant(name, peer_deadline)
             await trio.sleep(CLAIM_DELAY_PER_JOB_S * self._limiter.borrowed_tokens)
             async with self._limiter:
-                me = self._node.services.node_id.hex()
-                own = next(
-                    _build_claimant_metadata(member)
-                    for member in self._node.members()
-                    if member.id == me
-                )
-                claim = Value(digest="", size=0, modified_at=0, type=CLAIM_MEDIA_TYPE, metadata=own)
-                before = "none" if current is None else current.version
+                acquired = None
                 try:
-                    version = await self._refs.put(cid, claim, tag, instead_of=before)
-                except PreconditionFailed:
-                    continue  # Another node claimed it first.
+                    acquired = name._replace(version=await self._acquire(name, claim))
+                except Conflict:
+                    if trio.current_time() < peer_deadline or await self._has_trusted_claim(name):
+                        continue
                 except NotPermitted:
-                    break
-                return await self._run_claimed_job(cid, tag, version, work)
-        async with self._limiter:
-            return await work()
+                    pass  # The abandoned claim is not ours to replace.
+                try:
+                    # Another node may have finished the job in the meantime.
+                    return await work() if (found := await find()) is None else found
+                finally:
+                    if acquired is not None:
+                        self._background.start_soon("releasing a claim", self._release, acquired)
+        return found
 
-    async def _run_claimed_job(self, cid: str, tag: str, claim: str, work: JobFunction) -> Value:
-        """Run the job and replace our claim with its result, or release the claim on failure."""
-        try:
-            value = await work()
-            with suppress(PreconditionFailed):  # Another node has taken over.
-                await _retry_write(partial(self._refs.put, cid, value, tag, instead_of=claim))
-            return value
-        except Exception:
-            with suppress(GossipcacheError):
-                await _retry_write(partial(self._refs.delete, cid, tag, version=claim))
-            raise
+    async def _wait_for_claimant(
+        self, name: TaskQuery, peer_deadline: float
+    ) -> SignedManifest | None:
+        """Wait until the job is unclaimed, or return the claim that we no longer honor."""
+        failed_checks, records = 0, self._node.services.records
+        while (claim := await self._objects.find(name)) is not None:
+            failed_checks = 0 if self._is_claimant_alive(claim) else failed_checks + 1
+            is_trusted = self._node.services.is_trusted(claim.publisher)
+            is_overdue = not is_trusted and trio.current_time() >= peer_deadline
+            # Jobs are deduplicated locally, so a claim of our own is left over from an earlier one.
+            is_own = claim.publisher == self._node.node_id
+            if is_own or is_overdue or failed_checks >= MAX_FAILED_LIVENESS_CHECKS:
+                return claim
+            with trio.move_on_after(LIVENESS_CHECK_INTERVAL_S):
+                record = await records.read(claim.task_id, timeout_s=LOOKUP_TIMEOUT_S)
+                if record is not None and record.manifest is not None:
+                    await records.wait_for_update(claim.task_id, record.version)
+        return None
 
-    def _is_claimant_alive(self, claim: Value) -> bool:
-        """Return whether the claim belongs to another node that is reachable.
+    async def _has_trusted_claim(self, name: TaskQuery) -> bool:
+        claim = await self._objects.find(name)
+        return claim is not None and self._node.services.is_trusted(claim.publisher)
 
-        A claim that names this node must be left over from before a restart, because running jobs
-        are deduplicated locally.
-        """
-        me = self._node.services.node_id.hex()
-        others = (member for member in self._node.members() if member.id != me)
-        return any(
-            other.reachable and _build_claimant_metadata(other) == claim.metadata
-            for other in others
+    async def _acquire(self, name: TaskQuery, abandoned: SignedManifest | None) -> int:
+        """Publish a claim and return its version. Raises `Conflict` if another node was faster."""
+        services = self._node.services
+        metadata = (
+            (PROCESS_KEY, format_process_id(services.membership.get_member(services.node_id))),
+            # Otherwise this could be a no-op, which the release of an earlier claim would undo.
+            ("nonce", services.env.entropy(8).hex()),
+        )
+        request = ImportRequest(None, name.cid, name.tag, copies=1, metadata=metadata)
+        return (await self._objects.put(expect_manifest(request, abandoned), b"")).version
+
+    async def _release(self, claim: TaskQuery) -> None:
+        with suppress(GossipcacheError):
+            while True:
+                with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
+                    await self._objects.delete(DeleteRequest(claim))
+                    return
+                await trio.sleep(RELEASE_RETRY_DELAY_S)
+
+    def _is_claimant_alive(self, claim: SignedManifest) -> bool:
+        member = self._node.services.membership.get_member(claim.publisher)
+        return (
+            member is not None
+            and member.state == "alive"
+            and (PROCESS_KEY, format_process_id(member)) in claim.manifest.metadata
         )
 
 
-def _build_claimant_metadata(member: MemberInfo) -> dict[str, str]:
-    """Return the metadata that identifies a member's current process in a claim."""
-    return {
-        CLAIMANT_ID_KEY: member.id,
-        CLAIMANT_START_TIME_KEY: str(member.incarnation >> INCARNATION_COUNTER_BITS),
-    }
-
-
-async def _retry_write(write: Callable[[], Awaitable[object]]) -> None:
-    """Retry a write until the schedulers respond."""
-    while True:
-        with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
-            await write()
-            return
-        await trio.sleep(WRITE_RETRY_DELAY_S)
-
-
-class _Job:
-    """A job that local requests are waiting for."""
-
-    def __init__(self) -> None:
-        self.done = trio.Event()
-        self.outcome: Value | GossipcacheError = GossipcacheError("the job failed")
+def format_process_id(member: Member | None) -> str:
+    """Identify a member's current process, so that a restart invalidates its claims."""
+    return "" if member is None else str(member.incarnation >> INCARNATION_COUNTER_BITS)

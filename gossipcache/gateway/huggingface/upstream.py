@@ -111,11 +111,11 @@ class UpstreamHub:
             raise UsageError(
                 "gateway.hub_origin requires the httpx2 package", "run `pip install httpx2`"
             ) from error
-        limits = httpx2.Timeout(UPSTREAM_READ_TIMEOUT_S, connect=UPSTREAM_CONNECT_TIMEOUT_S)
+        timeout = httpx2.Timeout(UPSTREAM_READ_TIMEOUT_S, connect=UPSTREAM_CONNECT_TIMEOUT_S)
         async with httpx2.AsyncClient(
             base_url=self.address,
             follow_redirects=True,
-            timeout=limits,
+            timeout=timeout,
             # The hook also runs for every redirect.
             event_hooks={"request": [partial(reject_unsafe_redirect, httpx2.URL(self.address))]},
         ) as self._client:
@@ -151,10 +151,10 @@ class UpstreamHub:
             for entry in entries:
                 if entry.type == "file":
                     validate_repo_path(entry.path)
-                    digest, blob = ("", entry.oid)
+                    digest, blob = "", entry.oid
                     if entry.lfs is not None:
                         digest, blob = f"sha256:{entry.lfs.oid}", ""
-                    files[entry.path] = RepoFile(entry.size, digest, blob, commit_id)
+                    files[entry.path] = RepoFile(entry.size, digest, commit_id, blob)
         return Commit(
             dict(sorted(files.items())),
             date=str(about.get("lastModified") or ""),
@@ -255,9 +255,9 @@ class UpstreamHub:
                 data += part
                 if len(data) > MAX_JSON_RESPONSE_BYTES:
                     raise UsageError(f"the response from {url} is too large")
-            following = response.links.get("next", {}).get("url", "")
+            next_url = response.links.get("next", {}).get("url", "")
         try:
-            return decode_json(data, kind), following
+            return decode_json(data, kind), next_url
         except msgspec.DecodeError as error:
             raise NodeUnreachable(
                 f"invalid response from {self.address}: {error}", "check gateway.hub_origin"

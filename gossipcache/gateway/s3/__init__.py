@@ -1,5 +1,6 @@
 """An S3-compatible front end.
 
 Start with `api`, the request handlers. `operations` lists the supported operations and parameters,
-`sigv4` verifies signatures, and `chunked` decodes and checksums request bodies.
+`multipart` keeps the state of uploads, `sigv4` verifies signatures, `chunked` decodes and checksums
+request bodies, and `documents` builds and parses XML.
 """

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from gossipcache.errors import IntegrityError, UsageError
 from gossipcache.gateway.s3.sigv4 import ChunkSignatureVerifier
+from gossipcache.model.ids import is_hex_digest
 from gossipcache.system.filesystem import Buffer
 
 MAX_LINE_BYTES = 1024
@@ -134,15 +135,20 @@ _CHECKSUM_FACTORIES: dict[str, Callable[[], _Hash]] = {
     "x-amz-checksum-sha1": hashlib.sha1,
     "x-amz-checksum-sha256": hashlib.sha256,
     "x-amz-checksum-sha512": hashlib.sha512,
+    "x-amz-content-sha256": hashlib.sha256,
 }
-CHECKSUM_HEADERS = tuple(name for name in _CHECKSUM_FACTORIES if name.startswith("x-amz-"))
+CHECKSUM_HEADERS = tuple(name for name in _CHECKSUM_FACTORIES if name.startswith("x-amz-checksum-"))
 
 
 class ChecksumVerifier:
     """A verifier for the checksums that a request sends in its headers or trailers."""
 
     def __init__(self, headers: Mapping[str, str]) -> None:
-        self._expected = [(name, headers[name]) for name in _CHECKSUM_FACTORIES if name in headers]
+        base64_headers = ("content-md5", *CHECKSUM_HEADERS)
+        self._expected = [(name, headers[name]) for name in base64_headers if name in headers]
+        if is_hex_digest(payload_hash := headers.get("x-amz-content-sha256", "")):
+            encoded = b64encode(bytes.fromhex(payload_hash)).decode()
+            self._expected.append(("x-amz-content-sha256", encoded))
         self._trailers = {headers["x-amz-trailer"]} if "x-amz-trailer" in headers else set()
         names = self._trailers.union(name for name, _ in self._expected)
         self._hashes = {name: _CHECKSUM_FACTORIES[name]() for name in names}

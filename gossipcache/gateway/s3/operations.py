@@ -21,13 +21,14 @@ Allowlist = Mapping[str, str]
 """Maps each accepted name to a regular expression for its accepted values."""
 
 STORED_HEADERS = (
-    "cache-control", "content-disposition", "content-encoding", "content-language", "expires",
+    "cache-control", "content-disposition", "content-encoding", "content-language",
+    "content-type", "expires",
 )  # fmt: skip
-"""Headers that are stored with an object, besides Content-Type and `x-amz-meta-*`."""
+"""Headers that are stored with an object, besides `x-amz-meta-*`."""
 
 _VALIDATED_HEADER_PREFIXES = ("x-amz-", "if-", "content-range", "trailer")
 """Only headers with these prefixes must be allowlisted, because proxies and SDKs add others."""
-_METADATA_HEADER_PATTERN = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
+METADATA_HEADER_PATTERN = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _ANY_VALUE = ".*"
 
 
@@ -91,7 +92,7 @@ _VERSION_QUERY = {"versionId": "null"}
 _LISTING_QUERY = {**_allow_any_value("delimiter", "prefix"), "encoding-type": "url"}
 _READ_QUERY = {
     **_VERSION_QUERY,
-    **_allow_any_value(*(f"response-{name}" for name in ("content-type", *STORED_HEADERS))),
+    **_allow_any_value(*(f"response-{name}" for name in STORED_HEADERS)),
     "partNumber": "1",
 }
 _READ_HEADERS = _READ_CONDITIONS | _allow_any_value("if-range", "x-amz-checksum-mode")
@@ -136,6 +137,13 @@ OPERATIONS = (
     Operation("DeleteBucket", "DELETE", "bucket"),
     Operation("DeleteObjects", "POST", "bucket", ("delete",), headers=_BODY_HEADERS),
     Operation("GetObjectTagging", "GET", "object", ("tagging",), query=_VERSION_QUERY),
+    Operation(
+        "ListParts",
+        "GET",
+        "object",
+        ("uploadId",),
+        query={"max-parts": _ANY_VALUE, "part-number-marker": "[0-9]{0,5}"},
+    ),
     Operation("GetObject", "GET", "object", query=_READ_QUERY, headers=_READ_HEADERS),
     Operation("HeadObject", "HEAD", "object", query=_READ_QUERY, headers=_READ_HEADERS),
     Operation(
@@ -200,7 +208,7 @@ def identify_operation(request: HttpRequest, resource: Resource) -> str:
     Raises `S3Error` if the operation, or any of its parameters, is not supported.
     """
     headers = {
-        "x-amz-meta-*" if _METADATA_HEADER_PATTERN.fullmatch(name) else name: value
+        "x-amz-meta-*" if METADATA_HEADER_PATTERN.fullmatch(name) else name: value
         for name, value in request.headers.items()
         if name.startswith(_VALIDATED_HEADER_PREFIXES)
     }

@@ -91,6 +91,13 @@ def move_query_params_to_headers(request: HttpRequest) -> HttpRequest:
     return replace(request, query_items=tuple(pairs), headers=moved | request.headers)
 
 
+def move_endpoint_path_to_host(request: HttpRequest) -> HttpRequest:
+    """Return the request as s3cmd signs it, with `/s3` as part of the host and not of the path."""
+    host = f"{request.headers.get('host', '')}/s3"
+    target = request.target.removeprefix("/s3")
+    return replace(request, target=target, headers=request.headers | {"host": host})
+
+
 def parse_sigv2(request: HttpRequest) -> SigV2Signature | None:
     """Parse the request's Version 2 signature, or return None if it has none.
 

@@ -2,39 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NoSpace, NotPermitted
+from gossipcache.errors import Busy, NoSpace, NotPermitted
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
+from gossipcache.model.units import format_truncated_list
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.eviction import drop_if_over, find_expired, has_other_copies
-from gossipcache.node.content.fetch import announce
-from gossipcache.node.content.replication import (
-    able_nodes,
-    answering_holders,
-    other_holders,
-    spread,
-    why_no_more,
-)
+from gossipcache.node.content.replication import CopyGoal, ensure_copies, list_storage_nodes
+from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import (
     MAX_NAMES_IN_MESSAGE,
     NodeContext,
     ProgressTracker,
     format_task_name,
 )
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.records import split_into_messages
 from gossipcache.protocol.messages.replication import SuccessorRequest, SuccessorResponse
 from gossipcache.system.concurrency import for_each_concurrent
-from gossipcache.transfer.store.index import StoredTask
+from gossipcache.transfer.store.rows import Reference
 
-MAX_CONCURRENT_TASKS = 64
+MAX_CONCURRENT_BATCHES = 4
 MAX_REPLICATION_ATTEMPTS = 3
 """Each attempt adds one more copy, in case another holder is trying to drop its copy too."""
 ANNOUNCE_FLUSH_TIMEOUT_S = 5.0
 SUCCESSOR_SCHEDULER_TIMEOUT_S = 10.0
 UNREPLICATED_CHECK_TIMEOUT_S = 2.0
-MAX_CONCURRENT_CHECKS = 32
 
 
 async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
@@ -62,8 +59,7 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
         return result
     except BaseException:
         services.drain_lock.release()
-        for task_id in work.released:
-            announce(services, task_id)
+        services.reconciler.announce(list(work.released))
         raise
 
 
@@ -108,96 +104,101 @@ async def handle_successor_request(
 
 class _DrainOperation:
     def __init__(self, services: NodeContext, tracker: ProgressTracker) -> None:
-        self._tracker = tracker
-        self.released: dict[TaskId, bytes] = {}
-        """Tasks that have enough copies elsewhere, and that we no longer announce.
-
-        The value is the manifest hash, because an import can replace the content during the drain.
-        """
         self._services = services
+        self._tracker = tracker
+        self.released: dict[TaskId, int] = {}
+        """The generation of each task that we no longer announce, as it has enough other copies."""
         self._done_bytes: dict[TaskId, int] = {}
-        self._copied: dict[TaskId, int] = {}
-        """The size in bytes of each task that had to be copied."""
+        self._copied_bytes: dict[TaskId, int] = {}
         self._failures: dict[str, str] = {}
         """The display name of each task that could not be copied, and the cause."""
 
     async def run(self) -> DrainResult:
+        index = self._services.store.index
         self._tracker.start_phase("draining", 0)
-        expired = await find_expired(self._services)
-        while tasks := [
-            task
-            for task in self._services.store.tasks()
-            if task.complete
-            and task.manifest_name not in expired
-            and self.released.get(task.task_id) != task.manifest_name
+        # An import can add or replace a task during a pass.
+        while references := [
+            item
+            for item in index.list_current()
+            if index.has_complete_blob(item.blob_id)
+            and self.released.get(item.task_id) != item.generation
         ]:
-            self._tracker.total_bytes += sum(stored.size for stored in tasks)
-            await for_each_concurrent(tasks, self._hand_off_task, limit=MAX_CONCURRENT_TASKS)
+            self._tracker.total_bytes += sum(item.size for item in references)
+            batches = split_into_messages(references)
+            await for_each_concurrent(batches, self._hand_off, limit=MAX_CONCURRENT_BATCHES)
             if self._failures:
                 raise _make_no_destination_error(self._failures)
             await self._services.announcer.flush_all(self.released, ANNOUNCE_FLUSH_TIMEOUT_S)
-        return DrainResult(len(self.released), len(self._copied), sum(self._copied.values()))
+        copied = self._copied_bytes
+        return DrainResult(len(self.released), len(copied), sum(copied.values()))
 
-    async def _hand_off_task(self, stored: StoredTask) -> None:
-        try:
-            cause = await self._replicate_task(stored)
-        except GossipcacheError as error:
-            cause = error.message
-        current = self._services.store.find(stored.task_id)
-        if current is not None and current.manifest_name != stored.manifest_name:
-            return  # An import replaced the content. The next pass copies the new version.
-        if cause and current is not None:  # Otherwise the task was deleted meanwhile.
-            manifest = stored.signed.manifest
-            self._failures[format_task_name(manifest.cid, manifest.tag)] = cause
-            return
-        self._services.announcer.withdraw(stored.task_id)
-        self.released[stored.task_id] = stored.manifest_name
-        self._record_progress(stored, stored.size)
-
-    async def _replicate_task(self, stored: StoredTask) -> str:
-        """Copy the task to other nodes until it has enough copies.
-
-        Returns the reason that the local copy is still required, or an empty string on success.
-        """
-        services, task_id = self._services, stored.task_id
-
-        def on_progress(_node: NodeId, done_bytes: int) -> None:
-            self._record_progress(stored, done_bytes)
-
+    async def _hand_off(self, references: Sequence[Reference]) -> None:
+        """Copy tasks to other nodes until the replicas let us drop our copies."""
+        services, causes = self._services, dict[TaskId, str]()
         for extra_copies in range(MAX_REPLICATION_ATTEMPTS):
-            goal = _count_achievable_copies(services, stored.copies + extra_copies)
-            holders = await answering_holders(services, stored.signed, goal)
-            if len(holders) < goal:
-                result = await spread(services, stored.signed, holders, goal, note=on_progress)
-                if len(result.holders) < _count_achievable_copies(services, stored.copies):
-                    is_stale = await drop_if_over(services, task_id)
-                    return "" if is_stale else why_no_more(services, result)
-                self._copied[task_id] = stored.size
-            if await has_other_copies(
-                services, task_id, _count_achievable_copies(services, stored.copies)
-            ):
-                return ""
-        return "the other nodes that have it are also removing their copies"
+            if not (references := await self._filter_current(references)):
+                return
+            goals = await self._replicate(references, extra_copies)
+            required = {}
+            for item, goal in zip(references, goals, strict=True):
+                if len(goal.holders) < (count := _count_achievable_copies(services, item.copies)):
+                    causes[item.task_id] = goal.explain_shortage(services)
+                else:
+                    causes[item.task_id] = "other holders are dropping their copies too"
+                    required[item.task_id] = count
+            released = await release_copies(services, required, wait=True)
+            for item in references:
+                if item.task_id in released:
+                    services.announcer.withdraw(item.task_id)
+                    self.released[item.task_id] = item.generation
+                    self._record_progress(services.node_id, item.signed, item.size)
+            references = [item for item in references if item.task_id not in released]
+            if len(released) == len(required):
+                break
+        for item in await self._filter_current(references):
+            manifest = item.signed.manifest
+            self._failures[format_task_name(manifest.cid, manifest.tag)] = causes[item.task_id]
 
-    def _record_progress(self, stored: StoredTask, done_bytes: int) -> None:
-        before = self._done_bytes.get(stored.task_id, 0)
-        self._done_bytes[stored.task_id] = max(before, done_bytes)
+    async def _filter_current(self, references: Sequence[Reference]) -> list[Reference]:
+        """Drop the references that the records show to be replaced, deleted or expired."""
+        await self._services.reconciler.reconcile([item.task_id for item in references])
+        index = self._services.store.index
+        latest = ((item, index.find_current(item.task_id)) for item in references)
+        return [new for old, new in latest if new is not None and new.generation == old.generation]
+
+    async def _replicate(
+        self, references: Sequence[Reference], extra_copies: int
+    ) -> list[CopyGoal]:
+        services = self._services
+        task_ids = [item.task_id for item in references]
+        known = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S)
+        goals = [
+            CopyGoal(
+                item.signed,
+                _count_achievable_copies(services, item.copies + extra_copies),
+                preferred=known.get(item.task_id, ()),
+            )
+            for item in references
+        ]
+        await ensure_copies(services, goals, on_progress=self._record_progress)
+        for item, goal in zip(references, goals, strict=True):
+            if any(node not in goal.preferred for node in goal.holders):
+                self._copied_bytes[item.task_id] = item.size
+        return goals
+
+    def _record_progress(self, _node: NodeId, signed: SignedManifest, done_bytes: int) -> None:
+        before = self._done_bytes.get(signed.task_id, 0)
+        self._done_bytes[signed.task_id] = max(before, done_bytes)
         self._tracker.done_bytes += max(0, done_bytes - before)
 
 
 def _count_achievable_copies(services: NodeContext, copies: int) -> int:
     """Limit `copies` to the number of other nodes that can store one, with a minimum of 1."""
-    return max(1, min(copies, len(able_nodes(services))))
-
-
-def _list_complete_tasks(services: NodeContext) -> list[StoredTask]:
-    return [stored for stored in services.unexpired_tasks() if stored.complete]
+    return max(1, min(copies, len(list_storage_nodes(services))))
 
 
 def _make_no_destination_error(failures: dict[str, str]) -> NoSpace:
-    names = ", ".join(sorted(failures)[:MAX_NAMES_IN_MESSAGE])
-    if len(failures) > MAX_NAMES_IN_MESSAGE:
-        names += f" and {len(failures) - MAX_NAMES_IN_MESSAGE} more"
+    names = format_truncated_list(sorted(failures), MAX_NAMES_IN_MESSAGE)
     causes = "; ".join(dict.fromkeys(failures.values()))
     return NoSpace(
         f"no other node can store {names} ({causes})",
@@ -211,22 +212,26 @@ async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
 
     If this node is the only member, no tasks are reported.
     """
-    tasks = _list_complete_tasks(services) if able_nodes(services) else []
+    index = services.store.index
+    references = services.list_unexpired() if list_storage_nodes(services) else []
+    references = [item for item in references if index.has_complete_blob(item.blob_id)]
     found: list[UnreplicatedTask] = []
-    checked = 0
+    checked_count = 0
 
-    async def check(stored: StoredTask) -> None:
-        nonlocal checked
-        try:
-            others = await other_holders(services, stored.task_id)
-        except NodeUnreachable:
-            return
-        checked += 1
-        if not others:
-            manifest = stored.signed.manifest
-            found.append(UnreplicatedTask(manifest.cid, manifest.tag, manifest.size))
+    async def check(batch: list[Reference]) -> None:
+        nonlocal checked_count
+        copies = await services.announcer.find_copies(
+            [item.task_id for item in batch], RPC_TIMEOUT_S
+        )
+        checked_count += len(copies)
+        for item in batch:
+            if copies.get(item.task_id) in ([], [services.node_id]):
+                manifest = item.signed.manifest
+                found.append(UnreplicatedTask(manifest.cid, manifest.tag, manifest.size))
 
     with trio.move_on_after(UNREPLICATED_CHECK_TIMEOUT_S):
-        await for_each_concurrent(tasks, check, limit=MAX_CONCURRENT_CHECKS)
+        await for_each_concurrent(
+            split_into_messages(references), check, limit=MAX_CONCURRENT_BATCHES
+        )
     found.sort(key=lambda task: (task.cid, task.tag))
-    return UnreplicatedTasks(tuple(found), len(tasks) - checked)
+    return UnreplicatedTasks(tuple(found), len(references) - checked_count)

@@ -18,23 +18,33 @@ from functools import partial
 
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, NotPermitted, TaskNotFound, normalize_error
+from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.errors import (
+    Busy,
+    GossipcacheError,
+    NoSpace,
+    NotPermitted,
+    TaskNotFound,
+    normalize_error,
+)
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import wait_for_version
-from gossipcache.node.content.eviction import drop_earlier
-from gossipcache.node.content.fetch import fetch
+from gossipcache.node.content.fetch import fetch_blob
+from gossipcache.node.content.indexes import retain_members
 from gossipcache.node.context import NodeContext, format_task_name
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import supervise
 from gossipcache.system.filesystem import write_file_atomically
+from gossipcache.transfer.store.rows import Reference
 
 FOLLOWED_TASKS_FILE_NAME = "followed.json"
 MAX_FOLLOWED_TASKS = 1000
 """Each followed task keeps a long poll open at two schedulers."""
 RECHECK_INTERVAL_S = 60.0
 """How often to verify that the latest version is still stored, even if nothing has changed."""
-RECORD_TIMEOUT_S = 10.0
+RECONCILE_TIMEOUT_S = 10.0
+ANNOUNCE_TIMEOUT_S = 1.0
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
 """Bounds of the retry delay after a failure. A new version ends the delay early."""
 _MAX_STATE_FILE_BYTES = 4 * 2**20
@@ -123,7 +133,7 @@ class SubscriptionManager:
                 entry for key, entry in self._subscriptions.items() if key != task_id
             )
             self._subscriptions.pop(task_id).scope.cancel()
-            self._services.followed_tasks.discard(task_id)
+            self._services.reconciler.followed_tasks.discard(task_id)
 
     def list_subscriptions(self) -> tuple[FollowedTask, ...]:
         """Return the followed tasks, sorted by cid and tag."""
@@ -131,7 +141,8 @@ class SubscriptionManager:
         return tuple(sorted(found, key=lambda entry: (entry.cid, entry.tag)))
 
     def _describe_subscription(self, entry: _Subscription) -> FollowedTask:
-        if entry.state == "complete" and self._services.store.find(entry.task_id) is None:
+        references = self._services.store.index.get_references(entry.task_id)
+        if entry.state == "complete" and not references:
             return FollowedTask(entry.cid, entry.tag, "waiting", "")  # It was deleted a moment ago.
         return FollowedTask(entry.cid, entry.tag, entry.state, entry.digest, entry.cause)
 
@@ -139,7 +150,7 @@ class SubscriptionManager:
 
     def _add_subscriptions(self, added: Iterable[_Subscription]) -> None:
         self._subscriptions |= {entry.task_id: entry for entry in added}
-        self._services.followed_tasks.update(self._subscriptions)
+        self._services.reconciler.followed_tasks.update(self._subscriptions)
         self._task_added.set()
 
     def _read_state_file(self) -> list[_Subscription]:
@@ -153,10 +164,8 @@ class SubscriptionManager:
     async def _write_state_file(self, tasks: Iterable[_Subscription]) -> None:
         names = [{"cid": entry.cid, "tag": entry.tag} for entry in tasks]
         data = json.dumps({"tasks": names}, indent=1).encode() + b"\n"
-        services = self._services
-        await services.env.workers.run(
-            partial(write_file_atomically, services.env.disk, self._path, data)
-        )
+        env = self._services.env
+        await env.workers.run(partial(write_file_atomically, env.disk, self._path, data))
 
     # Updates
 
@@ -178,21 +187,40 @@ class SubscriptionManager:
 
     async def _fetch_latest_version(self, entry: _Subscription) -> None:
         services = self._services
-        record = await services.records.read(entry.task_id, timeout_s=RECORD_TIMEOUT_S)
-        current = None if record is None else record.manifest
+        records = await services.reconciler.reconcile([entry.task_id], RECONCILE_TIMEOUT_S)
+        if entry.task_id not in records:
+            raise make_quorum_timeout_error()
+        record = records[entry.task_id]
+        current = services.get_live_manifest(record)
         entry.version = 0 if record is None else record.version
         entry.digest = "" if current is None else current.manifest.digest
         entry.state, entry.cause = "waiting" if current is None else "fetching", ""
         if current is None:
             return
-        stored = services.store.find(entry.task_id)
-        if stored is None or not stored.complete or stored.manifest_name != current.hash:
-            if services.drain_lock.locked():
-                raise Busy("the node is being drained")
-            if await services.downloads.wait_for_conflicting_download(current):
-                return await self._fetch_latest_version(entry)
-            await fetch(services, current)
-            stored = services.store.find(entry.task_id)
-        if stored is not None and stored.manifest_name == current.hash:
-            await drop_earlier(services, entry.task_id)
-            entry.state = "complete"
+        is_cached = services.store.index.has_complete_blob(current.blob_id)
+        if services.drain_lock.locked() and not is_cached:
+            raise Busy("the node is being drained")
+        reference = Reference.create(current, "current", entry.version)
+        await self._fetch_or_displace(reference)
+        await retain_members(services, reference)
+        await services.announcer.flush_all([entry.task_id], ANNOUNCE_TIMEOUT_S)
+        entry.state = "complete"
+
+    async def _fetch_or_displace(self, reference: Reference) -> None:
+        """Download a version, dropping the older ones first if that is the only way it fits."""
+        services, store = self._services, self._services.store
+        try:
+            await fetch_blob(services, reference)
+        except NoSpace:
+            older = [
+                item
+                for item in store.index.get_references(reference.task_id)
+                if not (item.is_current or item.is_pending)
+            ]
+            excess_bytes = store.quota.get_excess_bytes(reference.size)
+            if not older or excess_bytes > sum(item.size for item in older):
+                raise
+            await services.reconciler.update(
+                [reference.task_id], lambda item: "superseded" if item in older else item
+            )
+            await fetch_blob(services, reference)

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 
 import trio
 
 from gossipcache.dht.membership.member import Member
-from gossipcache.errors import UsageError
+from gossipcache.errors import GossipcacheError, TimedOut, UsageError
 from gossipcache.model.ids import NodeId, selector_matches_node
 from gossipcache.model.results import PushedCopy, PushResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.audit import log_task_event
-from gossipcache.node.content.availability import is_replaced
-from gossipcache.node.content.fetch import find_manifest
-from gossipcache.node.content.replication import bring
+from gossipcache.node.content.fetch import read_manifest
+from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, list_current_members
+from gossipcache.node.content.replication import request_copies, track_copies
 from gossipcache.node.context import NodeContext, ProgressTracker
-from gossipcache.requests import PushRequest
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import PushRequest, TaskQuery
+from gossipcache.system.concurrency import map_concurrent
 
 MAX_PUSH_ATTEMPTS = 3
 """A push starts over with the new content if the task is replaced while it runs."""
@@ -38,26 +42,16 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
     nodes = resolve_targets(services.membership.members(), request.to)
     deadline = started + (request.timeout_s or math.inf)
     timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
-    done = dict.fromkeys(nodes, 0)
-
-    def on_progress(node: NodeId, done_bytes: int) -> None:
-        done[node] = done_bytes
-        tracker.done_bytes = sum(done.values())
-
+    read = partial(read_manifest, services, timeout_s=timeout_s)
+    latest = await read(request.task)
     for _ in range(MAX_PUSH_ATTEMPTS):
-        signed = await find_manifest(services, request.task, timeout_s)
-        remaining_s = max(0.0, deadline - trio.current_time())
-        tracker.start_phase("copying", signed.manifest.size * len(nodes))
-        failures = await bring(
-            services,
-            signed,
-            nodes,
-            wait=not request.no_wait,
-            note=on_progress,
-            timeout_s=remaining_s,
-            is_wanted=False,
-        )
-        if not failures or not await is_replaced(services, signed):
+        signed = latest
+        members = [TaskQuery(digest) for digest in await list_current_members(services, signed)]
+        tasks = [*await map_concurrent(members, read, limit=MAX_CONCURRENT_MEMBERS), signed]
+        failures = await _push_manifests(services, tasks, nodes, request.no_wait, deadline, tracker)
+        with trio.move_on_at(deadline), suppress(TimedOut):
+            latest = await read(request.task)
+        if latest.hash == signed.hash:
             break
     state = "fetching" if request.no_wait else "complete"
     copies = [
@@ -71,11 +65,38 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
     return PushResult(
         cid=manifest.cid,
         tag=manifest.tag,
-        size=manifest.size,
+        size=manifest.indexed_size or manifest.size,
         digest=manifest.digest,
         seconds=trio.current_time() - started,
         copies=tuple(sorted(copies, key=lambda copy: (copy.name, copy.node))),
     )
+
+
+async def _push_manifests(
+    services: NodeContext,
+    tasks: list[SignedManifest],
+    nodes: list[NodeId],
+    no_wait: bool,
+    deadline: float,
+    tracker: ProgressTracker,
+) -> dict[NodeId, GossipcacheError]:
+    failures: dict[NodeId, GossipcacheError] = {}
+    timeout_s = max(0.0, deadline - trio.current_time())
+    on_progress = track_copies(tracker, sum(item.manifest.size for item in tasks) * len(nodes))
+
+    async def push_to(node: NodeId) -> None:
+        with trio.move_on_at(deadline):
+            errors = await request_copies(
+                services, node, tasks, "push", wait=not no_wait, on_progress=on_progress
+            )
+            failures.update((node, error) for error in errors.values())
+            return
+        failures[node] = TimedOut(f"its copy is still incomplete after {timeout_s:.3g} s")
+
+    async with trio.open_nursery() as nursery:
+        for node in nodes:
+            nursery.start_soon(push_to, node)
+    return failures
 
 
 def resolve_targets(members: Iterable[Member], names: Iterable[str]) -> list[NodeId]:

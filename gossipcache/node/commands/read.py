@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import Literal
 
@@ -15,90 +17,101 @@ from gossipcache.errors import (
     IntegrityError,
     NodeUnreachable,
     NotFound,
-    TaskNotFound,
     TimedOut,
     UsageError,
 )
-from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import DirectoryFile, DownloadSource
-from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.content.availability import is_replaced
-from gossipcache.node.content.fetch import find_current, joined
-from gossipcache.node.content.inline_fetch import find_one, keep
+from gossipcache.node.content.fetch import (
+    fetch_blob,
+    open_blob,
+    read_with_failover,
+    requires_digest,
+    resolve,
+    verify_digest,
+)
+from gossipcache.node.content.inline_fetch import InlineContent
 from gossipcache.node.context import (
-    OMIT_LOCAL_HINT,
+    MIN_REPORTED_STALL_S,
     NodeContext,
     ProgressTracker,
-    matches_query,
-    not_found_error,
+    format_task_name,
     record_export_failure,
 )
-from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
+from gossipcache.protocol.index import (
+    check_index_size,
+    decode_index,
+    is_commit,
+)
+from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import TaskQuery
-from gossipcache.system.filesystem import DiskFile, decode_path
+from gossipcache.system.filesystem import BytesFile, DiskFile, decode_path
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
-from gossipcache.transfer.files.listing import FileEntry, verify_listing
+from gossipcache.transfer.files.listing import (
+    FileEntry,
+    TreeEntry,
+    build_commit_listing,
+    verify_listing,
+)
 from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
-from gossipcache.transfer.store.scrub import read_piece
+from gossipcache.transfer.store.integrity import read_leaf
+from gossipcache.transfer.store.rows import Location, Reference
 
 CHUNK_BYTES = 256 * 1024
 MAX_CACHED_ARCHIVE_ENTRIES = 100_000
 READAHEAD_BYTES = 16 * 2**20
-"""How far ahead of a blocked reader the download is prioritized."""
+"""When a reader blocks on a piece, this much of the data ahead of it is prioritized too."""
 
 
 class TaskReader:
-    """A reader that verifies each piece of a task before returning it.
+    """A reader of one version of a task, which verifies each leaf before returning it.
 
-    Args:
-        download: The download in progress, or None if the task is fully cached.
-        checks_digest: Whether the user asked for a specific digest. A client can assemble the
-            content from ranges, so the last piece to arrive is withheld until that digest is
-            verified. The same applies to each file in a directory and its digest.
-        started_at: The Trio time of the request, for the time-to-first-byte metric.
+    If the task's name is a digest, or the query pins one, the digest is verified too. A range is
+    not served until then. A complete file from a scheduler, which is trusted, is streamed, and only
+    its last chunk is withheld. In a directory, the same applies to each file separately.
+
+    Attributes:
+        signed: The manifest that the name resolved to.
+        tracker: The progress of the blob's download.
     """
 
+    _file_digest_scheme = "blake3"
+
     def __init__(
-        self,
-        services: NodeContext,
-        signed: SignedManifest,
-        download: DownloadHandle | None,
-        tracker: ProgressTracker,
-        *,
-        checks_digest: bool,
-        started_at: float,
+        self, services: NodeContext, query: TaskQuery, signed: SignedManifest, started_at: float
     ) -> None:
-        self._tracker = tracker
-        self._checks_digest = checks_digest
-        self._started_at = started_at
-        self._has_yielded = False
+        self.signed = signed
         self._services = services
-        self._signed = signed
         self._manifest = signed.manifest
-        self._download = download
+        self._needs_digest = requires_digest(query, signed)
+        self._was_current = False
+        self._started_at: float | None = started_at
+        """The Trio time of the request, until the first byte has been returned."""
+        self.tracker = ProgressTracker("export", signed.manifest.size)
+        self._download: DownloadHandle | None = None
         self._archive: VirtualTar | None = None
         self._archive_member: TaskByteRange | None = None
         """The selected file, when reading a single file from a directory."""
-        self._file: DiskFile | None = None
-        self._tree: DigestTree | None = None
-        self._cached_piece: tuple[int, bytes] = (-1, b"")
+        self._content: tuple[DiskFile, DigestTree] | None = None
+        self._location: Location | None = None
+        """Where the blob was stored when `_content` was opened."""
+        self._cached_leaf: tuple[int, bytes] = (-1, b"")
 
     @property
     def kind(self) -> Literal["file", "tree"]:
         """The stream's format: "file" for raw bytes, or "tree" for a tar archive."""
-        return "file" if self._archive_member is not None else self._manifest.kind
+        return "file" if self._archive is None or self._archive_member is not None else "tree"
 
     @property
     def stalled_on(self) -> str:
         """The nodes that a stalled download is waiting for. See `Progress.waits_for`."""
-        return self._tracker.snapshot().waits_for
+        return self.tracker.snapshot().waits_for
 
     @property
     def digest(self) -> str:
         """The digest of the selected file, or else of the entire task."""
         if self._archive_member is not None and self._archive_member.digest is not None:
-            return f"blake3:{self._archive_member.digest.hex()}"
+            return f"{self._file_digest_scheme}:{self._archive_member.digest.hex()}"
         return self._manifest.digest
 
     @property
@@ -113,11 +126,18 @@ class TaskReader:
         """Whether the entire content is in the local store."""
         return self._download is None or self._download.has_all_pieces
 
+    @property
+    def entries(self) -> tuple[TreeEntry, ...]:
+        """The entries in a directory's listing. Empty for a single file."""
+        return () if self._archive is None else self._archive.entries
+
     async def list_files(self) -> tuple[DirectoryFile, ...]:
         """List the files in a directory, sorted by path. The list is empty for a single file."""
         if self._archive is None:
             return ()
-        return await self._services.env.workers.run(partial(_list_files, self._archive))
+        return await self._services.env.workers.run(
+            partial(_list_files, self._archive, self._file_digest_scheme)
+        )
 
     async def get_download_sources(self) -> tuple[DownloadSource, ...]:
         """Return the nodes that served the content. Call this after the read completes.
@@ -126,8 +146,8 @@ class TaskReader:
         """
         if self._download is None or self._archive_member is not None:
             return ()
-        outcome = await self._download.wait_written()
-        return self._services.describe_download_sources(outcome.bytes_by_source)
+        result = await self._download.wait_written()
+        return self._services.describe_download_sources(result.bytes_by_source)
 
     async def wait_complete(self) -> None:
         """Wait until all content is stored.
@@ -135,171 +155,271 @@ class TaskReader:
         Raises `IntegrityError` if it does not match the digest in its cid or in the query.
         """
         if self._download is not None:
+            self._download.fetch_remaining()
             await self._download.wait_written()
+        if self._needs_digest:
+            await verify_digest(self._services, self.signed)
+            self._needs_digest = False
 
     async def read(self, offset: int, count: int) -> bytes:
         """Read `count` bytes at `offset`, or fewer at the end of the content."""
-        chunks = [chunk async for chunk in self.iter_chunks(offset, min(offset + count, self.size))]
-        return b"".join(chunks)
+        return b"".join([chunk async for chunk in self.iter_chunks(offset, offset + count)])
 
     async def iter_chunks(
         self, start: int = 0, stop: int | None = None
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the bytes in the half-open range from `start` to `stop`.
-
-        When the range covers everything, the overall digest is verified before the last chunk.
-        """
-        end = self.size if stop is None else min(stop, self.size)
-        for part in self._split_range(start, end):
+        """Yield the bytes in the half-open range from `start` to `stop`."""
+        for part in self._split_range(start, self.size if stop is None else min(stop, self.size)):
             if isinstance(part, bytes):
                 self._record_time_to_first_byte()
                 yield part
                 continue
-            async with aclosing(self._iter_verified_chunks(part)) as chunks:
+            if self._needs_digest and not self._can_stream(part):
+                await self._verify_enclosing_file(part)
+            async with aclosing(self._iter_part(part)) as chunks:
                 async for chunk in chunks:
                     self._record_time_to_first_byte()
                     yield chunk  # noqa: ASYNC119 (no cancel scope)
 
     def _record_time_to_first_byte(self) -> None:
-        if not self._has_yielded:
-            self._has_yielded = True
-            waited_s = trio.current_time() - self._started_at
-            self._services.metrics.observe("first_byte_seconds", waited_s)
+        if self._started_at is not None:
+            elapsed_s, self._started_at = trio.current_time() - self._started_at, None
+            self._services.metrics.observe("first_byte_seconds", elapsed_s)
 
-    async def _iter_verified_chunks(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
-        """Yield the bytes of `part`, withholding a file's last chunk until it has been verified."""
-        if part.file is not None:
-            async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
-                async for chunk in chunks:
-                    await self._verify_file(part, part.file)
-                    yield chunk  # noqa: ASYNC119 (no cancel scope)
-            return
+    def _split_range(self, start: int, stop: int) -> Iterable[bytes | TaskByteRange]:
+        if start >= stop:
+            return ()
+        if self._archive is not None and self._archive_member is None:
+            return self._archive.iter_range(start, stop)
+        return [(self._archive_member or TaskByteRange(0, self.size)).subrange(start, stop)]
+
+    def _can_stream(self, part: TaskByteRange) -> bool:
+        return part.file is None and self._services.is_trusted(self.signed.publisher)
+
+    async def _verify_enclosing_file(self, part: TaskByteRange) -> None:
+        file = part.file or part
+        if self._archive is None:
+            await self.wait_complete()
+        elif file.offset not in self._archive.verified_file_offsets:
+            async for _ in self._iter_part(file):
+                pass
+            self._archive.verified_file_offsets.add(file.offset)
+
+    async def _iter_part(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
+        """Yield `part`. If it is a whole file, withhold its last chunk until the digest matches."""
+        is_withheld = part.digest is not None or (self._archive is None and self._needs_digest)
         hasher, last = blake3(), b""
         async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
             async for chunk in chunks:
-                if last:
-                    yield last  # noqa: ASYNC119 (no cancel scope)
-                last = chunk
                 if part.digest is not None:
                     hasher.update(chunk)
+                if is_withheld:
+                    chunk, last = last, chunk
+                if chunk:
+                    yield chunk  # noqa: ASYNC119 (no cancel scope)
         if part.digest is not None and hasher.digest() != part.digest:
-            raise IntegrityError("a file does not match its digest in the directory listing")
-        yield last
-
-    async def _verify_file(self, part: TaskByteRange, file: TaskByteRange) -> None:
-        """Verify `file` if sending `part` could give the client a complete, unverified copy.
-
-        The end of a file is sent without verification only while other pieces of the file are still
-        missing. After that has happened, every other part of the file is checked instead.
-        """
-        if self._archive is None or not self._checks_digest or self._is_digest_verified:
-            return
-        ends_served, is_end = self._archive.verified_by_file_offset, part.end == file.end
-        if ends_served.get(file.offset) or not (is_end or file.offset in ends_served):
-            return
-        size = self._manifest.piece_size
-        pieces = range(file.offset // size, -(-file.end // size))
-        is_cached = self._download is None or self._download.has_pieces(pieces)
-        if is_cached:
-            async for _ in self._iter_verified_chunks(file):
-                pass
-        ends_served[file.offset] = is_cached
-
-    @property
-    def _is_digest_verified(self) -> bool:
-        """Whether the content is complete and has been checked against the manifest's digest."""
-        stored = self._services.store.named(self._signed.task_id, self._signed.hash)
-        return stored is not None and stored.complete and stored.digest_checked
-
-    def _split_range(self, start: int, end: int) -> Iterable[bytes | TaskByteRange]:
-        if self._archive_member is not None:
-            return (self._archive_member.subrange(start, end),) if start < end else ()
-        if self._archive is not None:
-            return self._archive.iter_range(start, end)
-        return (TaskByteRange(start, end - start),) if start < end else ()
+            raise IntegrityError("digest mismatch: a file does not match the directory listing")
+        if self._archive is None and part.file is None:
+            await self.wait_complete()
+        if last:
+            yield last
 
     async def _iter_content(self, start: int, stop: int) -> AsyncGenerator[bytes, None]:
-        piece_size = self._manifest.piece_size
-        pieces = range(start // piece_size, -(-stop // piece_size))
-        for index in pieces:
-            if self._cached_piece[0] != index:
-                await self._wait_for_piece(index, pieces.stop)
-                load = partial(self._read_piece, index)
-                self._cached_piece = (index, await self._services.env.workers.run(load))
-            piece = self._cached_piece[1]
-            if index == self._manifest.piece_count - 1 and start == 0 and self._download:
-                await self._download.wait_written()
-            base = index * piece_size
-            low, high = max(start - base, 0), min(stop - base, len(piece))
-            for offset in range(low, high, CHUNK_BYTES):
-                yield piece[offset : min(offset + CHUNK_BYTES, high)]
+        leaf_size = self._manifest.leaf_size
+        for leaf in range(start // leaf_size, -(-stop // leaf_size)):
+            base = leaf * leaf_size
+            if self._cached_leaf[0] != leaf:
+                await self._wait_for_data(base, stop)
+                data = await self._services.env.workers.run(partial(self._read_leaf, leaf))
+                self._cached_leaf = leaf, data
+            data = self._cached_leaf[1]
+            high = min(stop - base, len(data))
+            for offset in range(max(start - base, 0), high, CHUNK_BYTES):
+                yield data[offset : min(offset + CHUNK_BYTES, high)]
 
-    async def _wait_for_piece(self, index: int, stop: int) -> None:
-        """Wait until piece `index` may be served, prioritizing the pieces up to `stop`."""
-        if self._download is None:
+    async def _wait_for_data(self, offset: int, stop: int) -> None:
+        if self._download is not None:
+            size, stop = self._manifest.piece_size, min(stop, offset + READAHEAD_BYTES)
+            self._download.prioritize_pieces(range(offset // size, -(-stop // size)))
+            try:
+                await self._download.wait_for_piece(offset // size)
+            except NodeUnreachable as error:
+                index = self._services.store.index
+                stored = index.find_reference(self.signed.task_id, self.signed.blob_id)
+                if self._was_current and stored is not None and not stored.is_current:
+                    name = format_task_name(self._manifest.cid, self._manifest.tag)
+                    raise Conflict(
+                        f"cannot finish reading {name}: it was replaced, and no online node has"
+                        " the old version",
+                        "read it again to get the new version",
+                    ) from error
+                raise
+
+    def _read_leaf(self, leaf: int) -> bytes:
+        file, tree = self._open_content()
+        return read_leaf(file, self._manifest.blob, tree, leaf)
+
+    def _open_content(self) -> tuple[DiskFile, DigestTree]:
+        store, blob_id = self._services.store, self.signed.blob_id
+        if (
+            self._content
+            and self._download
+            and self._location != store.index.get_blob(blob_id).location
+        ):
+            self._content[0].close()  # An import has completed the blob, in a new file.
+            self._content = None
+        if self._content is None:
+            self._location = store.index.get_blob(blob_id).location
+            tree, file = store.open_with_tree(blob_id)
+            self._content = file, tree
+        return self._content
+
+    async def open(
+        self,
+        stack: AsyncExitStack,
+        reference: Reference,
+        inline: InlineContent | None,
+        prefetch: bool,
+    ) -> None:
+        """Lease the blob and join its download until `stack` is closed."""
+        self._was_current = reference.is_current
+        if inline is not None:
+            self._content, self._needs_digest = (BytesFile(inline.data), inline.blob.tree), False
             return
-        ahead = max(1, READAHEAD_BYTES // self._manifest.piece_size)
-        self._download.prioritize_pieces(range(index, min(stop, index + ahead)))
-        await self._download.wait_for_piece(index)
-        if self._checks_digest and self._download.has_all_pieces:
-            await self._download.wait_written()
-
-    def _read_piece(self, index: int) -> bytes:
-        file, tree = self._open_data_file()
-        return read_piece(file, self._manifest, tree, index)
-
-    def _open_data_file(self) -> tuple[DiskFile, DigestTree]:
-        """Open the data file once, so that it stays readable even if the task is replaced."""
-        if self._file is None or self._tree is None:
-            store = self._services.store
-            self._tree, self._file = store.tree(self._signed), store.open_data(self._signed)
-        return self._file, self._tree
-
-    async def open(self, path: str | None) -> None:
-        """Open the content, loading a directory's listing to determine its archive size.
-
-        `path` selects a single file in the directory, and raises `NotFound` if it is missing.
-        Parsed listings are cached, because clients read a large archive in many range requests.
-        """
-        if self._download is None:
-            await self._services.env.workers.run(self._open_data_file)
-        if self._manifest.kind != "tree":
-            return
-        cache, name = self._services.archive_cache, self._signed.hash
-        self._archive = cache.pop(name, None)
-        if self._archive is None:
-            size = self._manifest.listing_size
-            chunks = [chunk async for chunk in self._iter_content(0, size)]
-            self._archive = await self._services.env.workers.run(
-                lambda: VirtualTar(verify_listing(b"".join(chunks), self._manifest), size)
+        self._download = await stack.enter_async_context(
+            open_blob(
+                self._services,
+                reference,
+                tracker=self.tracker,
+                needs_digest=self._needs_digest,
+                fetch_all=prefetch,
+                linger_s=DOWNLOAD_LINGER_S,
             )
-        cache[name] = self._archive
+        )
+        stack.push_async_callback(self._close)
+        if self._download is None:
+            await self._services.env.workers.run(self._open_content)
+        else:
+            # Until our caller sees this version, another can still take its place. But a longer
+            # wait would keep the caller from reporting a stall.
+            with trio.move_on_after(MIN_REPORTED_STALL_S):
+                await self._download.wait_started()
+        blob = self._services.store.index.find_blob(reference.blob_id)
+        if blob is not None and self._manifest.digest in blob.digests:
+            self._needs_digest = False
+        if self._manifest.kind == "tree":
+            self._archive = await self._load_archive(self._manifest.listing_size)
+        elif self._download is None or not self.size:
+            await self.wait_complete()
+
+    async def _load_archive(self, size: int) -> VirtualTar:
+        """Parse the listing. It is cached, because clients read an archive in many requests."""
+        cache, key = self._services.archive_cache, self.signed.hash
+        if (archive := cache.pop(key, None)) is None:
+            data = b"".join([chunk async for chunk in self._iter_content(0, size)])
+            archive = await self._services.env.workers.run(partial(self._build_archive, data))
+        cache[key] = archive
         while (
             len(cache) > 1
-            and sum(len(archive.entries) for archive in cache.values()) > MAX_CACHED_ARCHIVE_ENTRIES
+            and sum(len(a.entries) for a in cache.values()) > MAX_CACHED_ARCHIVE_ENTRIES
         ):
             del cache[next(iter(cache))]
-        if path is not None:
-            self._archive_member = self._archive.find_file(path)
-            if self._archive_member is None:
-                raise NotFound(
-                    f"no such file in {self._manifest.cid!r}: {path!r}",
-                    "use a path relative to the directory, such as 'data/part-1.parquet'",
-                )
+        return archive
 
-    def close(self) -> None:
-        """Close the data file. This blocks, so call it in a worker thread."""
-        if self._file is not None:
-            self._file.close()
+    def _build_archive(self, data: bytes) -> VirtualTar:
+        return VirtualTar(verify_listing(data, self._manifest), len(data), self._manifest.leaf_size)
+
+    def select_file(self, path: str) -> None:
+        """Restrict the reader to one file of a directory. Raises `NotFound`."""
+        self._archive_member = self._archive.find_file(path) if self._archive else None
+        if self._archive_member is None:
+            raise NotFound(
+                f"cannot find {path!r} in the directory {self._manifest.cid!r}",
+                "use a path relative to the directory, such as 'data/part-1.parquet'",
+            )
+
+    async def _close(self) -> None:
+        if self._content is not None:
+            with trio.CancelScope(shield=True):
+                await self._services.env.workers.run(self._content[0].close)
 
 
-def _list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
+class _CommitReader(TaskReader):
+    """A reader that presents a Hub commit as a directory, whose files are separate tasks."""
+
+    _file_digest_scheme = "sha256"
+    _member: TaskReader | None = None
+    """The reader of the selected file."""
+
+    def __init__(
+        self,
+        services: NodeContext,
+        query: TaskQuery,
+        signed: SignedManifest,
+        started_at: float,
+        *,
+        local: bool,
+    ) -> None:
+        super().__init__(services, query, signed, started_at)
+        self._local = local
+
+    @property
+    def is_cached(self) -> bool:
+        return self._member is None or self._member.is_cached
+
+    async def open(
+        self,
+        stack: AsyncExitStack,
+        reference: Reference,
+        inline: InlineContent | None,
+        prefetch: bool,
+    ) -> None:
+        check_index_size(reference.size)
+        await super().open(stack, reference, inline, prefetch)
+        await self.wait_complete()
+        self._archive = await self._load_archive(self.size)
+
+    def _build_archive(self, data: bytes) -> VirtualTar:
+        return VirtualTar(build_commit_listing(decode_index(data)), 0, 0)
+
+    async def open_selected_file(self, stack: AsyncExitStack, prefetch: bool) -> None:
+        assert self._archive_member is not None
+        self._member = await self._open_member(stack, self._archive_member, prefetch)
+
+    async def _iter_part(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
+        file = part.file or part
+        async with AsyncExitStack() as stack:
+            member = self._member or await self._open_member(stack, file, None)
+            chunks = member.iter_chunks(part.offset - file.offset, part.end - file.offset)
+            async for chunk in await stack.enter_async_context(aclosing(chunks)):
+                yield chunk  # noqa: ASYNC119 (no cancel scope)
+
+    async def _open_member(
+        self, stack: AsyncExitStack, file: TaskByteRange, prefetch: bool | None
+    ) -> TaskReader:
+        """Open a file. If `prefetch` is None, it is downloaded first."""
+        assert file.digest is not None
+        services, query = self._services, TaskQuery(f"sha256:{file.digest.hex()}")
+        reference, inline = await resolve(services, query, local=self._local, fetch_inline=True)
+        if reference.size != file.size:
+            raise IntegrityError(f"size mismatch for {query.cid}: expected {file.size} bytes")
+        if prefetch is None and inline is None:
+            # A generator must not stay inside a download, which has a cancel scope.
+            stack.enter_context(services.store.lease(reference.blob_id))
+            download = await fetch_blob(services, reference, needs_sync=False)
+            self.tracker.bytes_by_source += Counter(download.bytes_by_source)
+        reader = TaskReader(services, query, reference.signed, trio.current_time())
+        await reader.open(stack, reference, inline, bool(prefetch))
+        return reader
+
+
+def _list_files(archive: VirtualTar, scheme: str) -> tuple[DirectoryFile, ...]:
     files: list[DirectoryFile] = []
     for entry in archive.entries:
         path = decode_path(entry.path)
         file = entry if isinstance(entry, FileEntry) else archive.find_file(path)
-        if file is not None:
-            files.append(DirectoryFile(path, file.size))
+        if file is not None and file.digest is not None:
+            files.append(DirectoryFile(path, file.size, f"{scheme}:{file.digest.hex()}"))
     return tuple(files)
 
 
@@ -319,97 +439,32 @@ async def open_reader(
     downloaded too. `timeout_s` covers the whole block. Raises the same errors as `export`.
     """
     started_at = trio.current_time()
+
+    async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
+        signed = reference.signed
+        if is_commit(signed.manifest):
+            reader: TaskReader = _CommitReader(services, query, signed, started_at, local=local)
+        elif path is None or signed.manifest.kind == "tree":
+            reader = TaskReader(services, query, signed, started_at)
+        else:
+            raise UsageError(
+                f"cannot read {path!r}: {query.cid!r} is not a directory", "omit the path"
+            )
+        async with AsyncExitStack() as attempt:
+            await reader.open(attempt, reference, inline, prefetch)
+            stack.push_async_exit(attempt.pop_all())
+        return reader
+
     with record_export_failure(services, query):
-        with trio.move_on_after(timeout_s or float("inf")) as scope:
-            while True:
-                signed, is_cached = await _find_manifest(services, query, timeout_s, local=local)
-                _require_directory_if_path_given(signed, path)
-                tracker = ProgressTracker("export", signed.manifest.size)
-                download = joined(
-                    services,
-                    signed,
-                    meter=tracker,
-                    check=query.digest is not None,
-                    whole=prefetch,
-                    linger_s=DOWNLOAD_LINGER_S,
+        with trio.move_on_after(timeout_s or math.inf) as scope:
+            async with AsyncExitStack() as stack:
+                reader = await read_with_failover(
+                    services, query, open_version, local=local, timeout_s=timeout_s
                 )
-                reader = None
-                try:
-                    async with (
-                        nullcontext() if is_cached else download as handle,
-                        _open_task_reader(
-                            services, query, path, signed, handle, tracker, started_at
-                        ) as reader,
-                    ):
-                        yield reader
-                    break
-                except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound) as error:
-                    # A node downloads one version of a task at a time.
-                    if reader is None and await services.downloads.wait_for_conflicting_download(
-                        signed
-                    ):
-                        continue
-                    if not await is_replaced(services, signed):
-                        raise
-                    if reader is not None:
-                        raise Conflict(
-                            f"cannot read {query.cid!r}: it was replaced during the read",
-                            "try again",
-                        ) from error
+                if path is not None:
+                    reader.select_file(path)
+                    if isinstance(reader, _CommitReader):
+                        await reader.open_selected_file(stack, prefetch)
+                yield reader
         if scope.cancelled_caught:
             raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")
-
-
-def _require_directory_if_path_given(signed: SignedManifest, path: str | None) -> None:
-    if path is not None and signed.manifest.kind != "tree":
-        raise UsageError(
-            f"cannot read {path!r}: {signed.manifest.cid!r} is not a directory", "omit the path"
-        )
-
-
-async def _find_manifest(
-    services: NodeContext, query: TaskQuery, timeout_s: float | None, *, local: bool
-) -> tuple[SignedManifest, bool]:
-    """Return the task's manifest, and whether its content is fully cached.
-
-    Small content arrives inline with the manifest and is stored immediately.
-    """
-    running = services.downloads.get_active_manifest(derive_task_id(query.cid, query.tag))
-    if local or (running is not None and not matches_query(query, running)):
-        running = None
-    if running is not None and is_digest_cid(query.cid):
-        return running, False
-    stored = await find_current(services, query, local=local)
-    if stored is not None and stored.complete and not stored.suspect:
-        return stored.signed, True
-    if stored is not None and running is not None and running.hash == stored.manifest_name:
-        return running, False
-    if local:
-        raise not_found_error(query, "it is not fully cached on this node", OMIT_LOCAL_HINT)
-    lookup_timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or LOOKUP_TIMEOUT_S)
-    signed, small = await find_one(services, query, lookup_timeout_s)
-    return signed, small is not None and bool(await keep(services, {signed.task_id: small}))
-
-
-@asynccontextmanager
-async def _open_task_reader(
-    services: NodeContext,
-    query: TaskQuery,
-    path: str | None,
-    signed: SignedManifest,
-    download: DownloadHandle | None,
-    tracker: ProgressTracker,
-    started_at: float,
-) -> AsyncIterator[TaskReader]:
-    checks_digest = query.digest is not None or signed.manifest.is_content_addressed
-    reader = TaskReader(
-        services, signed, download, tracker, checks_digest=checks_digest, started_at=started_at
-    )
-    services.store.touch(signed.task_id, services.records.clock.confirmed_time())
-    try:
-        await reader.open(path)
-        with services.store.using(signed.task_id):
-            yield reader
-    finally:
-        with trio.CancelScope(shield=True):
-            await services.env.workers.run(reader.close)

@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import TypeVar
 
 import trio
-from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
@@ -30,24 +29,23 @@ from gossipcache.model.results import (
     TransferInfo,
     WatchResult,
 )
-from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
-from gossipcache.model.units import format_time
+from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.availability import (
-    ANNOUNCED_S,
-    RECORD_TIMEOUT_S,
-    LostCopy,
-    ask_replicas,
-    is_settled,
-    lost_copies,
-    offline_copies,
-    unavailable,
-    unreachable_copies,
-    why_absent,
+    ANNOUNCE_DELAY_S,
+    UnavailableCopy,
+    are_announcements_stable,
+    describe_faults,
+    explain_not_found,
+    list_offline_copies,
+    list_unavailable_copies,
+    make_unavailable_error,
+    query_availability,
 )
-from gossipcache.node.content.fetch import find_current, find_local, find_manifest, read_record
-from gossipcache.node.context import OMIT_LOCAL_HINT, NodeContext, not_found_error
+from gossipcache.node.content.fetch import find_local, read_manifest, read_record, resolve
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.codec import Message
+from gossipcache.protocol.index import is_commit
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
     ChangedTask,
@@ -59,9 +57,8 @@ from gossipcache.protocol.messages.diagnostics import (
 from gossipcache.protocol.messages.records import ListedTask, RecordRevision, TaskName
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo, HolderLookup
-from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.concurrency import map_concurrent, run_with_background
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
-from gossipcache.transfer.store.index import StoredTask
 
 MAX_PROBED_HOLDERS = 8
 PROBE_TIMEOUT_S = 1.5
@@ -87,30 +84,24 @@ async def stat(
     """
     task_id = derive_task_id(query.cid, query.tag)
     if local:
-        stored = await find_current(services, query, local=True)
-        if stored is None or not stored.complete:
-            raise not_found_error(query, "it is not fully cached on this node", OMIT_LOCAL_HINT)
-        result = build_stat_result(services, stored.signed, stored, ())
-        return replace(result, cid=query.cid, tag=query.tag, task_id=task_id.hex())
+        reference, _ = await resolve(services, query, local=True)
+        return build_stat_result(services, reference.signed, ())
     deadline = trio.current_time() + timeout_s
     while True:
         signed, holders, unreachable = await _find_manifest_and_holders(services, query, timeout_s)
         if holders.has_all_pieces or signed.manifest.size == 0:
             break
-        is_conclusive = is_settled(services) and not _is_record_recent(services, task_id)
-        if is_conclusive or trio.current_time() >= deadline:
-            lost = await lost_copies(services, signed, holders.online)
-            raise unavailable(query.cid, query.tag, lost)
+        may_change = _is_record_recent(services, task_id) or not are_announcements_stable(services)
+        if not may_change or trio.current_time() >= deadline:
+            lost = await list_unavailable_copies(services, signed, holders.online)
+            raise make_unavailable_error(query.cid, query.tag, lost)
         await trio.sleep(RPC_RETRY_INTERVAL_S)
-    stored = find_local(services, query)
-    if stored is not None and stored.manifest_name != signed.hash:
-        stored = None
-    return build_stat_result(services, signed, stored, holders.online, unreachable)
+    return build_stat_result(services, signed, holders.online, unreachable)
 
 
 def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
     """Return whether the record is so new that its holder may not have announced itself yet."""
-    return services.records.get_cached_age_s(task_id) < ANNOUNCED_S
+    return services.records.get_cached_age_s(task_id) < ANNOUNCE_DELAY_S
 
 
 async def _find_manifest_and_holders(
@@ -126,7 +117,7 @@ async def _find_manifest_and_holders(
     manifest: SignedManifest | None = None
     holders: HolderLookup | None = None
     faults: tuple[ParentFault, ...] = ()
-    lost: list[LostCopy] = []
+    lost: list[UnavailableCopy] = []
     manifest_found, holders_checked = trio.Event(), trio.Event()
 
     async def find_holders() -> None:
@@ -135,9 +126,9 @@ async def _find_manifest_and_holders(
             holders = await services.announcer.find_holders(task_id, timeout_s)
             faults = await _probe_holders(services, holders.online)
             if not holders.online:
-                lost = await offline_copies(services, query.cid, query.tag)
+                lost = await list_offline_copies(services, query.cid, query.tag)
             elif len(faults) == len(holders.online):
-                lost = unreachable_copies(services, faults)
+                lost = describe_faults(services, faults)
             if lost:
                 with trio.move_on_at(record_deadline):
                     await manifest_found.wait()
@@ -152,7 +143,7 @@ async def _find_manifest_and_holders(
 
     async def find() -> SignedManifest:
         nonlocal manifest
-        manifest = await find_manifest(services, query, timeout_s)
+        manifest = await read_manifest(services, query, timeout_s)
         manifest_found.set()
         if not holders_checked.is_set():
             await holders_checked.wait()
@@ -164,18 +155,19 @@ async def _find_manifest_and_holders(
             # The record replicas that we queried may have failed and been replaced by now.
             holders = await services.announcer.find_holders(task_id, timeout_s)
         return current, holders, frozenset(fault.parent for fault in faults)
-    raise unavailable(query.cid, query.tag, lost)
+    raise make_unavailable_error(query.cid, query.tag, lost)
 
 
 def _is_cached_locally(
     services: NodeContext, query: TaskQuery, signed: SignedManifest | None
 ) -> bool:
-    """Return whether this node has the complete content, matching `signed` if that is known."""
-    stored = find_local(services, query)
-    if signed is not None and signed.manifest.size == 0:
-        return True
-    is_same = stored is not None and (signed is None or stored.manifest_name == signed.hash)
-    return is_same and stored is not None and stored.complete
+    """Return whether this node has the content of `signed`, or if that is unknown, of the name."""
+    known = signed or find_local(services, query)
+    if known is None:
+        return False
+    return services.store.index.has_complete_blob(known.blob_id) or (
+        signed is not None and signed.manifest.size == 0
+    )
 
 
 async def _probe_holders(
@@ -187,9 +179,8 @@ async def _probe_holders(
     that responded recently are skipped. After the first response, the others get only
     `SLOW_PROBE_GRACE_PERIOD_S` more.
     """
-    candidates = [info.node_id for info in holders if info.node_id != services.node_id][
-        :MAX_PROBED_HOLDERS
-    ]
+    others = [info.node_id for info in holders if info.node_id != services.node_id]
+    candidates = others[:MAX_PROBED_HOLDERS]
     probed = [node for node in candidates if not services.transport.is_reachable(node)]
     if not probed:
         return ()
@@ -225,7 +216,6 @@ async def _probe_holders(
 def build_stat_result(
     services: NodeContext,
     signed: SignedManifest,
-    stored: StoredTask | None,
     holders: tuple[HolderInfo, ...],
     unreachable: frozenset[NodeId] = frozenset(),
 ) -> StatResult:
@@ -240,9 +230,10 @@ def build_stat_result(
         cid=manifest.cid,
         tag=manifest.tag,
         task_id=signed.task_id.hex(),
-        size=manifest.size,
+        size=manifest.indexed_size if is_commit(manifest) else manifest.size,
         digest=manifest.digest,
         generation=manifest.generation,
+        version=manifest.generation,
         piece_size=manifest.piece_size,
         pieces=manifest.piece_count,
         kind=manifest.kind,
@@ -250,17 +241,20 @@ def build_stat_result(
         owner=replicas[0].hex() if replicas else None,
         replicas=tuple(node.hex() for node in replicas[1:]),
         holders=tuple(_describe_holder(services, holder, unreachable) for holder in holders),
-        local=_describe_local_copy(stored),
+        local=_describe_local_copy(services, signed),
         expires_at=manifest.expires_at,
         warnings=warnings,
         names={node.hex(): name for node, name in names.items() if name not in ambiguous},
     )
 
 
-def _describe_local_copy(stored: StoredTask | None) -> LocalCopy:
-    if stored is None:
+def _describe_local_copy(services: NodeContext, signed: SignedManifest) -> LocalCopy:
+    index = services.store.index
+    reference = index.find_reference(signed.task_id, signed.blob_id)
+    if reference is None:
         return LocalCopy(present=False, complete=False, pinned=False)
-    return LocalCopy(present=True, complete=stored.complete, pinned=stored.pinned)
+    is_complete = index.has_complete_blob(signed.blob_id)
+    return LocalCopy(present=True, complete=is_complete, pinned=reference.is_pinned)
 
 
 def _describe_holder(
@@ -281,7 +275,7 @@ async def history(services: NodeContext, query: TaskQuery, timeout_s: float) -> 
     """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
     record = await read_record(services, query, timeout_s)
     if record is None:
-        raise await why_absent(services, query)
+        raise await explain_not_found(services, query, None)
     versions = tuple(_describe_version(services, revision) for revision in record.history)
     return HistoryResult(query.cid, query.tag, versions)
 
@@ -364,6 +358,11 @@ def _describe_task(services: NodeContext, task: ListedTask) -> ClusterTask:
         holders=tuple(_describe_node(services, node) for node in task.holders),
         created_at=task.created_at,
         publisher=_describe_node(services, task.publisher),
+        version=task.version,
+        kind=task.kind,
+        digest=task.digest,
+        etag=task.etag,
+        retention=task.retention,
     )
 
 
@@ -402,7 +401,7 @@ async def list_transfers(services: NodeContext) -> ClusterTransfers:
 async def list_changes(services: NodeContext) -> ClusterChanges:
     """List recent imports, replacements and deletions, newest first."""
     responses, silent = await _query_schedulers(services, ListChangesRequest(), ListChangesResponse)
-    latest: dict[object, ChangedTask] = {}
+    latest: dict[TaskName, ChangedTask] = {}
     for task in (task for response in responses for task in response.tasks if task.history):
         known = latest.setdefault(task.name, task)
         if task.history[-1].version > known.history[-1].version:
@@ -432,10 +431,7 @@ def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[ChangeEv
 async def _query_schedulers(
     services: NodeContext, request: Message, response_type: type[R]
 ) -> tuple[list[R], tuple[NamedNode, ...]]:
-    """Send `request` to every scheduler.
-
-    Returns the responses, along with the schedulers that did not respond.
-    """
+    """Send `request` to every scheduler, and return the responses and the silent schedulers."""
     schedulers = services.membership.schedulers()
     responses = await services.request_all(schedulers, request, response_type, RPC_TIMEOUT_S)
     if not responses:
@@ -453,14 +449,14 @@ async def _query_schedulers(
 async def diagnose_availability(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
     """Probe the schedulers and holders of a task, to explain why it is or is not available."""
     task_id = derive_task_id(query.cid, query.tag)
-    known = await ask_replicas(services, query.cid, query.tag)
+    known = await query_availability(services, query.cid, query.tag)
     now = services.env.wall_time()
     offline = {
         NodeId(copy.node_id): ProbedNode(
             copy.node_id.hex(),
             copy.name,
             copy.address,
-            f"offline since {format_time(now - copy.offline_ms / 1000, now)}",
+            services.format_offline_since(now - copy.offline_ms / 1000),
         )
         for copy in known.offline
         if not services.membership.is_alive(NodeId(copy.node_id))
@@ -471,20 +467,18 @@ async def diagnose_availability(services: NodeContext, query: TaskQuery) -> Task
     except NodeUnreachable:
         live = []
     replicas = list(services.get_record_replicas(task_id))
-    results: dict[NodeId, ProbedNode] = {}
 
-    async def probe(node: NodeId) -> None:
+    async def probe(node: NodeId) -> ProbedNode:
         member, failure = services.membership.get_member(node), ""
         try:
             await measure_clock_skew(services, node)
         except GossipcacheError as error:
             failure = error.message
         address = "" if member is None else str(member.address)
-        results[node] = ProbedNode(node.hex(), services.get_member_name(node), address, failure)
+        return ProbedNode(node.hex(), services.get_member_name(node), address, failure)
 
-    async with trio.open_nursery() as nursery:
-        for node in dict.fromkeys((*replicas, *live)):
-            nursery.start_soon(probe, node)
+    nodes = list(dict.fromkeys((*replicas, *live)))
+    results = dict(zip(nodes, await map_concurrent(nodes, probe, limit=len(nodes)), strict=True))
     return TaskDiagnosis(
         schedulers=tuple(results[node] for node in replicas),
         holders=(*(results[node] for node in live), *offline.values()),

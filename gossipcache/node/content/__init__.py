@@ -1,7 +1,8 @@
-"""Acquiring, replicating and evicting the content that a node stores.
+"""Publishing, fetching, replicating and evicting the content that a node stores.
 
-Start with `fetch`, which resolves a name to its current manifest and downloads the content.
-`inline_fetch` is its shortcut for small files, and `availability` explains why a fetch failed.
-`replication` and `replication_queue` maintain the requested number of copies. `eviction`,
-`maintenance` and `import_recovery` clean up the store.
+Start with `reconciler`, which keeps local references in line with the records. `publish` is the one
+path that writes a name, and `fetch` the one that reads it, with `inline_fetch` as its shortcut for
+small files and `availability` to explain failures. `replication` asks other nodes for copies, and
+`replication_queue` makes them. `eviction` frees space once `storage_proofs` shows that it is safe.
+`batcher` combines concurrent small imports and lookups.
 """

@@ -1,263 +1,480 @@
-"""Finds a task, gets its content to this node, and tells the replicas what the node has.
+"""The read path: resolve a name to a blob, and get that blob onto this node.
 
-A task can be deleted, expire, or get other content while this node is away, or without a message to
-this node. So the record counts, and not this node's copy (`find_current`).
-
-Small content comes with the answer to the first question (`inline_fetch`). All other content is
-downloaded (`fetch`).
+A name is resolved once. After that, a read involves only the blob, which it holds a lease on, so
+replacing the name cannot affect it.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+import math
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
 import trio
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.errors import Conflict, IntegrityError, TaskNotFound, TimedOut
-from gossipcache.model.ids import NodeId, TaskId, derive_task_id
-from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S
-from gossipcache.node.content.availability import deleted, why_absent
-from gossipcache.node.content.eviction import drop_if_over, make_room, set_aside
-from gossipcache.node.context import NodeContext, ProgressTracker, matches_query
+from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NoSpace,
+    TaskNotFound,
+)
+from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
+from gossipcache.node.content.availability import check_not_evicted, explain_not_found
+from gossipcache.node.content.eviction import evict_for
+from gossipcache.node.content.inline_fetch import InlineContent, InlineFetch, is_inline_size
+from gossipcache.node.context import (
+    NodeContext,
+    ProgressTracker,
+    matches_query,
+    not_found_error,
+)
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
-from gossipcache.protocol.swarm import ParentSource
 from gossipcache.requests import TaskQuery
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.transfer.download.manager import DownloadHandle
 from gossipcache.transfer.download.progress import DownloadProgress, DownloadResult
-from gossipcache.transfer.store.index import StoredTask, coming_id
-from gossipcache.transfer.store.store import Store, same_pieces
+from gossipcache.transfer.store.integrity import make_corruption_error
+from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import NewBlob
 
-SETTLE_S = 5.0
-"""While schedulers come or go, a missing record is looked for again for this long."""
+RING_CHANGE_TIMEOUT_S = 5.0
+"""How long a missing record is read again while schedulers join or leave."""
+INLINE_WAIT_S = 0.5
+"""How long a single read waits for inline content before it starts a download instead."""
+MAX_RECENT_MANIFESTS = 1024
+
+R = TypeVar("R")
 
 
-# This node's copy
+@dataclass(slots=True)
+class Resolution:
+    """The outcome of looking up a name."""
+
+    query: TaskQuery
+    task_id: TaskId
+    reference: Reference | None = None
+    """The selected content, which may not be stored yet."""
+    record: TaskRecord | None = None
+    has_quorum: bool = False
+    """Whether the record could be read."""
+    inline: InlineContent | None = None
+    """The content, if it is small and has just been fetched."""
 
 
-async def find_current(
-    services: NodeContext, query: TaskQuery, *, local: bool = False
-) -> StoredTask | None:
-    """This node's copy of the task, which can be partial. None if there is none, or if the task was
-    deleted, has expired or was replaced.
+# Resolving names
 
-    With `local` or a pinned digest, it may be the earlier content of a followed task (`set_aside`).
 
-    Raises `IntegrityError` if the query pins the digest, and the content does not have it.
+async def resolve_many(
+    services: NodeContext,
+    queries: Sequence[TaskQuery],
+    *,
+    local: bool = False,
+    fetch_inline: bool = False,
+    timeout_s: float = LOOKUP_TIMEOUT_S,
+    inline_wait_s: float = math.inf,
+) -> list[Resolution]:
+    """Resolve names through their records, or through local references if no quorum responds.
+
+    With `local`, only content that is fully cached is selected. With `fetch_inline`, small content
+    is requested concurrently with the records, and stored if there is space.
     """
-    stored = find_local(services, query)
-    if stored is not None and await is_over(services, stored):
-        stored = None
-    task_id = derive_task_id(query.cid, query.tag)
-    is_pinned = local or query.digest is not None
-    if task_id in services.followed_tasks and is_pinned and (stored is None or not stored.complete):
-        earlier = services.store.earlier().get(task_id)
-        stored = earlier if earlier is not None and matches_query(query, earlier.signed) else stored
-    if stored is None:
-        return None
-    if query.digest is not None and stored.complete and not stored.suspect:
-        await services.env.workers.run(lambda: _check_digest(services.store, stored))
-    found = services.store.find(stored.task_id)
-    is_same = found is not None and found.manifest_name == stored.manifest_name
-    return found if is_same else None
+    index = services.store.index
+    resolutions = [Resolution(query, derive_task_id(query.cid, query.tag)) for query in queries]
+    for item in resolutions:
+        item.reference = _find_immutable(services, item)
+    unresolved = [item for item in resolutions if item.reference is None]
+    task_ids = [item.task_id for item in unresolved]
+    if local:
+        task_ids = [task_id for task_id in task_ids if index.get_references(task_id)]
+    if local or all(map(index.find_current, task_ids)):
+        timeout_s = min(timeout_s, services.config.records.request_timeout_s)
+
+    async def read_records() -> None:
+        records = await services.reconciler.reconcile(task_ids, timeout_s) if task_ids else {}
+        for item in unresolved:
+            item.record, item.has_quorum = records.get(item.task_id), item.task_id in records
+            if not item.has_quorum and (known := index.get_known_version(item.task_id)):
+                # Our references may reflect a version whose content we do not have.
+                cached = services.records.get_cached(item.task_id)
+                item.record = cached if cached and cached.version >= known else None
+            item.reference = _select_reference(services, item, local=local)
+
+    if local or not fetch_inline:
+        await read_records()
+    else:
+        await _fetch_inline_during(services, unresolved, read_records, inline_wait_s)
+    return resolutions
 
 
-def find_local(services: NodeContext, query: TaskQuery) -> StoredTask | None:
-    """The stored task that fits the query. The task may have expired or been replaced since; see
-    `find_current`."""
-    stored = services.store.find(derive_task_id(query.cid, query.tag))
-    if stored is None or not stored.published or not matches_query(query, stored.signed):
-        return None
-    return stored
+async def resolve(
+    services: NodeContext,
+    query: TaskQuery,
+    *,
+    local: bool = False,
+    fetch_inline: bool = False,
+    timeout_s: float = LOOKUP_TIMEOUT_S,
+) -> tuple[Reference, InlineContent | None]:
+    """Resolve one name like `resolve_many`, in a batch with concurrent calls.
 
-
-def _check_digest(store: Store, stored: StoredTask) -> None:
-    """Compares the whole content with the digest in its manifest, unless that was done before.
-
-    A download checks each piece. Only this check finds a publisher whose pieces do not add up to
-    the digest. Pieces that were damaged on this disk leave the store, and are no error here.
+    Raises `TaskNotFound` or `TimedOut`.
     """
-    if stored.digest_checked:
-        return
-    with suppress(TaskNotFound), store.using(stored.task_id):
-        try:
-            store.accept(stored.task_id, manifest_name=stored.manifest_name, check_digest=True)
-        except IntegrityError:
-            if not store.verify(stored.task_id):
-                raise
-
-
-async def is_over(services: NodeContext, stored: StoredTask) -> bool:
-    """Return whether the task's record shows that it was deleted, replaced or has expired.
-
-    If the record replicas do not respond, expiry is judged by their last known time.
-    """
-    if is_surely_valid(services, stored):
-        return False
-    try:
-        return await drop_if_over(services, stored.task_id)
-    except (Conflict, TimedOut):
-        return stored.is_expired(services.records.clock.confirmed_time())
-
-
-def is_surely_valid(services: NodeContext, stored: StoredTask) -> bool:
-    """Whether the task is valid without asking other nodes: the cid is a digest of the content, and
-    a scheduler would have reported a deletion."""
-    return (
-        stored.expires_at is None
-        and is_digest_cid(stored.signed.manifest.cid)
-        and services.announcer.is_confirmed(stored.task_id)
+    resolve_batch = partial(
+        resolve_many,
+        services,
+        local=local,
+        fetch_inline=fetch_inline,
+        timeout_s=timeout_s,
+        inline_wait_s=INLINE_WAIT_S,
     )
+    # A cached name waits only briefly for a quorum, so it must not share a batch with others.
+    is_cached = services.store.index.find_current(derive_task_id(query.cid, query.tag)) is not None
+    key = ("resolve", local, fetch_inline, timeout_s, is_cached)
+    deadline = trio.current_time() + min(timeout_s, RING_CHANGE_TIMEOUT_S)
+    while True:
+        is_ring_stable = services.records.is_stable
+        found = await services.batcher.submit(key, resolve_batch, query)
+        if found.reference is not None:
+            return found.reference, found.inline
+        if local:
+            hint = "omit --local to fetch it from other nodes"
+            raise not_found_error(query, "it is not fully cached on this node", hint)
+        if not found.has_quorum:
+            raise make_quorum_timeout_error()
+        if found.record is not None or is_ring_stable or trio.current_time() >= deadline:
+            raise await explain_not_found(services, query, found.record)
+        await trio.sleep(RPC_RETRY_INTERVAL_S)
 
 
-# The record
-
-
-async def find_manifest(
-    services: NodeContext, query: TaskQuery, timeout_s: float
+async def resolve_for_later_read(
+    services: NodeContext, query: TaskQuery, local: bool, timeout_s: float | None
 ) -> SignedManifest:
-    """The manifest in the record of the task.
+    """Resolve a name, and remember its manifest for a read that continues with `blob_id`.
 
-    Raises `TaskNotFound` if there is none or if it does not fit the query, or `TimedOut`.
+    The record forgets it after two replaces, but the holders keep the blob for longer.
     """
-    record = await read_record(services, query, timeout_s)
-    if record is None:
-        raise await why_absent(services, query)
-    if record.manifest is None:
-        raise deleted(services, query, record.tombstone)
-    if not matches_query(query, record.manifest):
-        found = record.manifest
-        raise TaskNotFound(
-            f"digest or publisher mismatch for {query.cid!r}: "
-            f"found {found.manifest.digest}, published by {found.publisher.hex()}",
-            "omit --digest and --publisher to accept the current content",
-        )
-    return record.manifest
+    timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or math.inf)
+    reference, _ = await resolve(services, query, local=local, timeout_s=timeout_s)
+    recent, key = services.recent_manifests, (reference.task_id, reference.blob_id.hex())
+    recent.pop(key, None)
+    recent[key] = reference.signed
+    if len(recent) > MAX_RECENT_MANIFESTS:
+        del recent[next(iter(recent))]
+    return reference.signed
 
 
 async def read_record(
     services: NodeContext, query: TaskQuery, timeout_s: float
 ) -> TaskRecord | None:
-    """The record of the task. While the ring changes, a missing record is looked for again."""
-    deadline = trio.current_time() + min(timeout_s, SETTLE_S)
+    """Read a task's record, retrying a missing one while the ring changes. Raises `TimedOut`."""
+    task_id = derive_task_id(query.cid, query.tag)
+    deadline = trio.current_time() + min(timeout_s, RING_CHANGE_TIMEOUT_S)
     while True:
-        is_settled = services.records.is_stable
-        task_id = derive_task_id(query.cid, query.tag)
+        is_ring_stable = services.records.is_stable
         record = await services.records.read(task_id, timeout_s=timeout_s)
-        if record is not None or is_settled or trio.current_time() >= deadline:
+        if record is not None or is_ring_stable or trio.current_time() >= deadline:
             return record
         await trio.sleep(RPC_RETRY_INTERVAL_S)
 
 
-# The content
+async def read_manifest(
+    services: NodeContext, query: TaskQuery, timeout_s: float
+) -> SignedManifest:
+    """Return the manifest that the record has for `query`, never falling back to a local one.
+
+    Raises `TaskNotFound` or `TimedOut`.
+    """
+    record = await read_record(services, query, timeout_s)
+    for reference in _iter_recorded(services, query, record):
+        if _matches(query, reference, record):
+            return reference.signed
+    raise await explain_not_found(services, query, record)
 
 
-async def fetch(
+def find_local(services: NodeContext, query: TaskQuery) -> Reference | None:
+    """Return the current local reference that matches `query`, without reading the record."""
+    current = services.store.index.find_current(derive_task_id(query.cid, query.tag))
+    return current if current is not None and _matches(query, current, None) else None
+
+
+def get_local(services: NodeContext, query: TaskQuery) -> Reference:
+    """Return the current local reference that matches `query`, or raise `TaskNotFound`."""
+    if (current := find_local(services, query)) is None:
+        hint = "run 'gossipcache ls' to list the files on this node"
+        raise not_found_error(query, "it is not cached on this node", hint)
+    return current
+
+
+def _find_immutable(services: NodeContext, resolution: Resolution) -> Reference | None:
+    """Return the local reference for a query whose answer no replace can change."""
+    query, task_id = resolution.query, resolution.task_id
+    if query.blob_id is not None:
+        for item in services.store.index.get_references(task_id):
+            if item.state != "unpublished" and _matches(query, item, None):
+                return item
+    elif is_digest_cid(query.cid) and services.announcer.is_confirmed(task_id):
+        current = find_local(services, query)  # A replica would have reported its deletion.
+        blob = services.store.index.find_blob(current.blob_id) if current else None
+        if current and blob and current.expires_at is None and query.cid in blob.digests:
+            return current
+    return None
+
+
+def _select_reference(
+    services: NodeContext, resolution: Resolution, *, local: bool
+) -> Reference | None:
+    """Choose the content for a query, after its record has been applied."""
+    query, task_id, record = resolution.query, resolution.task_id, resolution.record
+    index, now_s = services.store.index, services.records.clock.confirmed_time()
+    references = index.get_references(task_id)
+    recorded = list(_iter_recorded(services, query, record))
+    # Our current reference may be newer than the record. It may also be older, if a slow download
+    # has just added it.
+    generation = 0 if record is None else record.generation
+    candidates = [item for item in references if item.is_current and item.generation >= generation]
+    candidates = candidates or recorded[:1]
+    if query.version is not None or query.blob_id is not None:
+        candidates += [*(item for item in references if item.state == "previous"), *recorded[1:]]
+        if recorded and (signed := services.recent_manifests.get((task_id, query.blob_id or ""))):
+            candidates.append(Reference.create(signed, "superseded", recorded[0].version))
+    elif local or query.digest is not None:
+        candidates += filter(services.reconciler.is_followed, references)
+    for item in candidates:
+        is_gone = item.is_expired(now_s) or item.generation <= index.get_deleted_generation(task_id)
+        is_missing = local and not index.has_complete_blob(item.blob_id)
+        if not (is_gone or is_missing) and _matches(query, item, record):
+            return item
+    return None
+
+
+def _iter_recorded(
+    services: NodeContext, query: TaskQuery, record: TaskRecord | None
+) -> Iterator[Reference]:
+    """Yield the record's current content, and its previous content if `query` can select that."""
+    now_s = services.records.clock.now()
+    if record is None or (current := record.get_live_manifest(now_s)) is None:
+        return
+    yield Reference.create(current, "current", record.version)
+    selects_version = query.version is not None or query.blob_id is not None
+    if selects_version and (previous := record.get_live_previous(now_s)) is not None:
+        yield Reference.create(previous, "previous", record.version)
+
+
+def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:
+    if query.blob_id not in (None, reference.blob_id.hex()):
+        return False
+    if query.version is not None:
+        generation = query.version if record is None else record.get_generation(query.version)
+        if generation != reference.generation:
+            return False
+    return (query.digest, query.publisher) == (None, None) or matches_query(query, reference.signed)
+
+
+async def _fetch_inline_during(
     services: NodeContext,
-    signed: SignedManifest,
+    resolutions: Sequence[Resolution],
+    read_records: Callable[[], Awaitable[None]],
+    wait_s: float,
+) -> None:
+    """Run `read_records`, and fetch and store the small content that it selects."""
+    index = services.store.index
+    guessed = {item.task_id: None for item in resolutions if not index.find_current(item.task_id)}
+    missing: list[tuple[Resolution, Reference]] = []
+
+    async def collect(fetch: InlineFetch, wanted: Sequence[tuple[Resolution, Reference]]) -> None:
+        if wanted:
+            with trio.move_on_after(wait_s):
+                await fetch.finished.wait()
+        for item, reference in wanted:
+            item.inline = fetch.verify(item.task_id, reference.signed)
+
+    async def read_and_collect() -> None:
+        await read_records()
+        missing.extend(
+            (item, reference)
+            for item in resolutions
+            if (reference := item.reference) is not None
+            and reference.is_current
+            and is_inline_size(reference)
+            and not index.has_complete_blob(reference.blob_id)
+        )
+        await collect(early, [pair for pair in missing if pair[0].task_id in guessed])
+
+    early = InlineFetch(services, guessed)
+    await (run_with_background(early.run, read_and_collect) if guessed else read_and_collect())
+    if replaced := [pair for pair in missing if pair[0].task_id not in guessed]:
+        late = InlineFetch(services, [item.task_id for item, _ in replaced])
+        await run_with_background(late.run, partial(collect, late, replaced))
+    if fetched := [(reference, item.inline.blob) for item, reference in missing if item.inline]:
+        references, blobs = zip(*fetched, strict=True)
+        await evict_for(services, sum(item.size for item in references))
+        with suppress(NoSpace):
+            await store_references(services, references, blobs)
+
+
+async def read_with_failover(
+    services: NodeContext,
+    query: TaskQuery,
+    read: Callable[[Reference, InlineContent | None], Awaitable[R]],
     *,
-    meter: ProgressTracker | None = None,
-    check: bool = False,
-    durable: bool = True,
-    swarm: ParentSource | None = None,
-) -> DownloadResult:
-    """Downloads the whole task into the store, and waits until it is written, or `durable`. For
-    `swarm` see `DownloadManager.join`. Raises the error that ended the download."""
-    async with joined(services, signed, meter=meter, check=check, swarm=swarm) as download:
-        return await (download.wait_durable() if durable else download.wait_written())
+    local: bool,
+    timeout_s: float | None,
+) -> R:
+    """Resolve `query` and call `read`, which must deliver nothing if it fails.
+
+    If the blob turns out to be unavailable and the name has moved on, this starts over.
+    """
+    lookup_timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or math.inf)
+    lookup = partial(resolve, services, query, local=local, timeout_s=lookup_timeout_s)
+    reference, inline = await lookup(fetch_inline=True)
+    while True:
+        try:
+            if inline is None:
+                await check_not_evicted(services, reference.signed)
+            return await read(reference, inline)
+        except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
+            failed = reference
+            with trio.move_on_after(services.config.records.request_timeout_s):
+                with suppress(GossipcacheError):
+                    reference, inline = await lookup()
+            if (reference.blob_id, reference.generation) == (failed.blob_id, failed.generation):
+                raise
+
+
+# Getting blobs
+
+
+async def store_references(
+    services: NodeContext, references: Sequence[Reference], blobs: Iterable[NewBlob] = ()
+) -> dict[int, GossipcacheError]:
+    """Call `Store.commit`, and announce the result."""
+    with trio.CancelScope(shield=True):
+        errors = await services.env.workers.run(partial(services.store.commit, references, blobs))
+        services.reconciler.announce([item.task_id for item in references])
+    return errors
 
 
 @asynccontextmanager
-async def joined(
+async def open_blob(
     services: NodeContext,
-    signed: SignedManifest,
+    reference: Reference,
     *,
-    meter: ProgressTracker | None = None,
-    check: bool = False,
-    whole: bool = True,
+    tracker: ProgressTracker | None = None,
+    needs_digest: bool = False,
+    needs_sync: bool = False,
+    fetch_all: bool = True,
     linger_s: float = 0.0,
-    swarm: ParentSource | None = None,
-) -> AsyncIterator[DownloadHandle]:
-    """Takes part in the download of a task, and announces the result. With `check` the digest of
-    the whole content is verified even if the cid is not this digest. For the last three see
-    `DownloadManager.join`."""
-    services.downloads.check_no_version_conflict(signed)
-    if swarm is None:
-        await _take_place(services, signed)
-    await _make_room(services, signed)
-    on_progress = partial(note_progress, services, meter)
-    try:
+    source: NodeId | None = None,
+) -> AsyncIterator[DownloadHandle | None]:
+    """Lease a blob, store `reference`, and yield the blob's download, or None if it is complete.
+
+    `needs_digest` hashes the content as it arrives, for `verify_digest`. With `needs_sync`, a blob
+    counts as complete only if it is durable. For the other options, see `DownloadManager.join`.
+    """
+    index, blob_id = services.store.index, reference.blob_id
+    with services.store.lease(blob_id):
+        index.touch(blob_id, services.records.clock.confirmed_time())
+        blob = index.find_blob(blob_id)
+        if blob is not None and (blob.state == "complete" if needs_sync else blob.is_complete):
+            if not index.is_referenced(blob_id, reference.task_id):
+                with suppress(NoSpace):  # The lease suffices for reading.
+                    for error in (await store_references(services, [reference])).values():
+                        raise error
+            yield None
+            return
+        if blob is None:
+            await evict_for(services, reference.size)
+        manifest = reference.signed.manifest
+        scheme = manifest.digest.partition(":")[0]
+        hashes = (needs_digest or manifest.is_content_addressed) and scheme != "tree"
         async with services.downloads.join(
-            signed,
-            on_progress=on_progress,
-            check_digest=check,
-            fetch_all=whole,
+            reference,
+            on_progress=partial(report_progress, services, tracker),
+            compute_digest=scheme if hashes else None,
+            fetch_all=fetch_all,
             linger_s=linger_s,
-            swarm=swarm,
+            source=source,
         ) as download:
             yield download
+
+
+async def fetch_blob(
+    services: NodeContext,
+    reference: Reference,
+    *,
+    tracker: ProgressTracker | None = None,
+    needs_digest: bool = False,
+    needs_sync: bool = True,
+    source: NodeId | None = None,
+) -> DownloadResult:
+    """Get a whole blob into the store, and verify its digest if required or if that is its name."""
+    async with open_blob(
+        services,
+        reference,
+        tracker=tracker,
+        needs_digest=needs_digest,
+        needs_sync=needs_sync,
+        source=source,
+    ) as download:
+        result = DownloadResult({}, reference.size)
+        if download is not None:
+            result = await (download.wait_durable() if needs_sync else download.wait_written())
+        if needs_digest or reference.signed.manifest.is_content_addressed:
+            await verify_digest(services, reference.signed)
+        return result
+
+
+def requires_digest(query: TaskQuery, signed: SignedManifest) -> bool:
+    """Return whether a read must verify the digest, because the query or the name pins it."""
+    return query.digest is not None or signed.manifest.is_content_addressed
+
+
+async def verify_digest(services: NodeContext, signed: SignedManifest) -> None:
+    """Raise `IntegrityError` unless a complete, leased blob has the digest that `signed` claims."""
+    manifest, store = signed.manifest, services.store
+    if manifest.digest in store.index.get_blob(signed.blob_id).digests:
+        return
+    verify = partial(services.env.workers.run, partial(store.verify_digest, manifest))
+    with suppress(IntegrityError):
+        return await verify()
+    if await drop_corrupt_pieces(services, signed.blob_id):
+        raise make_corruption_error("the file")
+    try:
+        # The cause may have been a corrupt sidecar or a touched link, which is now repaired.
+        await verify()
     except IntegrityError:
-        stored = services.store.find(signed.task_id)
-        if stored is not None and stored.have.complete and not stored.complete:
-            # All pieces fit the manifest, but the whole does not: the manifest is wrong.
-            await services.env.workers.run(
-                lambda: services.store.remove(signed.task_id, "incomplete")
-            )
-            announce(services, signed.task_id)
+        await services.reconciler.update(
+            [signed.task_id], lambda item: "forged" if item.manifest_hash == signed.hash else item
+        )
         raise
 
 
-async def _take_place(services: NodeContext, signed: SignedManifest) -> None:
-    """The record names `signed`. An import of this node may have written that just now."""
-    store = services.store
-    coming = store.find(coming_id(signed.task_id))
-    if coming is not None and same_pieces(coming.signed, signed):
-        await services.env.workers.run(lambda: store.take_place(coming, signed, coming.user))
+async def drop_corrupt_pieces(services: NodeContext, blob_id: BlobId) -> tuple[int, ...]:
+    """Verify a stored blob, and return the pieces that it has lost."""
+    with suppress(TaskNotFound):
+        corrupt = await services.env.workers.run(partial(services.store.verify, blob_id))
+        services.reconciler.announce_blob(blob_id)
+        return corrupt
+    return ()
 
 
-async def _make_room(services: NodeContext, signed: SignedManifest) -> None:
-    """Makes room for a new task. A partial task has the room already."""
-    stored = services.store.find(signed.task_id)
-    if stored is not None:
-        if same_pieces(stored.signed, signed):
-            return
-        if stored.published and stored.complete and stored.generation > signed.manifest.generation:
-            # The task was replaced after `signed` was read, and this may be the only new copy.
-            raise Conflict(f"cannot download {signed.manifest.cid!r}: it was replaced", "try again")
-        await set_aside(services, stored)
-    await make_room(services, signed.manifest.size)
-
-
-def note_progress(
-    services: NodeContext, meter: ProgressTracker | None, progress: DownloadProgress
+def report_progress(
+    services: NodeContext, tracker: ProgressTracker | None, progress: DownloadProgress
 ) -> None:
-    """Shows the progress of a download in `meter`."""
-    if meter is not None:
-        meter.done_bytes = progress.done_bytes
-        meter.sources = _by_name(services, progress.bytes_by_source)
-        meter.set_waiting_for(progress.waits_for)
-
-
-def _by_name(services: NodeContext, bytes_by_source: Mapping[NodeId, int]) -> dict[str, int]:
-    """Bytes for each source, by its name, or by its id if two have one name."""
-    named: dict[str, int] = {}
-    for node, count in bytes_by_source.items():
+    """Copy the progress of a download to `tracker`, if there is one."""
+    if tracker is None:
+        return
+    tracker.done_bytes, tracker.sources = progress.done_bytes, {}
+    tracker.bytes_by_source = Counter(progress.bytes_by_source)
+    for node, size_bytes in progress.bytes_by_source.items():
         name = services.get_member_name(node)
-        named[node.hex() if name in named else name] = count
-    return named
-
-
-def announce(services: NodeContext, task_id: TaskId) -> None:
-    """Tells the replicas soon which pieces of the task are here. Waits until the pieces are
-    durable, since other nodes may then drop their copies."""
-    stored = services.store.find(task_id)
-    if stored is not None and not stored.settled:
-        return
-    if stored is None or not stored.published:
-        services.announcer.withdraw(task_id)
-        return
-    services.announcer.announce(
-        task_id, stored.manifest_name, stored.have.count, stored.piece_count
-    )
+        tracker.sources[node.hex() if name in tracker.sources else name] = size_bytes
+    tracker.set_waiting_for(progress.waits_for)

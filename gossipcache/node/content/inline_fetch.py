@@ -1,25 +1,21 @@
-"""Fetch small files inline, in a single response, instead of starting a download.
-
-The content is requested concurrently with the task's record, and is accepted only if it matches the
-manifest in that record.
-"""
+"""Fetch small blobs in batches over the control connection, instead of downloading each one."""
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, suppress
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import islice
 
 import trio
+from blake3 import blake3
 
-from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound
-from gossipcache.model.ids import NodeId, TaskId, derive_task_id
+from gossipcache.errors import GossipcacheError
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.eviction import make_room
-from gossipcache.node.content.fetch import announce, find_manifest
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
@@ -29,315 +25,248 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentRequest,
     InlineContentResponse,
 )
-from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import run_with_background
-from gossipcache.transfer.merkle import DigestTree
-from gossipcache.transfer.store.index import StoredTask
-from gossipcache.transfer.store.scrub import proven_tree
+from gossipcache.transfer.store.integrity import match_content
+from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import NewBlob
 
-CONTENT_WAIT_S = 0.5
-"""When the manifest is known, wait this long for the content. Then download it."""
-LATE_S = 0.1
-"""After this long without an answer another node is asked as well."""
-MAX_ASKED = 4
-_NOTHING_BYTES = 80
-"""Most bytes that an answer without content takes in a message."""
-NameHolders = Callable[[TaskId, NodeId], tuple[NodeId, ...]]
-"""Returns some complete holders of a task for this asker. None if the record is not kept here."""
+HEDGE_DELAY_S = 0.1
+"""How long to wait for a response before also asking the next node."""
+MAX_NODES_PER_TASK = 5
+_ENTRY_OVERHEAD_BYTES = 80
+
+SuggestHolders = Callable[[TaskId, NodeId], tuple[NodeId, ...]]
+"""Returns some complete holders of a task for a requester, or none if we are not its replica."""
 
 
 @dataclass(frozen=True, slots=True)
-class Small:
-    """The whole content of a task, verified by its manifest."""
+class InlineContent:
+    """A small blob that has been verified against its manifest."""
 
-    signed: SignedManifest
     data: bytes
-    tree: DigestTree
+    blob: NewBlob
     source: NodeId
 
 
-async def find_one(
-    services: NodeContext, query: TaskQuery, timeout_s: float
-) -> tuple[SignedManifest, Small | None]:
-    """The manifest of a task. Also its content, if this is small and came with the first questions.
-    Raises the errors of `find_manifest`."""
-    question = Question(services, (derive_task_id(query.cid, query.tag),))
-
-    async def find() -> SignedManifest:
-        signed = await find_manifest(services, query, timeout_s)
-        if may_be_small(signed):
-            with trio.move_on_after(CONTENT_WAIT_S):
-                await question.over.wait()
-        return signed
-
-    signed = await run_with_background(question.ask, find)
-    return signed, question.proven(signed) if may_be_small(signed) else None
+def is_inline_size(reference: Reference) -> bool:
+    return reference.size <= MAX_INLINE_CONTENT_BYTES and reference.signed.manifest.kind != "tree"
 
 
-async def keep(services: NodeContext, found: Mapping[TaskId, Small]) -> dict[TaskId, Small]:
-    """Stores this content durably, and announces it. Returns what is stored now.
-
-    Leaves out tasks that are being downloaded or are known to be deleted. Raises `NoSpace`.
-    """
-    await make_room(services, sum(len(one.data) for one in found.values()))
-    kept = await services.env.workers.run(lambda: _adopted(services, found.values()))
-    for task_id in kept:
-        announce(services, task_id)
-    return {task_id: found[task_id] for task_id in kept}
-
-
-def _adopted(services: NodeContext, found: Iterable[Small]) -> list[TaskId]:
-    store, replacing = services.store, list[Small]()
-    packing = store.pack()
-    try:
-        for one in found:
-            stored = store.find(one.signed.task_id)
-            if stored is None:
-                packing.add(one.signed, one.tree, one.data, published=True)
-            elif stored.complete and stored.manifest_name != one.signed.hash:
-                replacing.append(one)
-        kept = store.adopt_all(packing)
-    finally:
-        packing.discard()
-    for one in replacing:
-        with suppress(Conflict, TaskNotFound):  # What is stored is later, or was deleted just now.
-            _replace(services, one)
-            kept.append(one.signed.task_id)
-    return kept
-
-
-def _replace(services: NodeContext, one: Small) -> None:
-    """Stores the content in place of earlier content."""
-    staging = services.store.stage()
-    try:
-        staging.reserve(len(one.data))
-        with closing(services.env.disk.open(staging.data, "create")) as file:
-            file.write_at(0, one.data)
-        services.store.adopt(staging, one.signed, one.tree, published=True)
-    finally:
-        staging.discard()
-
-
-# Requesting
-
-
-def may_be_small(signed: SignedManifest) -> bool:
-    """Whether the content is small enough for a reply."""
-    return signed.manifest.kind == "file" and signed.manifest.size <= MAX_INLINE_CONTENT_BYTES
-
-
-async def find_many(services: NodeContext, task_ids: list[TaskId]) -> dict[TaskId, Small]:
-    """The tasks whose record and content came with the first questions. They are not stored yet."""
-    question = Question(services, task_ids)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(question.ask)
-        records = await services.records.read_many(task_ids)
-    found: dict[TaskId, Small] = {}
-    for task_id, record in records.items():
-        signed = None if record is None else record.manifest
-        if signed is not None and may_be_small(signed):
-            small = question.proven(signed)
-            if small is not None:
-                found[task_id] = small
+async def fetch_from_node(
+    services: NodeContext, node: NodeId, references: Sequence[Reference]
+) -> dict[BlobId, InlineContent]:
+    """Request blobs from a node that is expected to have them, omitting those that it lacks."""
+    by_blob = {item.blob_id: item for item in references}
+    found: dict[BlobId, InlineContent] = {}
+    async with aclosing(_request_entries(services, node, by_blob, by_task=False)) as entries:
+        async for key, entry in entries:
+            reference = by_blob[BlobId(key)]
+            if content := _verify_entry(services, reference.signed, node, entry):
+                found[reference.blob_id] = content
+                await _throttle_download(services, reference.task_id, reference.size)
     return found
 
 
-class Question:
-    """Asks for the content of some small tasks, and collects the answers.
+class InlineFetch:
+    """A search for the content of tasks whose records have not been read yet.
 
-    A replica or holder is asked. A holder answers with the content. A replica without the content
-    names some holders, which are asked next. The content counts only if it fits the manifest in the
-    record, which is read at the same time.
+    A holder responds with its current content. A replica without it suggests holders, which are
+    asked next. Pass the manifests to `verify` to obtain the results.
     """
 
     def __init__(self, services: NodeContext, task_ids: Iterable[TaskId]) -> None:
         self._services = services
-        self._wanted = dict.fromkeys(task_ids)
-        """Tasks whose content has not come yet."""
-        self._offers: dict[TaskId, tuple[NodeId, InlineContentEntry]] = {}
-        self._asked: dict[TaskId, list[NodeId]] = {task_id: [] for task_id in self._wanted}
-        self._named: dict[TaskId, tuple[NodeId, ...]] = {}
-        self._awaited: dict[TaskId, NodeId] = {}
-        """The node whose answer is awaited before another one is asked."""
-        self._open: dict[TaskId, None] = dict.fromkeys(self._wanted)
-        """Tasks for which another node may be asked now."""
-        self._running = 0
-        self._news = trio.Event()
-        self.over = trio.Event()
-        """Set when all content has come, or no node is left to ask."""
+        self._missing = dict.fromkeys(task_ids)
+        self._entries: dict[TaskId, tuple[NodeId, InlineContentEntry]] = {}
+        self._tried: dict[TaskId, list[NodeId]] = {task_id: [] for task_id in self._missing}
+        self._suggested: dict[TaskId, tuple[NodeId, ...]] = {}
+        self._in_flight: dict[TaskId, NodeId] = {}
+        self._ready = dict(self._missing)
+        """The tasks for which the next node may be asked."""
+        self._request_count = 0
+        self._progress = trio.Event()
+        self.finished = trio.Event()
+        """Set once all content has arrived, or no node is left to ask."""
 
-    async def ask(self) -> None:
-        """Asks a replica of each task first, then the holders that it named. Asks another node if
-        an answer is late."""
+    async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            while self._wanted:
-                self._news = trio.Event()
-                for node, task_ids in self._next().items():
-                    self._running += 1
-                    nursery.start_soon(self._ask_one, node, task_ids)
-                if not self._running:
+            while self._missing:
+                self._progress = trio.Event()
+                for node, task_ids in self._plan_requests().items():
+                    self._request_count += 1
+                    nursery.start_soon(self._request_from, node, task_ids)
+                if not self._request_count:
                     break
-                with trio.move_on_after(LATE_S) as waiting:
-                    await self._news.wait()
-                if waiting.cancelled_caught:
-                    self._open.update(dict.fromkeys(self._awaited))
-                    self._awaited.clear()
+                with trio.move_on_after(HEDGE_DELAY_S) as scope:
+                    await self._progress.wait()
+                if scope.cancelled_caught:
+                    self._ready |= dict.fromkeys(self._in_flight)
+                    self._in_flight.clear()
             nursery.cancel_scope.cancel()
-        self.over.set()
+        self.finished.set()
 
-    def _next(self) -> dict[NodeId, list[TaskId]]:
+    def verify(self, task_id: TaskId, signed: SignedManifest) -> InlineContent | None:
+        """Return the content that was received for a task, if it is the blob of `signed`."""
+        received = self._entries.get(task_id)
+        return None if received is None else _verify_entry(self._services, signed, *received)
+
+    def _plan_requests(self) -> dict[NodeId, list[TaskId]]:
         by_node: dict[NodeId, list[TaskId]] = {}
-        free, self._open = self._open, {}
-        for task_id in free:
-            if task_id not in self._wanted or task_id in self._awaited:
-                continue
-            if (node := self._next_for(task_id)) is not None:
-                self._asked[task_id].append(node)
-                self._awaited[task_id] = node
+        ready, self._ready = self._ready, {}
+        for task_id in ready:
+            is_idle = task_id in self._missing and task_id not in self._in_flight
+            if is_idle and (node := self._choose_node(task_id)) is not None:
+                self._tried[task_id].append(node)
+                self._in_flight[task_id] = node
                 by_node.setdefault(node, []).append(task_id)
         return by_node
 
-    def _next_for(self, task_id: TaskId) -> NodeId | None:
-        """The next node to ask. First this node itself, if it is a replica and may know holders.
-        Then the named holders, this zone first. Other replicas if there are none."""
-        services, asked = self._services, self._asked[task_id]
-        is_alive, me = services.membership.is_alive, services.node_id
-        if len(asked) > MAX_ASKED:
-            return None
+    def _choose_node(self, task_id: TaskId) -> NodeId | None:
+        """Prefer our own replica, then suggested holders in our zone, then the other replicas."""
+        services, tried = self._services, self._tried[task_id]
         replicas = services.get_record_replicas(task_id)
-        if not asked and me in replicas:
-            return me
-        zone_of, zone = services.membership.zone_of, services.config.zone
-        named = sorted(self._named.get(task_id, ()), key=lambda node: zone_of(node) != zone)
-        left = [
-            node
-            for node in (named or replicas)
-            if node not in asked and node != me and is_alive(node)
-        ]
-        return next(iter(left), None)
+        if not tried and services.node_id in replicas:
+            return services.node_id
+        membership, zone = services.membership, services.config.zone
+        suggested = self._suggested.get(task_id, ())
+        for node in sorted(suggested, key=lambda n: membership.zone_of(n) != zone) or replicas:
+            if node not in tried and node != services.node_id and membership.is_alive(node):
+                return node if len(tried) < MAX_NODES_PER_TASK else None
+        return None
 
-    async def _ask_one(self, node: NodeId, task_ids: list[TaskId]) -> None:
-        left = deque(task_ids)
+    async def _request_from(self, node: NodeId, task_ids: list[TaskId]) -> None:
+        services, unanswered = self._services, dict.fromkeys(task_ids)
         try:
-            while left and await self._ask_some(node, left):
-                self._news.set()
+            async with aclosing(
+                _request_entries(services, node, task_ids, by_task=True)
+            ) as entries:
+                async for key, entry in entries:
+                    task_id = TaskId(key)
+                    if entry.data is not None and node != services.node_id:
+                        await _throttle_download(services, task_id, len(entry.data))
+                        self._entries[task_id] = node, entry
+                        self._missing.pop(task_id, None)
+                    elif entry.holders:
+                        self._suggested[task_id] = tuple(map(NodeId, entry.holders))
+                    del unanswered[task_id]
+                    self._finish_request(task_id, node)
         finally:
-            self._running -= 1
-            for task_id in left:
-                self._answered(task_id, node)
-            self._news.set()
+            self._request_count -= 1
+            for task_id in unanswered:
+                self._finish_request(task_id, node)
+            self._progress.set()
 
-    async def _ask_some(self, node: NodeId, left: deque[TaskId]) -> bool:
-        """Removes the tasks in an answer from `left`. Returns whether there were any."""
-        message = InlineContentRequest(task_ids=tuple(islice(left, MAX_TASKS_PER_MESSAGE)))
-        links = self._services.transport
+    def _finish_request(self, task_id: TaskId, node: NodeId) -> None:
+        if self._in_flight.get(task_id) == node:
+            del self._in_flight[task_id]
+        self._ready[task_id] = None
+        self._progress.set()
+
+
+async def _request_entries(
+    services: NodeContext, node: NodeId, ids: Iterable[bytes], *, by_task: bool
+) -> AsyncGenerator[tuple[bytes, InlineContentEntry], None]:
+    """Yield each id with the node's response to it, stopping at the first failed request."""
+    remaining = deque(ids)
+    while remaining:
+        batch = tuple(islice(remaining, MAX_TASKS_PER_MESSAGE))
+        request = InlineContentRequest(ids=batch, by_task=by_task)
         try:
-            answer = await links.request(node, message, InlineContentResponse, RPC_TIMEOUT_S)
+            response = await services.transport.request(
+                node, request, InlineContentResponse, RPC_TIMEOUT_S
+            )
         except GossipcacheError:
-            return False
-        for content in answer.contents[: len(message.task_ids)]:
-            task_id = left.popleft()
-            self._answered(task_id, node)
-            if node == self._services.node_id and content.data is not None:
-                continue  # This is earlier content, or nobody would ask.
-            if content.data is not None:
-                self._offers[task_id] = (node, content)
-                self._wanted.pop(task_id, None)
-                await self._pay(task_id, len(content.data))
-            elif content.holders:
-                self._named[task_id] = tuple(NodeId(one) for one in content.holders)
-        return bool(answer.contents)
+            return
+        if not response.contents:
+            return
+        for entry in response.contents[: len(batch)]:
+            yield remaining.popleft(), entry
 
-    def _answered(self, task_id: TaskId, node: NodeId) -> None:
-        if self._awaited.get(task_id) == node:
-            del self._awaited[task_id]
-        self._open[task_id] = None
 
-    async def _pay(self, task_id: TaskId, size_bytes: int) -> None:
-        limits = self._services.limits
-        pace = limits.download.create_limiter(task_id)
-        if pace.is_limited:
-            await limits.throttle(pace, size_bytes)
+async def _throttle_download(services: NodeContext, task_id: TaskId, size_bytes: int) -> None:
+    limiter = services.limits.download.create_limiter(task_id)
+    if limiter.is_limited:
+        await services.limits.throttle(limiter, size_bytes)
 
-    def proven(self, signed: SignedManifest) -> Small | None:
-        """The content that was sent for the task, if it fits the manifest `signed`."""
-        source, content = self._offers.pop(signed.task_id, (None, None))
-        if source is None or content is None or content.data is None:
-            return None
-        if content.manifest_name != signed.hash:
-            return None
-        metrics = self._services.metrics
-        tree = proven_tree(signed, content.data)
-        if tree is None:
-            metrics.count("inline_files_rejected")
-            return None
-        metrics.count("inline_files_received")
-        metrics.count("inline_received_bytes", len(content.data))
-        return Small(signed, content.data, tree, source)
+
+def _verify_entry(
+    services: NodeContext, signed: SignedManifest, source: NodeId, entry: InlineContentEntry
+) -> InlineContent | None:
+    manifest, data = signed.manifest, entry.data
+    if data is None or entry.blob_id != signed.blob_id:
+        return None
+    scheme = manifest.digest.partition(":")[0]
+    hasher = hashlib.sha256(data) if scheme == "sha256" else blake3(data)
+    tree = match_content(manifest.blob, data)
+    if tree is None or f"{scheme}:{hasher.hexdigest()}" != manifest.digest:
+        services.metrics.count("inline_files_rejected")
+        return None
+    services.metrics.count("inline_files_received")
+    services.metrics.count("inline_received_bytes", len(data))
+    return InlineContent(data, NewBlob(manifest.blob, tree, data, (manifest.digest,)), source)
 
 
 # Serving
 
 
-async def handle_get_contents(
-    services: NodeContext, name_holders: NameHolders, peer: Peer, message: InlineContentRequest
+async def handle_inline_request(
+    services: NodeContext,
+    suggest_holders: SuggestHolders,
+    peer: Peer,
+    request: InlineContentRequest,
 ) -> InlineContentResponse:
-    """Answers `InlineContentRequest` with what is stored here, within the limits of uploads."""
+    """Respond with as many of the requested blobs as fit in a message, within the upload limits."""
     limits, metrics = services.limits, services.metrics
-    wanted = _fitting(services, [TaskId(task_id) for task_id in message.task_ids])
-    stored = [one for one in wanted.values() if one is not None]
-    found: dict[TaskId, bytes] = {}
+    page = _select_page(services, request)
+    stored = [reference for _, reference in page if reference is not None]
+    found: dict[BlobId, bytes] = {}
     if stored:
         async with limits.upload_slot(peer.node_id):
-            for one in stored:
-                pace = limits.upload.create_limiter(one.task_id)
-                if pace.is_limited:
-                    await limits.throttle(pace, one.size)
-            found = await services.env.workers.run(lambda: _read(services, stored))
+            for reference in stored:
+                limiter = limits.upload.create_limiter(reference.task_id)
+                if limiter.is_limited:
+                    await limits.throttle(limiter, reference.size)
+            found = await services.env.workers.run(lambda: read_small_blobs(services, stored))
         metrics.count("inline_files_sent", len(found))
         metrics.count("inline_sent_bytes", sum(map(len, found.values())))
 
-    def content(task_id: TaskId, one: StoredTask | None) -> InlineContentEntry:
-        if one is not None and task_id in found:
-            return InlineContentEntry(one.manifest_name, found[task_id], ())
-        return InlineContentEntry(None, None, name_holders(task_id, peer.node_id))
+    def build_entry(key: bytes, reference: Reference | None) -> InlineContentEntry:
+        if reference is not None and reference.blob_id in found:
+            return InlineContentEntry(reference.blob_id, found[reference.blob_id], ())
+        holders = suggest_holders(TaskId(key), peer.node_id) if request.by_task else ()
+        return InlineContentEntry(None, None, holders)
 
-    return InlineContentResponse(
-        contents=tuple(content(task_id, one) for task_id, one in wanted.items())
-    )
+    return InlineContentResponse(contents=tuple(build_entry(*item) for item in page))
 
 
-def _fitting(services: NodeContext, task_ids: list[TaskId]) -> dict[TaskId, StoredTask | None]:
-    """As many of the first tasks as fit into one answer, with what is stored here."""
-    wanted: dict[TaskId, StoredTask | None] = {}
-    left_bytes = MAX_INLINE_CONTENT_BYTES
-    for task_id in task_ids:
-        stored = services.store.find(task_id)
-        if stored is not None and not _is_to_give(services, stored):
-            stored = None
-        left_bytes -= _NOTHING_BYTES if stored is None else stored.size + _NOTHING_BYTES
-        if wanted and left_bytes < 0:
+def _select_page(
+    services: NodeContext, request: InlineContentRequest
+) -> list[tuple[bytes, Reference | None]]:
+    index, remaining_bytes = services.store.index, MAX_INLINE_CONTENT_BYTES
+    page: list[tuple[bytes, Reference | None]] = []
+    for key in request.ids:
+        if request.by_task:
+            reference = index.find_current(TaskId(key))
+        else:
+            reference = index.find_referrer(BlobId(key))
+        if reference is not None and not (
+            reference.size <= MAX_INLINE_CONTENT_BYTES
+            and index.has_complete_blob(reference.blob_id)
+            and not reference.is_expired(services.records.clock.confirmed_time())
+        ):
+            reference = None
+        remaining_bytes -= _ENTRY_OVERHEAD_BYTES + (0 if reference is None else reference.size)
+        if page and remaining_bytes < 0:
             break
-        wanted[task_id] = stored
-    return wanted
+        page.append((key, reference))
+    return page
 
 
-def _read(services: NodeContext, stored: list[StoredTask]) -> dict[TaskId, bytes]:
-    found: dict[TaskId, bytes] = {}
-    with closing(services.store.open_packs()) as packs:
-        for one in stored:
-            try:
-                found[one.task_id] = services.store.read_whole(one.signed, packs)
-            except (GossipcacheError, OSError):
-                services.metrics.count("piece_read_errors")
+def read_small_blobs(services: NodeContext, references: Iterable[Reference]) -> dict[BlobId, bytes]:
+    """Read and verify small blobs, omitting those that are gone or corrupt. This blocks."""
+    found: dict[BlobId, bytes] = {}
+    for blob_id in dict.fromkeys(item.blob_id for item in references):
+        try:
+            found[blob_id] = services.store.read_small(blob_id)
+        except (GossipcacheError, OSError):
+            services.metrics.count("piece_read_errors")
     return found
-
-
-def _is_to_give(services: NodeContext, stored: StoredTask) -> bool:
-    return (
-        stored.complete
-        and stored.published
-        and not stored.suspect
-        and stored.size <= MAX_INLINE_CONTENT_BYTES
-        and not stored.is_expired(services.records.clock.confirmed_time())
-    )

@@ -1,24 +1,19 @@
-"""The local store: list, pin and verify its tasks, and the loops that keep it in order."""
+"""Commands and background loops that look after the local store."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 
 import trio
+from msgspec.structs import replace
 
-from gossipcache.errors import (
-    GossipcacheError,
-    IntegrityError,
-    NodeUnreachable,
-    TaskNotFound,
-    normalize_error,
-)
-from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.errors import GossipcacheError, IntegrityError, NodeUnreachable
+from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import (
     CorruptTask,
     LocalTask,
@@ -26,223 +21,220 @@ from gossipcache.model.results import (
     UncheckedTask,
     VerifyResult,
 )
-from gossipcache.node.content.availability import RECORD_TIMEOUT_S
-from gossipcache.node.content.eviction import gc
-from gossipcache.node.content.fetch import announce, fetch, find_local
-from gossipcache.node.context import (
-    LIST_FILES_HINT,
-    NodeContext,
-    check_local_owner,
-    not_found_error,
-)
+from gossipcache.model.timeouts import RECORD_TIMEOUT_S
+from gossipcache.node.content.eviction import collect_garbage
+from gossipcache.node.content.fetch import drop_corrupt_pieces, fetch_blob, get_local
+from gossipcache.node.content.indexes import retain_members
+from gossipcache.node.context import NodeContext, check_local_owner
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, log_errors, result_or_error
-from gossipcache.transfer.store.index import StoredTask
+from gossipcache.transfer.store.rows import Blob, Reference
 
 _log = logging.getLogger(__name__)
 
-REPAIRS_AT_ONCE = 16
-"""Several at once, since some have to wait for nodes that do not answer."""
+MAX_CONCURRENT_REPAIRS = 16
 COMPACTION_INTERVAL_S = 24 * 3600.0
-PROOF_KEPT_S = 30 * 24 * 3600.0
-"""After this time only the generation of a deletion is kept, without signatures."""
-LOOKUP_TIMEOUT_S = 2.0
-"""Short, because a `get` waits for the lookup and the next one can find the deletion."""
-DOUBT_INTERVAL_S = 2.0
-"""How often the node looks for tasks whose file was changed from outside."""
+DELETION_PROOF_TTL_S = 30 * 24 * 3600.0
+POLL_INTERVAL_S = 2.0
+"""How often to check for released, unsynced and suspect blobs."""
+SCRUB_SCAN_INTERVAL_S = 3600.0
+SCRUB_BYTES_PER_S = 2**20
+"""The average rate of scrubbing, at which 2.5 TiB can be verified in 30 days."""
 
 
 def list_tasks(services: NodeContext) -> tuple[LocalTask, ...]:
-    """`ls`: sorted by cid and tag."""
-    return tuple(
-        sorted(
-            (_local_task(stored) for stored in services.unexpired_tasks()),
-            key=lambda task: (task.cid, task.tag),
-        )
-    )
+    """Describe the current content of each stored task, sorted by cid and tag."""
+    index = services.store.index
+    tasks = [
+        _describe_task(item, blob, index.get_last_use(blob))
+        for item in services.list_unexpired()
+        if (blob := index.find_blob(item.blob_id)) is not None
+    ]
+    return tuple(sorted(tasks, key=attrgetter("cid", "tag")))
 
 
-def _local_task(stored: StoredTask) -> LocalTask:
-    manifest = stored.signed.manifest
-    expires_at = stored.expires_at
+def _describe_task(reference: Reference, blob: Blob, last_use: float) -> LocalTask:
+    manifest = reference.signed.manifest
     return LocalTask(
         cid=manifest.cid,
         tag=manifest.tag,
-        task_id=stored.task_id.hex(),
-        size=manifest.size,
+        task_id=reference.task_id.hex(),
+        size=manifest.indexed_size if manifest.kind == "index" else manifest.size,
         pieces=manifest.piece_count,
-        pieces_present=stored.have.count,
-        complete=stored.complete,
-        pinned=stored.pinned,
-        last_use=int(stored.last_use),
-        expires_at=None if expires_at is None else int(expires_at),
+        pieces_present=blob.have.count,
+        complete=blob.is_complete,
+        pinned=reference.is_pinned,
+        last_use=int(last_use),
+        expires_at=reference.expires_at,
+        retention=reference.retention,
     )
 
 
 async def look_up(services: NodeContext, task_ids: Sequence[TaskId]) -> StoreLookup:
     """Report which of these tasks are stored, and which others were deleted."""
-    digests, missing = dict[str, str](), list[TaskId]()
+    index = services.store.index
+    digests, superseded = dict[str, str](), dict[str, tuple[str, ...]]()
     for task_id in task_ids:
-        stored = services.store.find(task_id)
-        if stored is not None and stored.complete:
-            digests[task_id.hex()] = stored.signed.manifest.digest
-        else:
-            missing.append(task_id)
-    records = await services.records.read_many(missing, LOOKUP_TIMEOUT_S)
+        for item in index.get_references(task_id):
+            if index.has_complete_blob(item.blob_id):
+                key, digest = task_id.hex(), item.signed.manifest.digest
+                if item.is_current:
+                    digests[key] = digest
+                else:
+                    superseded[key] = (*superseded.get(key, ()), digest)
+    missing = [task_id for task_id in task_ids if task_id.hex() not in digests]
+    records = await services.records.read_many(missing, RECORD_TIMEOUT_S)
     deleted = (task_id.hex() for task_id, record in records.items() if record and record.tombstone)
-    return StoreLookup(digests, services.store.quota_bytes, tuple(deleted))
+    return StoreLookup(digests, services.store.quota.limit_bytes, tuple(deleted), superseded)
 
 
 async def pin(
     services: NodeContext, query: TaskQuery, *, pinned: bool, user: int | None = None
 ) -> None:
-    """`pin` and `unpin`. Raises `TaskNotFound` if this node has nothing of the task, and
-    `NotPermitted` if `user` (see `ImportRequest`) has not published it here."""
-    stored = find_local(services, query)
-    if stored is None:
-        raise not_found_error(query, "it is not cached on this node", LIST_FILES_HINT)
-    check_local_owner(services, stored.signed, "pin" if pinned else "unpin", user)
-    change = services.store.pin if pinned else services.store.unpin
-    await services.env.workers.run(lambda: change(stored.signed.task_id))
+    """Pin or unpin the local copy of a task. Raises `TaskNotFound` or `NotPermitted`."""
+    current = get_local(services, query)
+    check_local_owner(services, current.signed, "pin" if pinned else "unpin", user)
+    await services.reconciler.update(
+        [current.task_id], lambda item: replace(item, is_pinned=pinned and item.is_current)
+    )
+    if pinned:
+        await retain_members(services, current)
 
 
 async def verify(services: NodeContext, query: TaskQuery | None) -> VerifyResult:
-    """`verify`: hashes one task or all again, and fetches bad pieces from other holders. If this
-    fails for one task, the others are still verified."""
-    rotten: list[CorruptTask] = []
+    """Hash one task or all of them, and download corrupt pieces again."""
+    references = services.list_unexpired() if query is None else [get_local(services, query)]
+    outcomes: dict[BlobId, tuple[int, ...] | GossipcacheError] = {}
+    damaged: list[tuple[Reference, tuple[int, ...]]] = []
     unchecked: list[UncheckedTask] = []
-    chosen = services.unexpired_tasks() if query is None else [_required(services, query)]
-    bad_ones: list[tuple[StoredTask, tuple[int, ...]]] = []
-    for stored in chosen:
-        bad = await result_or_error(partial(_verify_one, services, stored.task_id))
-        if isinstance(bad, GossipcacheError):
-            unchecked.append(UncheckedTask(*_names(stored), bad.code, bad.message))
-        elif bad:
-            bad_ones.append((stored, bad))
+    for item in references:
+        if item.blob_id not in outcomes:
+            find_lost = partial(_find_lost_pieces, services, item.blob_id)
+            outcomes[item.blob_id] = await result_or_error(find_lost)
+        if isinstance(outcome := outcomes[item.blob_id], GossipcacheError):
+            unchecked.append(UncheckedTask(*_get_names(item), outcome.code, outcome.message))
+        elif outcome:
+            damaged.append((item, outcome))
+    corrupt: list[CorruptTask] = []
 
-    async def mend(found: tuple[StoredTask, tuple[int, ...]]) -> None:
-        stored, bad = found
-        error = await repair(services, stored)
+    async def repair(found: tuple[Reference, tuple[int, ...]]) -> None:
+        reference, pieces = found
+        error = await _repair(services, reference)
         is_lost = isinstance(error, NodeUnreachable | IntegrityError)
         cause = "" if error is None else error.message
-        rotten.append(CorruptTask(*_names(stored), bad, error is None, is_lost, cause))
+        corrupt.append(CorruptTask(*_get_names(reference), pieces, error is None, is_lost, cause))
 
-    await for_each_concurrent(bad_ones, mend, limit=REPAIRS_AT_ONCE)
-    in_order = attrgetter("cid", "tag")
-    rotten.sort(key=in_order)
-    unchecked.sort(key=in_order)
+    await for_each_concurrent(damaged, repair, limit=MAX_CONCURRENT_REPAIRS)
+    corrupt.sort(key=attrgetter("cid", "tag"))
+    unchecked.sort(key=attrgetter("cid", "tag"))
     return VerifyResult(
-        len(chosen) - len(unchecked),
-        _by_cid(rotten),
-        _by_cid(task for task in rotten if task.repaired),
-        tuple(rotten),
+        len(references) - len(unchecked),
+        _group_pieces_by_cid(corrupt),
+        _group_pieces_by_cid(task for task in corrupt if task.repaired),
+        tuple(corrupt),
         tuple(unchecked),
     )
 
 
-def _names(stored: StoredTask) -> tuple[str, str, str]:
-    manifest = stored.signed.manifest
-    return manifest.cid, manifest.tag, stored.task_id.hex()
+def _get_names(reference: Reference) -> tuple[str, str, str]:
+    manifest = reference.signed.manifest
+    return manifest.cid, manifest.tag, reference.task_id.hex()
 
 
-def _by_cid(tasks: Iterable[CorruptTask]) -> dict[str, tuple[int, ...]]:
+def _group_pieces_by_cid(tasks: Iterable[CorruptTask]) -> dict[str, tuple[int, ...]]:
     pieces: dict[str, set[int]] = {}
     for task in tasks:
         pieces.setdefault(task.cid, set()).update(task.bad)
     return {cid: tuple(sorted(found)) for cid, found in pieces.items()}
 
 
-async def _verify_one(services: NodeContext, task_id: TaskId) -> tuple[int, ...]:
-    """The bad pieces, together with those that were found bad earlier and are still missing."""
-    try:
-        bad = await services.env.workers.run(lambda: services.store.verify(task_id))
-    except TaskNotFound:
-        return ()
-    stored = services.store.find(task_id)
-    if stored is None or not stored.damaged:
-        return bad
-    return tuple(stored.have.missing())
+async def _find_lost_pieces(services: NodeContext, blob_id: BlobId) -> tuple[int, ...]:
+    """Verify a blob, and return its corrupt pieces, including those found earlier."""
+    corrupt = await drop_corrupt_pieces(services, blob_id)
+    blob = services.store.index.find_blob(blob_id)
+    if blob is not None and blob.state == "partial" and blob.has_lost_pieces:
+        return tuple(blob.have.missing())
+    return corrupt
 
 
-def _required(services: NodeContext, query: TaskQuery) -> StoredTask:
-    stored = services.store.find(derive_task_id(query.cid, query.tag))
-    if stored is None:
-        raise not_found_error(query, "it is not cached on this node", LIST_FILES_HINT)
-    return stored
-
-
-async def repair(services: NodeContext, stored: StoredTask) -> GossipcacheError | None:
-    """Fetches the missing pieces of a task. Returns the error if the task is not complete then."""
-    error = await result_or_error(partial(fetch, services, stored.signed))
-    if not isinstance(error, GossipcacheError):
+async def _repair(services: NodeContext, reference: Reference) -> GossipcacheError | None:
+    """Download the missing pieces of a blob, and return the error if that fails."""
+    outcome = await result_or_error(partial(fetch_blob, services, reference))
+    if not isinstance(outcome, GossipcacheError):
         return None
-    fields = {"task": stored.task_id, "cause": error.message}
-    _log.warning("a task cannot be repaired", extra={"fields": fields})
-    return error
+    fields = {"task": reference.task_id, "cause": outcome.message}
+    _log.warning("cannot repair corrupt file", extra={"fields": fields})
+    return outcome
 
 
-async def keep_in_order(services: NodeContext) -> None:
-    """Runs `gc` and tidies the store, for as long as the node runs."""
+async def gc_loop(services: NodeContext) -> None:
+    """Collect garbage and save the store's bookkeeping periodically, until cancelled."""
+    store, run = services.store, services.env.workers.run
     compacted_at = -math.inf
-    if services.store.used_bytes:
+    if store.index.used_bytes:
         with suppress(GossipcacheError):  # Uses are not recorded until the time is known.
             await services.records.sync_clock(RECORD_TIMEOUT_S)
     while True:
-        # If holders ask for permission to drop their copies at the same moment, none may get it.
+        # Holders that ask to evict their copies at the same moment may all be refused.
         await trio.sleep(services.config.store.gc_interval_s * services.env.rng.uniform(0.8, 1.2))
         with log_errors(services.metrics, "garbage collection"):
-            await gc(services, dry_run=False)
-        await services.env.workers.run(services.store.tidy)
+            await collect_garbage(services, is_exhaustive=False)
+        await run(store.flush)
         if trio.current_time() >= compacted_at + COMPACTION_INTERVAL_S:
             compacted_at = trio.current_time()
-            before = services.records.clock.confirmed_time() - PROOF_KEPT_S
-            await services.env.workers.run(partial(services.store.compact_tombstones, before))
+            before_s = services.records.clock.confirmed_time() - DELETION_PROOF_TTL_S
+            await run(partial(store.compact_deletions, before_s))
 
 
-async def scrub(services: NodeContext) -> None:
-    """Verifies one task after the other, and repairs bad ones. Runs for as long as the node.
-
-    Suspect tasks (a rebuilt index, an edited link) come first, since nobody is served from them
-    until then. Then come the tasks that were not verified for `scrub_age_s`, with a pause after
-    each.
-    """
-    failed: set[TaskId] = set()
+async def cleanup_loop(services: NodeContext) -> None:
+    """Free released blobs, and recheck those that cannot be served, until cancelled."""
+    store, run = services.store, services.env.workers.run
+    retry_at: dict[BlobId, float] = {}
     while True:
-        before = services.records.clock.now() - services.config.store.scrub_age_s
-        task_id = services.store.next_to_verify(before, failed)
-        stored = None if task_id is None else services.store.find(task_id)
-        if stored is not None:
-            try:
-                await _scrub(services, stored)
-            except (GossipcacheError, OSError) as error:
-                fields = {"task": stored.task_id, "cause": normalize_error(error).message}
-                _log.warning("a task cannot be read back", extra={"fields": fields})
-                failed.add(stored.task_id)
-            if stored.suspect:
-                continue
-        with trio.move_on_after(services.config.store.gc_interval_s):
-            await _doubt(services, failed)
-        if stored is None:
-            failed.clear()
+        if store.has_garbage:
+            await run(store.collect_garbage)
+        for blob_id in list(store.unsynced):
+            with suppress(GossipcacheError, OSError), store.lease(blob_id):
+                await run(partial(store.sync_download, blob_id))
+                services.reconciler.announce_blob(blob_id)
+        now = trio.current_time()
+        retry_at = {blob_id: at for blob_id, at in retry_at.items() if now < at}
+        suspects = [
+            blob
+            for blob in filter(None, map(store.index.find_blob, list(store.index.incomplete_blobs)))
+            if blob.state == "suspect" and blob.blob_id not in retry_at
+        ]
+        retry_at |= {blob.blob_id: now + services.config.store.gc_interval_s for blob in suspects}
+        await for_each_concurrent(suspects, partial(_scrub, services), limit=MAX_CONCURRENT_REPAIRS)
+        retry_at = {key: at for key, at in retry_at.items() if key in store.index.incomplete_blobs}
+        await trio.sleep(POLL_INTERVAL_S)
 
 
-async def _doubt(services: NodeContext, known: Collection[TaskId]) -> None:
-    """Returns when a task is suspect that is not in `known`."""
+async def scrub_loop(services: NodeContext) -> None:
+    """Slowly verify the blobs that have gone unverified for `scrub_age_s`, until cancelled."""
+    config = services.config.store
+    scan_interval_s = max(config.gc_interval_s, min(SCRUB_SCAN_INTERVAL_S, config.scrub_age_s / 10))
     while True:
-        await trio.sleep(DOUBT_INTERVAL_S)
-        if services.store.next_suspect(known) is not None:
-            return
+        before_s = services.records.clock.now() - config.scrub_age_s
+        blobs = services.store.index.list_blobs()
+        due = [blob for blob in blobs if blob.verified_at < before_s and blob.state != "suspect"]
+        del blobs
+        for blob in sorted(due, key=attrgetter("verified_at")):
+            await _scrub(services, blob)
+            await trio.sleep(min(config.gc_interval_s, max(1.0, blob.size / SCRUB_BYTES_PER_S)))
+        await trio.sleep(scan_interval_s)
 
 
-async def _scrub(services: NodeContext, stored: StoredTask) -> None:
-    task_id = stored.task_id
-    bad = await services.env.workers.run(lambda: services.store.verify(task_id))
-    if bad or stored.suspect:
-        announce(services, task_id)
-    if not bad:
-        return
-    services.metrics.count("pieces_corrupt", len(bad))
-    fields = {"task": task_id, "pieces": len(bad)}
-    _log.warning("stored pieces have rotted", extra={"fields": fields})
-    if stored.complete or stored.suspect:
-        await repair(services, stored)
+async def _scrub(services: NodeContext, blob: Blob) -> None:
+    corrupt = await result_or_error(partial(drop_corrupt_pieces, services, blob.blob_id))
+    names = [item for item in services.store.index.list_referrers(blob.blob_id) if item.is_current]
+    fields: dict[str, object] = {"task": names[0].task_id} if names else {}
+    if isinstance(corrupt, GossipcacheError):
+        _log.warning(
+            "cannot verify stored file", extra={"fields": fields | {"cause": corrupt.message}}
+        )
+    elif corrupt:
+        services.metrics.count("pieces_corrupt", len(corrupt))
+        _log.warning("stored file is corrupt", extra={"fields": fields | {"pieces": len(corrupt)}})
+        if names and blob.state != "partial":
+            await _repair(services, names[0])

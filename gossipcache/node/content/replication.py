@@ -1,255 +1,296 @@
-"""Complete copies of a task on several nodes.
+"""Ask other nodes to keep copies of tasks, and replace copies that are lost.
 
-`bring` brings the content to nodes that the caller names, `spread` to as many nodes as are wanted.
-It asks them in the order of `next_places`. They fetch the content like any other task
-(`deliveries`).
-
-`keep_copies` replaces copies that are lost later. The complete holder with the lowest id is
-responsible. It checks the number of copies when members come and go, and from time to time.
-
-No node evicts a copy unless as many others remain as are wanted (`evicting`). All further copies,
-for example on a node that has returned, are cache: they go when room is needed.
+The receiving side is `replication_queue`. No node evicts a copy unless the wanted number remains
+(`eviction`), so any further copies are just cache.
 """
 
 from __future__ import annotations
 
 import hashlib
-import math
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from functools import partial
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, islice
 
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.errors import (
+    Busy,
+    Conflict,
+    GossipcacheError,
+    NodeUnreachable,
+    ProtocolError,
+    TimedOut,
+    from_code,
+)
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
-from gossipcache.node.content.replication_queue import ANSWER_WITHIN_S
-from gossipcache.node.context import NodeContext
+from gossipcache.model.units import format_count
+from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
-from gossipcache.system.concurrency import for_each_concurrent
-from gossipcache.transfer.store.index import StoredTask
+from gossipcache.protocol.messages.records import split_into_messages
+from gossipcache.protocol.messages.replication import (
+    ReconcileRequest,
+    ReconcileResponse,
+    ReplicateRequest,
+    ReplicateResponse,
+    ReplicationMode,
+)
 
-REVIEW_INTERVAL_S = 60.0
-SETTLE_S = 5.0
-"""Wait this long after a change of the membership. A member that comes back at once was not
-missed."""
-REVIEWS_AT_ONCE = 8
-"""Several reviews run at once, so that a hanging replica delays few tasks."""
-SILENT_S = 10.0
-"""A node that gives no answer for this long gets no copy."""
-STANDSTILL_S = 300.0
-"""The same for a node that gets no byte for this long, for example since it fetches other copies
-first."""
-MAX_CAUSES = 3
-"""Most nodes that a message names."""
+POLL_INTERVAL_S = 1.0
+"""How long a node may delay its response while a copy is incomplete."""
+UNRESPONSIVE_TIMEOUT_S = 10.0
+STALL_TIMEOUT_S = 300.0
+"""How long a node may receive nothing, for example because it fetches other copies first."""
+REPAIR_INTERVAL_S = 60.0
+MEMBERSHIP_SETTLE_S = 5.0
+"""The delay between a membership change and a repair, in which a restarted node can return."""
+REPAIR_BATCH_TIMEOUT_S = 10.0
+"""After this, the copies of a batch continue in the background, and the next batch starts."""
+MAX_CAUSES_IN_MESSAGE = 3
 
-Note = Callable[[NodeId, int], None]
-
-
-@dataclass(frozen=True)
-class Spread:
-    """The nodes with a complete copy of a task, and why other nodes could not take one."""
-
-    holders: tuple[NodeId, ...]
-    failures: dict[NodeId, GossipcacheError]
+CopyProgressCallback = Callable[[NodeId, SignedManifest, int], None]
+"""Called with a node, a manifest, and the bytes of it that the node has."""
 
 
-async def bring(
+@dataclass(eq=False)
+class CopyGoal:
+    """The number of copies that a task should have, and the progress toward it."""
+
+    signed: SignedManifest
+    count: int
+    holders: list[NodeId] = field(default_factory=list)
+    """The nodes that have confirmed a copy."""
+    preferred: Sequence[NodeId] = ()
+    """The nodes to ask first, because they probably have the content."""
+    failures: dict[NodeId, GossipcacheError] = field(default_factory=dict)
+
+    @property
+    def missing_count(self) -> int:
+        return max(0, self.count - len(self.holders))
+
+    @property
+    def is_obsolete(self) -> bool:
+        """Whether a node has found that the task was replaced or deleted."""
+        return any(isinstance(error, Conflict) for error in self.failures.values())
+
+    def explain_shortage(self, services: NodeContext) -> str:
+        """Return why there are fewer copies than wanted."""
+        failures = islice(self.failures.items(), MAX_CAUSES_IN_MESSAGE)
+        causes = [f"{services.get_member_name(node)}: {error.message}" for node, error in failures]
+        if causes:
+            return "; ".join(causes)
+        if len(self.holders) > 1:
+            return f"the cluster has {format_count(len(self.holders), 'live node')}"
+        return "no other node is online"
+
+
+def track_copies(tracker: ProgressTracker, total_bytes: int) -> CopyProgressCallback:
+    """Start the "copying" phase, and return a callback that sums the progress of all copies."""
+    done: dict[tuple[NodeId, TaskId], int] = {}
+
+    def on_progress(node: NodeId, signed: SignedManifest, done_bytes: int) -> None:
+        tracker.done_bytes += done_bytes - done.get((node, signed.task_id), 0)
+        done[node, signed.task_id] = done_bytes
+
+    tracker.start_phase("copying", total_bytes)
+    return on_progress
+
+
+async def ensure_copies(
     services: NodeContext,
-    signed: SignedManifest,
-    nodes: Iterable[NodeId],
+    goals: Sequence[CopyGoal],
+    mode: ReplicationMode = "copy",
     *,
     wait: bool = True,
-    note: Note | None = None,
-    timeout_s: float = math.inf,
-    is_wanted: bool = True,
-) -> dict[NodeId, GossipcacheError]:
-    """Brings the content of a task to these nodes. Returns when each node has a complete and
-    durable copy, or cannot have one, or the time is over. Returns the reasons of the latter two.
-
-    Tells `note` how many bytes each node has. Without `wait`, returns when the nodes have answered,
-    and they fetch the content on their own. For `is_wanted` see `ReplicateRequest`.
-    """
-    request = ReplicateRequest(manifest=signed.signed, wait=wait, is_wanted=is_wanted)
-    failures: dict[NodeId, GossipcacheError] = {}
-
-    async def one(node: NodeId) -> None:
-        with trio.move_on_after(timeout_s):
-            try:
-                if wait:
-                    await _await_copy(services, request, node, note)
-                else:
-                    await _ask(services, request, node)
-            except GossipcacheError as error:
-                failures[node] = error
-            return
-        failures[node] = TimedOut(f"its copy is still incomplete after {timeout_s:.3g} s")
-
-    async with trio.open_nursery() as nursery:
-        for node in nodes:
-            nursery.start_soon(one, node)
-    return failures
-
-
-async def _ask(services: NodeContext, request: ReplicateRequest, node: NodeId) -> ReplicateResponse:
-    timeout_s = RPC_TIMEOUT_S + (ANSWER_WITHIN_S if request.wait else 0.0)
-    return await services.transport.request(node, request, ReplicateResponse, timeout_s)
-
-
-async def _await_copy(
-    services: NodeContext, request: ReplicateRequest, node: NodeId, note: Note | None
+    on_progress: CopyProgressCallback | None = None,
 ) -> None:
-    """Asks until the copy on `node` is complete. Raises the reason if that does not come."""
-    answered_at = grown_at = trio.current_time()
-    done_bytes = 0
-    while True:
-        try:
-            state = await _ask(services, request, node)
-        except (Busy, NodeUnreachable, TimedOut):
-            is_silent = trio.current_time() >= answered_at + SILENT_S
-            if is_silent or not services.membership.is_alive(node):
-                raise
-            await trio.sleep(ANSWER_WITHIN_S)
-            continue
-        answered_at = trio.current_time()
-        if note is not None:
-            note(node, state.done_bytes)
-        if state.is_complete:
-            return
-        if state.done_bytes > done_bytes:
-            done_bytes, grown_at = state.done_bytes, answered_at
-        elif answered_at >= grown_at + STANDSTILL_S:
-            raise TimedOut(f"its download made no progress for {STANDSTILL_S:g} s")
+    """Ask other nodes for copies until each goal is met or no node is left to ask.
 
-
-async def spread(
-    services: NodeContext,
-    signed: SignedManifest,
-    holders: Iterable[NodeId],
-    copies: int,
-    *,
-    wait: bool = True,
-    note: Note | None = None,
-) -> Spread:
-    """Brings the content to more nodes than `holders`, until `copies` nodes have all of it, or no
-    other node can take it. For `wait` and `note` see `bring`."""
-    complete, failures = list(holders), dict[NodeId, GossipcacheError]()
-    while (missing := copies - len(complete)) > 0:
-        places = list(islice(_places(services, signed.task_id, complete, failures), missing))
-        if not places:
-            break
-        failed = await bring(services, signed, places, wait=wait, note=note)
-        complete += [node for node in places if node not in failed]
-        failures |= failed
-    return Spread(tuple(complete), failures)
-
-
-def _places(
-    services: NodeContext, task_id: TaskId, holders: list[NodeId], without: Container[NodeId]
-) -> Iterator[NodeId]:
-    able = {
-        node: _zone(services, node)
-        for node in able_nodes(services)
-        if node not in holders and node not in without
-    }
-    return next_places(task_id, able, [_zone(services, holder) for holder in holders])
-
-
-def able_nodes(services: NodeContext) -> list[NodeId]:
-    """The other live nodes that can hold copies."""
-    members = services.membership.members()
-    return [
-        one.node_id
-        for one in members
-        if one.state == "alive" and "peer" in one.roles and one.node_id != services.node_id
-    ]
-
-
-def _zone(services: NodeContext, node: NodeId) -> str:
-    member = services.membership.get_member(node)
-    return "" if member is None else member.zone
-
-
-def why_no_more(services: NodeContext, made: Spread) -> str:
-    """Why there are fewer copies than wanted."""
-    causes = [
-        f"{services.get_member_name(node)}: {error.message}"
-        for node, error in made.failures.items()
-    ]
-    if causes:
-        return "; ".join(causes[:MAX_CAUSES])
-    count = len(made.holders)
-    return f"the cluster has {count} live nodes" if count > 1 else "no other node is online"
-
-
-def next_places(
-    task_id: TaskId, able: Mapping[NodeId, str], holders: Iterable[str]
-) -> Iterator[NodeId]:
-    """Yields the nodes of `able` (with their zones), in the order in which to ask them for a copy.
-    `holders` are the zones of the copies that exist.
-
-    Zones with the fewest copies come first. Within a zone, a hash of task and node decides, so that
-    tasks are spread.
+    Without `wait`, a node counts as a holder as soon as it has accepted the request.
     """
-    counts = Counter(holders)
-    left = sorted(able, key=lambda node: _rank(task_id, node))
-    while left:
-        node = min(left, key=lambda node: counts[able[node]])
-        left.remove(node)
-        counts[able[node]] += 1
+
+    async def request_from(node: NodeId, assigned: list[CopyGoal]) -> None:
+        manifests = [goal.signed for goal in assigned]
+        failures = await request_copies(
+            services, node, manifests, mode, wait=wait, on_progress=on_progress
+        )
+        for position, goal in enumerate(assigned):
+            if position in failures:
+                goal.failures[node] = failures[position]
+            else:
+                goal.holders.append(node)
+
+    while goals := [goal for goal in goals if goal.missing_count and not goal.is_obsolete]:
+        zones = {node: services.membership.zone_of(node) for node in list_storage_nodes(services)}
+        by_node: dict[NodeId, list[CopyGoal]] = {}
+        for goal in goals:
+            for node in _choose_nodes(services, goal, zones, only_preferred=mode == "link"):
+                by_node.setdefault(node, []).append(goal)
+        if not by_node:
+            return
+        async with trio.open_nursery() as nursery:
+            for node, assigned in by_node.items():
+                nursery.start_soon(request_from, node, assigned)
+
+
+def _choose_nodes(
+    services: NodeContext, goal: CopyGoal, zones: Mapping[NodeId, str], *, only_preferred: bool
+) -> list[NodeId]:
+    untried = {n: z for n, z in zones.items() if n not in goal.holders and n not in goal.failures}
+    preferred = [node for node in goal.preferred if untried.pop(node, None) is not None]
+    holder_zones = map(services.membership.zone_of, (*goal.holders, *preferred))
+    others = () if only_preferred else rank_nodes(goal.signed.task_id, untried, holder_zones)
+    return list(islice(chain(preferred, others), goal.missing_count))
+
+
+def rank_nodes(
+    task_id: TaskId, zones: Mapping[NodeId, str], holder_zones: Iterable[str]
+) -> Iterator[NodeId]:
+    """Yield the nodes in `zones` in the order in which to ask them for a copy.
+
+    The zones with the fewest copies come first. Within a zone, rendezvous hashing spreads the tasks
+    evenly, and sends the versions of one task to the same node, where they can share pieces.
+    """
+    counts = Counter(holder_zones)
+    ranked = sorted(zones, key=lambda node: hashlib.blake2b(task_id + node, digest_size=8).digest())
+    while ranked:
+        node = min(ranked, key=lambda node: counts[zones[node]])
+        ranked.remove(node)
+        counts[zones[node]] += 1
         yield node
 
 
-def _rank(task_id: TaskId, node: NodeId) -> bytes:
-    return hashlib.blake2b(task_id + node, digest_size=8).digest()
+def list_storage_nodes(services: NodeContext) -> list[NodeId]:
+    """Return the other live nodes that can hold copies."""
+    return [
+        member.node_id
+        for member in services.membership.members()
+        if member.state == "alive" and "peer" in member.roles and member.node_id != services.node_id
+    ]
 
 
-async def other_holders(services: NodeContext, task_id: TaskId) -> list[NodeId]:
-    """The other live nodes with a complete copy, by id. Raises `NodeUnreachable`."""
-    holders = await services.announcer.find_holders(task_id, RPC_TIMEOUT_S)
-    return sorted(
-        one.node_id for one in holders.online if one.complete and one.node_id != services.node_id
-    )
+async def request_copies(
+    services: NodeContext,
+    node: NodeId,
+    manifests: Sequence[SignedManifest],
+    mode: ReplicationMode,
+    *,
+    wait: bool = True,
+    on_progress: CopyProgressCallback | None = None,
+) -> dict[int, GossipcacheError]:
+    """Have one node keep copies, and return the failures by position.
+
+    With `wait`, this returns once every copy is durable or has failed.
+    """
+    failures: dict[int, GossipcacheError] = {}
+
+    async def poll(positions: list[int]) -> None:
+        done_bytes = dict.fromkeys(positions, 0)
+        responded_at = progressed_at = trio.current_time()
+        while positions:
+            signed = tuple(manifests[at].signed for at in positions)
+            request = ReplicateRequest(manifests=signed, mode=mode, wait=wait)
+            try:
+                response = await services.transport.request(
+                    node, request, ReplicateResponse, RPC_TIMEOUT_S + POLL_INTERVAL_S
+                )
+                if len(response.copies) != len(positions):
+                    raise ProtocolError("invalid response: wrong number of copies")
+            except GossipcacheError as error:
+                is_transient = wait and isinstance(error, Busy | NodeUnreachable | TimedOut)
+                is_recent = trio.current_time() < responded_at + UNRESPONSIVE_TIMEOUT_S
+                if not (is_transient and is_recent and services.membership.is_alive(node)):
+                    failures.update(dict.fromkeys(positions, error))
+                    return
+                await trio.sleep(POLL_INTERVAL_S)
+                continue
+            sent_at, responded_at, incomplete = responded_at, trio.current_time(), []
+            for at, copy in zip(positions, response.copies, strict=True):
+                if copy.done_bytes > done_bytes[at]:
+                    done_bytes[at] = min(copy.done_bytes, manifests[at].manifest.size)
+                    progressed_at = responded_at
+                if on_progress is not None:
+                    on_progress(node, manifests[at], done_bytes[at])
+                if copy.code and not (wait and copy.code == Busy.code):
+                    failures[at] = from_code(copy.code, copy.message)
+                elif wait and not copy.is_complete:
+                    incomplete.append(at)
+            if incomplete and responded_at >= progressed_at + STALL_TIMEOUT_S:
+                stalled = TimedOut(f"its download made no progress for {STALL_TIMEOUT_S:g} s")
+                failures.update(dict.fromkeys(incomplete, stalled))
+                return
+            if incomplete == positions:
+                await trio.sleep_until(sent_at + POLL_INTERVAL_S)
+            positions = incomplete
+
+    async with trio.open_nursery() as nursery:
+        for batch in split_into_messages(
+            range(len(manifests)), lambda at: manifests[at].signed.encoded_size_bound
+        ):
+            nursery.start_soon(poll, batch)
+    return failures
 
 
-async def answering_holders(
-    services: NodeContext, signed: SignedManifest, at_most: int
-) -> list[NodeId]:
-    """The same for `at_most` nodes, but only those that answer. Others can have died a moment ago.
-    Raises `NodeUnreachable`."""
-    known = (await other_holders(services, signed.task_id))[:at_most]
-    silent = await bring(services, signed, known)
-    return [node for node in known if node not in silent]
+async def request_reconcile(
+    services: NodeContext,
+    node: NodeId,
+    task_ids: Sequence[TaskId],
+    *,
+    ends_publish: bool = False,
+    timeout_s: float = RPC_TIMEOUT_S,
+) -> None:
+    """Have a node apply the latest records now, rather than after its next heartbeat."""
+    for batch in split_into_messages(task_ids):
+        request = ReconcileRequest(task_ids=tuple(batch), ends_publish=ends_publish)
+        await services.transport.request(node, request, ReconcileResponse, timeout_s)
 
 
-async def keep_copies(services: NodeContext) -> None:
-    """Replaces copies that are lost, for as long as the node runs."""
+async def copy_repair_loop(services: NodeContext) -> None:
+    """Replace lost copies until cancelled.
+
+    The replicas report each under-replicated task to one of its holders, so a healthy cluster
+    needs no scan.
+    """
     while True:
         seen = services.membership.version
-        complete = [one for one in services.store.replicated() if one.complete]
-        short = set[TaskId]()
-        await for_each_concurrent(
-            complete, partial(_review, services, short), limit=REVIEWS_AT_ONCE
-        )
-        services.metrics.set("tasks_under_replicated", len(short))
-        with trio.move_on_after(REVIEW_INTERVAL_S):
+        services.metrics.set("tasks_under_replicated", await _repair_reported_tasks(services))
+        with trio.move_on_after(REPAIR_INTERVAL_S):
             await services.membership.wait_for_change(seen)
-        await trio.sleep(SETTLE_S)
+        await trio.sleep(MEMBERSHIP_SETTLE_S)
 
 
-async def _review(services: NodeContext, short: set[TaskId], stored: StoredTask) -> None:
-    """Asks more nodes to keep the task, if it has too few complete copies and this node is
-    responsible. Adds the task to `short` if there are not enough nodes for it."""
-    try:
-        others = await other_holders(services, stored.task_id)
-        if not others or services.node_id < others[0]:
-            holders = [services.node_id, *others]
-            made = await spread(services, stored.signed, holders, stored.copies, wait=False)
-            if len(made.holders) < stored.copies:
-                short.add(stored.task_id)
-    except GossipcacheError:
+async def _repair_reported_tasks(services: NodeContext) -> int:
+    """Repair what the replicas report, and return how many tasks still lack copies."""
+    checked: set[TaskId] = set()
+    short_count = 0
+    while True:
+        sample, total = await services.announcer.sample_under_replicated(RPC_TIMEOUT_S)
+        if not (task_ids := [task_id for task_id in sample if task_id not in checked]):
+            return short_count
+        checked.update(task_ids)
+        goals = await _repair_copies(services, task_ids)
+        short_count += sum(goal.missing_count > 0 for goal in goals)
+        if not any(len(goal.holders) > len(goal.preferred) + 1 for goal in goals):
+            # No node can take them, so the remaining tasks would fare no better.
+            return max(short_count, total)
+
+
+async def _repair_copies(services: NodeContext, task_ids: Sequence[TaskId]) -> list[CopyGoal]:
+    index = services.store.index
+    copies = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S)
+    if len(copies) < len(task_ids):
         services.metrics.count("replication_check_failures")
+    goals = []
+    for task_id, holders in copies.items():
+        current = index.find_current(task_id)
+        if current is not None and index.has_complete_blob(current.blob_id):
+            others = [node for node in holders if node != services.node_id]
+            goals.append(
+                CopyGoal(current.signed, current.copies, [services.node_id, *others], others)
+            )
+    with trio.move_on_after(REPAIR_BATCH_TIMEOUT_S):
+        await ensure_copies(services, goals)
+        return goals
+    await ensure_copies(services, goals, wait=False)
+    return goals

@@ -1,350 +1,347 @@
-"""Copies that this node fetches at the request of another node (`copies.bring`).
+"""Keep the copies that other nodes ask for (see `replication`).
 
-Those that a peer has published take a share of the store (`Shares`). Content of schedulers does
-not, since schedulers are trusted.
-
-Schedulers also fetch content to find out whether a manifest is false (`disprove`). Then only the
-node that asks has the content.
+Copies of a peer's content are charged to that peer (`PeerQuotas`). Schedulers are trusted, so
+their content is not.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
-from contextlib import closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 
 import trio
+from msgspec.structs import replace
 
+from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.proposer import make_quorum_timeout_error
 from gossipcache.errors import (
     Busy,
+    Conflict,
     GossipcacheError,
     Interrupted,
     NoSpace,
     NotPermitted,
+    TaskNotFound,
     normalize_error,
 )
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.availability import RECORD_TIMEOUT_S
-from gossipcache.node.content.eviction import make_room, take_renewal
-from gossipcache.node.content.fetch import fetch
-from gossipcache.node.content.inline_fetch import Small, find_many, keep, may_be_small
+from gossipcache.node.content.eviction import evict_for
+from gossipcache.node.content.fetch import fetch_blob, store_references
+from gossipcache.node.content.inline_fetch import fetch_from_node, is_inline_size
+from gossipcache.node.content.replication import POLL_INTERVAL_S
 from gossipcache.node.context import NodeContext, ProgressTracker
-from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid, verify_manifest
-from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
-from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
+from gossipcache.protocol.manifest import SignedManifest, verify_manifest
+from gossipcache.protocol.messages.replication import (
+    MAX_FAILURE_MESSAGE_CHARS,
+    CopyProgress,
+    ReconcileRequest,
+    ReconcileResponse,
+    ReplicateRequest,
+    ReplicateResponse,
+    ReplicationMode,
+)
 from gossipcache.system.concurrency import for_each_concurrent, supervise
-from gossipcache.transfer.files.ingest import compute_digest_tree
-from gossipcache.transfer.store.index import StoredTask
-from gossipcache.transfer.store.store import Store, same_pieces
+from gossipcache.transfer.store.rows import Reference
 
-ANSWER_WITHIN_S = 1.0
-"""A node that waits for its copy to be complete is told the progress after this time."""
-FETCHES_AT_ONCE = 4
-SMALL_AT_ONCE = 128
-"""Small tasks that wait are fetched together."""
-DOWNLOADS_AT_ONCE = 32
-"""So many small tasks that did not come together are downloaded at the same time. If their holder
-has died, each download takes a second to find that out, and other copies wait."""
-MAX_WAITING = 256
-"""For each node that asks."""
-TURN_S = 60.0
-"""A copy that takes longer lets others go first, and waits for its next turn. So a few slow parents
-do not hold up all copies."""
-FULL_S = 90.0
-"""After a copy did not fit, this node refuses copies of that size or more for this long, since the
-search for room asks the replicas about every stored task. This is longer than the time between two
-reviews of a task, so that the next review finds another node."""
+WORKER_COUNT = 4
+MAX_INLINE_BATCH_SIZE = 128
+MAX_CONCURRENT_DOWNLOADS = 32
+"""For the small blobs of a batch that did not arrive inline."""
+MAX_JOBS_PER_NODE = 2048
+"""Bounds both the queued copies and the pending references of each requester."""
+TIME_SLICE_S = 60.0
+"""A longer download yields to other jobs, so that a few slow parents cannot delay all copies."""
+ANNOUNCE_TIMEOUT_S = 1.0
 
 
-@dataclass
-class _Delivery:
-    asker: NodeId
-    signed: SignedManifest
-    meter: ProgressTracker
-    is_new: bool
-    """Whether this node did not have all of this content."""
-    source: NodeId | None = None
-    """The only node that has the content. Set if the record has a manifest that may be false."""
-    is_wanted: bool = False
-    """Whether any request for it was more than a push; see `ReplicateRequest`."""
-    turn_s: float = TURN_S
-    ended: trio.Event = field(default_factory=trio.Event)
-    failure: GossipcacheError | None = field(
-        default_factory=lambda: Interrupted("the node stopped downloading the copy")
-    )
-    """Why the copy is not complete, once `ended` is set."""
+@dataclass(eq=False)
+class _Job:
+    """The work of making one requested copy."""
+
+    key: bytes
+    """The hash of the requested manifest."""
+    requester: NodeId
+    reference: Reference
+    mode: ReplicationMode
+    disproves: SignedManifest | None = None
+    """The record's manifest, if it is forged in case this content has the digest in its cid."""
+    time_slice_s: float = TIME_SLICE_S
+    tracker: ProgressTracker = field(default_factory=ProgressTracker)
+    finished: trio.Event = field(default_factory=trio.Event)
+    error: GossipcacheError | None = None
 
 
-@dataclass(frozen=True)
-class _Refused:
-    """There was no room for a copy of this size."""
-
-    size: int
-    message: str
-    until: float
-
-
-class Deliveries:
-    """Answers `ReplicateRequest`, and fetches the copies. The nodes that ask take turns."""
+class ReplicationQueue:
+    """The handlers for copy requests, and the workers that serve requesters in turn."""
 
     def __init__(self, services: NodeContext) -> None:
         self._services = services
-        self._all: dict[bytes, _Delivery] = {}
-        """What waits or is being fetched, by the name of the manifest."""
-        self._waiting: dict[NodeId, deque[_Delivery]] = {}
-        """By the node that asked, in the order of their next turns."""
-        self._count = trio.Semaphore(0)
-        """The number of copies that wait."""
-        self._refused: _Refused | None = None
-        self._making_room = trio.Lock()
-        services.transport.register_handler(ReplicateRequest, self._on_keep_copy)
+        self._jobs: dict[bytes, _Job] = {}
+        """The queued and running jobs, by manifest hash."""
+        self._queues: dict[NodeId, deque[_Job]] = {}
+        """The queued jobs of each requester, in the order of the requesters' next turns."""
+        self._queued_count = trio.Semaphore(0)
+        services.transport.register_handler(ReplicateRequest, self._handle_replicate)
+        services.transport.register_handler(ReconcileRequest, self._handle_reconcile)
 
     async def run(self) -> None:
-        """Fetches copies until cancelled."""
+        """Make copies until cancelled."""
+        metrics = self._services.metrics
         async with trio.open_nursery() as nursery:
-            for _ in range(FETCHES_AT_ONCE):
-                metrics = self._services.metrics
-                nursery.start_soon(supervise, metrics, "replication worker", self._fetch_copies)
+            for _ in range(WORKER_COUNT):
+                nursery.start_soon(supervise, metrics, "replication worker", self._run_worker)
 
-    async def _on_keep_copy(self, peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
-        services = self._services
-        asked = verify_manifest(message.manifest, services.cluster.cluster_id)
-        delivery = self._all.get(asked.hash) or await self._begin(asked, peer.node_id)
-        if delivery is None:
-            return ReplicateResponse(done_bytes=asked.manifest.size, is_complete=True)
-        delivery.is_wanted |= message.is_wanted
-        if message.wait:
-            with trio.move_on_after(ANSWER_WITHIN_S):
-                await delivery.ended.wait()
-        if delivery.ended.is_set() and delivery.failure is not None:
-            raise delivery.failure
-        return ReplicateResponse(
-            done_bytes=delivery.meter.done_bytes, is_complete=delivery.ended.is_set()
-        )
+    # Requests
 
-    async def _begin(self, asked: SignedManifest, asker: NodeId) -> _Delivery | None:
-        """Begins to fetch the task. None: a complete copy is here."""
-        services = self._services
-        # Only tasks that the replicas know may fill this node's disk.
-        record = await services.records.read(asked.task_id, timeout_s=RECORD_TIMEOUT_S)
-        standing = None if record is None else record.manifest
-        stored = services.store.find(asked.task_id)
-        source = None
-        if record is None or standing is None:
-            raise NotPermitted("the record replicas have no such entry")
-        if standing.hash != asked.hash:
-            self._check_doubt(asked, standing, stored)
-            source, standing = asker, asked
-        elif stored is not None and stored.manifest_name == asked.hash:
-            await take_renewal(services, stored, record)
-            if stored.complete and stored.settled:
-                return None
-        if services.drain_lock.locked():
-            raise NotPermitted("the node is being drained")
-        self._check_room(standing)
-        if asked.hash not in self._all:
-            if len(self._waiting.get(asker, ())) >= MAX_WAITING:
-                raise Busy("too many copies are queued on this node")
-            meter = ProgressTracker("copy", standing.manifest.size)
-            is_new = stored is None or not stored.complete or stored.manifest_name != asked.hash
-            delivery = _Delivery(asker, standing, meter, is_new, source)
-            self._all[asked.hash] = delivery
-            self._wait(delivery)
-        return self._all[asked.hash]
+    async def _handle_reconcile(self, peer: Peer, request: ReconcileRequest) -> ReconcileResponse:
+        services, reconciler = self._services, self._services.reconciler
+        task_ids = [TaskId(task_id) for task_id in request.task_ids]
+        for task_id in task_ids if request.ends_publish else ():
+            reconciler.release(task_id, peer.node_id)
+        held = [task_id for task_id in task_ids if services.store.index.get_references(task_id)]
+        reconciler.schedule(held, RECORD_TIMEOUT_S)  # In case this request is cancelled or fails.
+        if held and len(await reconciler.reconcile(held, RECORD_TIMEOUT_S)) < len(set(held)):
+            raise make_quorum_timeout_error()
+        await services.announcer.flush_all(held, ANNOUNCE_TIMEOUT_S)
+        return ReconcileResponse()
 
-    def _check_doubt(
-        self, asked: SignedManifest, standing: SignedManifest, stored: StoredTask | None
-    ) -> None:
-        """Raises `NotPermitted` if this node need not find out whether `standing` is false."""
-        is_proven = stored is not None and stored.complete and stored.manifest_name == standing.hash
-        is_newer = asked.manifest.generation > standing.manifest.generation
-        is_judge = "scheduler" in self._services.config.roles
-        if is_proven or not (is_newer and is_judge and is_digest_cid(asked.manifest.cid)):
-            raise NotPermitted("the record replicas have no such entry")
-
-    def _check_room(self, signed: SignedManifest) -> None:
-        if self._exceeds_share(signed):
-            name = self._services.get_member_name(signed.publisher)
-            raise NoSpace(f"the cache is full, and {name} has used up its quota")
-        if (refused := self._refusal(signed.manifest.size)) is not None:
-            raise NoSpace(refused.message)
-
-    def _exceeds_share(self, signed: SignedManifest) -> bool:
-        """Whether other content would have to go for more than the share of a peer."""
-        store, size = self._services.store, signed.manifest.size
-        invite = self._invite_of(signed.publisher)
-        return store.excess_bytes(size) > 0 and store.shares.are_exceeded(
-            signed.signed.key, invite, size
-        )
-
-    def _refusal(self, size: int) -> _Refused | None:
-        """Set if there was no room for a copy of this size a moment ago."""
-        refused = self._refused
-        if refused is None or trio.current_time() >= refused.until or size < refused.size:
-            return None
-        return refused
-
-    def _invite_of(self, publisher: NodeId) -> bytes | None:
-        """The invite whose share a copy takes. None: the copy takes no share."""
-        services = self._services
-        return (
-            None if publisher == services.node_id else services.policy.trust.quota_group(publisher)
-        )
-
-    def _wait(self, delivery: _Delivery) -> None:
-        self._waiting.setdefault(delivery.asker, deque()).append(delivery)
-        self._count.release()
-
-    def _next(self) -> _Delivery:
-        asker, queue = next(iter(self._waiting.items()))
-        del self._waiting[asker]
-        delivery = queue.popleft()
-        if queue:
-            self._waiting[asker] = queue
-        return delivery
-
-    async def _fetch_copies(self) -> None:
-        while True:
-            await self._count.acquire()
-            deliveries = [self._next()]
-            with suppress(trio.WouldBlock):
-                while may_be_small(deliveries[-1].signed) and len(deliveries) < SMALL_AT_ONCE:
-                    self._count.acquire_nowait()
-                    deliveries.append(self._next())
-            try:
-                await self._fetch_all(deliveries)
-            finally:
-                for delivery in deliveries:
-                    self._end(delivery)
-
-    async def _fetch_all(self, deliveries: list[_Delivery]) -> None:
-        """Fetches these copies. Those that have to wait for another turn leave the list."""
-        services = self._services
-        fitting = [one for one in deliveries if not self._exceeds_share(one.signed)]
-        if fitting:
-            smallest = min(fitting, key=lambda one: (one.signed.manifest.size, not one.is_wanted))
-            await self._make_room(smallest)
-        small = [
-            one.signed.task_id
-            for one in fitting
-            if one.source is None
-            and may_be_small(one.signed)
-            and self._refusal(one.signed.manifest.size) is None
+    async def _handle_replicate(self, peer: Peer, request: ReplicateRequest) -> ReplicateResponse:
+        services, mode = self._services, request.mode
+        manifests = [
+            verify_manifest(item, services.cluster.cluster_id) for item in request.manifests
         ]
-        kept: dict[TaskId, Small] = {}
-        if small:
-            with suppress(GossipcacheError, OSError):  # `_fetch` will meet the same.
-                kept = await keep(services, await find_many(services, small))
+        known = [self._jobs.get(signed.hash) for signed in manifests]
+        new_ids = [item.task_id for item, job in zip(manifests, known, strict=True) if job is None]
+        records = await services.reconciler.reconcile(new_ids, RECORD_TIMEOUT_S) if new_ids else {}
+        if len(records) < len(set(new_ids)):
+            raise make_quorum_timeout_error()
+        jobs: list[_Job] = []
+        stored: list[_Job] = []
+        for signed, job in zip(manifests, known, strict=True):
+            if (job := job or self._jobs.get(signed.hash)) is None:
+                reference = Reference.create(signed, "unpublished", 0)
+                job = _Job(signed.hash, peer.node_id, reference, mode)
+                try:
+                    if self._admit(job, records[signed.task_id]):
+                        self._jobs[signed.hash] = job
+                        self._enqueue(job)
+                    else:
+                        stored.append(job)
+                except GossipcacheError as error:
+                    _finish(job, error)
+            elif job.mode == "push" and mode == "copy":
+                job.mode = mode
+            if job.reference.is_pending and job.requester == peer.node_id and job.error is None:
+                services.reconciler.hold(signed, peer.node_id)
+            jobs.append(job)
+        await self._add_references(stored)
+        with trio.move_on_after(POLL_INTERVAL_S if request.wait else 0):
+            for job in jobs:
+                await job.finished.wait()
+        return ReplicateResponse(copies=tuple(map(_describe_progress, jobs)))
 
-        async def complete(delivery: _Delivery) -> None:
-            came = kept.get(delivery.signed.task_id)
+    def _admit(self, job: _Job, record: TaskRecord | None) -> bool:
+        """Return whether a job needs a worker, or raise the reason for refusing it."""
+        services, requested = self._services, job.reference.signed
+        index = services.store.index
+        live = services.get_live_manifest(record)
+        version = record.version if record else 0
+        if job.mode in ("pending", "link"):
+            job.disproves = self._authorize_unpublished(job, live)
+            job.reference = replace(job.reference, version=version, is_pending=True)
+        elif live is None or live.blob_id != requested.blob_id:
+            # Only content that the record names may fill this node's disk.
+            raise Conflict("the entry has been replaced or deleted")
+        else:
+            job.reference = Reference.create(live, "current", version)
+        if (publisher := job.reference.signed.publisher) != services.node_id:
+            invite = services.policy.trust.quota_group(publisher)
+            job.reference = replace(job.reference, invite=invite)
+        blob = index.find_blob(requested.blob_id)
+        is_stored = blob is not None and blob.state == "complete"
+        is_new = not index.is_referenced(requested.blob_id, requested.task_id)
+        if services.drain_lock.locked() and (is_new or job.reference.is_pending or not is_stored):
+            raise NotPermitted("the node is being drained")
+        if is_stored:
+            if is_new:  # A new name takes no space, but it keeps a spare copy from being evicted.
+                self._check_peer_quota(job, job.reference.size)
+            return job.disproves is not None
+        if job.mode == "link":
+            raise TaskNotFound("it no longer has the content")
+        self._check_peer_quota(job, job.reference.size)
+        if len(self._queues.get(job.requester, ())) >= MAX_JOBS_PER_NODE:
+            raise Busy("too many copies are queued on this node")
+        return True
+
+    def _authorize_unpublished(
+        self, job: _Job, live: SignedManifest | None
+    ) -> SignedManifest | None:
+        """Check that the requester may publish its manifest, or return the one that it disputes.
+
+        A peer can publish a manifest whose cid is a digest that its content does not have. Since
+        any peer can lie, only a scheduler that has verified the genuine content may replace it.
+        """
+        services, signed = self._services, job.reference.signed
+        if signed.publisher != job.requester:
+            raise NotPermitted("only its signer may request a copy of an unpublished entry")
+        if services.reconciler.count_holds(job.requester) >= MAX_JOBS_PER_NODE:
+            raise Busy("too many copies are pending on this node")
+        if live is None:
+            return None
+        manifest = signed.manifest
+        if manifest.is_content_addressed and not live.manifest.is_equivalent(manifest):
+            # With another leaf size, even the genuine content would have another root.
+            is_comparable = manifest.leaf_size == services.config.transfer.leaf_size_bytes
+            blob = services.store.index.find_blob(live.blob_id)
+            is_proven = blob is not None and live.manifest.digest in blob.digests
+            is_newer = manifest.generation > live.manifest.generation
+            is_scheduler = "scheduler" in services.config.roles
+            if is_scheduler and is_comparable and is_newer and not is_proven:
+                return live
+        elif services.policy.trust.may_write(signed.publisher, live.publisher):
+            return None
+        raise NotPermitted("only the publisher may replace this entry")
+
+    def _check_peer_quota(self, job: _Job, size_bytes: int) -> None:
+        """Raise `NoSpace` if other content would be evicted for more than a peer's quota."""
+        store, reference = self._services.store, job.reference
+        is_exceeded = store.index.peer_quotas.is_exceeded
+        is_full = store.quota.get_excess_bytes(size_bytes) > 0
+        if is_full and is_exceeded(reference.key, reference.invite, size_bytes):
+            raise self._make_quota_error(reference)
+
+    def _make_quota_error(self, reference: Reference) -> NoSpace:
+        name = self._services.get_member_name(reference.signed.publisher)
+        return NoSpace(f"the cache is full, and {name} has used up its quota")
+
+    async def _add_references(self, jobs: Sequence[_Job]) -> None:
+        """Finish the jobs whose blobs are already stored."""
+        index = self._services.store.index
+        new = [
+            job
+            for job in jobs
+            if job.reference.is_pending
+            or not index.is_referenced(job.reference.blob_id, job.reference.task_id)
+        ]
+        if new:
+            errors = await store_references(self._services, [job.reference for job in new])
+            for position, error in errors.items():
+                _finish(new[position], error)
+        for job in jobs:
+            _finish(job, None)
+
+    # Workers
+
+    def _enqueue(self, job: _Job) -> None:
+        self._queues.setdefault(job.requester, deque()).append(job)
+        self._queued_count.release()
+
+    async def _take_batch(self) -> list[_Job]:
+        """Take the next requester's next job, or a run of its small ones."""
+        await self._queued_count.acquire()
+        requester = next(iter(self._queues))
+        queue = self._queues.pop(requester)
+        batch = [queue.popleft()]
+        with suppress(trio.WouldBlock):
+            while queue and len(batch) < MAX_INLINE_BATCH_SIZE:
+                if not (_can_fetch_inline(batch[0]) and _can_fetch_inline(queue[0])):
+                    break
+                self._queued_count.acquire_nowait()
+                batch.append(queue.popleft())
+        if queue:
+            self._queues[requester] = queue
+        return batch
+
+    async def _run_worker(self) -> None:
+        while True:
+            batch = await self._take_batch()
             try:
-                if came is None or came.signed.hash != delivery.signed.hash:
-                    with trio.move_on_after(delivery.turn_s) as turn:
-                        await self._fetch(delivery)
-                    if turn.cancelled_caught:
-                        delivery.turn_s *= 2  # A piece can take longer than a turn.
-                        deliveries.remove(delivery)
-                        self._wait(delivery)
-                        return
-                delivery.failure = None
-            except (GossipcacheError, OSError) as error:
-                delivery.failure = normalize_error(error)
-                services.metrics.count("replication_failures")
-            self._end(delivery)
+                if _can_fetch_inline(batch[0]):
+                    with suppress(GossipcacheError, OSError):  # `_download` reports the same error.
+                        await self._fetch_inline(batch)
+                remaining = [job for job in batch if not job.finished.is_set()]
+                await for_each_concurrent(remaining, self._download, limit=MAX_CONCURRENT_DOWNLOADS)
+            except BaseException:
+                for job in batch:
+                    self._finish_job(job, Interrupted("the node stopped downloading the copy"))
+                raise
 
-        await for_each_concurrent(tuple(deliveries), complete, limit=DOWNLOADS_AT_ONCE)
-        shares: dict[bytes, list[TaskId]] = {}
-        for delivery in deliveries:
-            invite = self._invite_of(delivery.signed.publisher)
-            if delivery.is_new and delivery.failure is None and invite is not None:
-                shares.setdefault(invite, []).append(delivery.signed.task_id)
-        for invite, task_ids in shares.items():
-            await services.env.workers.run(partial(services.store.keep_for, invite, task_ids))
+    async def _fetch_inline(self, jobs: Sequence[_Job]) -> None:
+        services = self._services
+        total_bytes = sum(job.reference.size for job in jobs)
+        for job in jobs:
+            self._check_peer_quota(job, total_bytes)
+        references = [job.reference for job in jobs]
+        contents = await fetch_from_node(services, jobs[0].requester, references)
+        if fetched := [job for job in jobs if job.reference.blob_id in contents]:
+            is_wanted = all(job.mode != "push" for job in jobs)
+            await evict_for(services, total_bytes, is_wanted=is_wanted)
+            blobs = [content.blob for content in contents.values()]
+            errors = await store_references(services, [job.reference for job in fetched], blobs)
+            for position, job in enumerate(fetched):
+                if position not in errors:
+                    self._finish_job(job, None)
 
-    async def _make_room(self, delivery: _Delivery) -> None:
-        """Makes room for a copy, or notes that there is none. One copy after the other: to look for
-        room, this node asks the replicas about each of its tasks."""
-        store, size = self._services.store, delivery.signed.manifest.size
-        async with self._making_room:
-            if store.excess_bytes(size) <= 0 or self._refusal(size) is not None:
-                return
-            await make_room(self._services, size, is_wanted=delivery.is_wanted)
-            if store.excess_bytes(size) > 0:
-                until = trio.current_time() + FULL_S
-                self._refused = _Refused(size, "the cache is full", until)
-
-    async def _fetch(self, delivery: _Delivery) -> None:
-        size = delivery.signed.manifest.size
-        stored = self._services.store.find(delivery.signed.task_id)
-        is_started = stored is not None and same_pieces(stored.signed, delivery.signed)
-        if not (is_started or self._exceeds_share(delivery.signed)):
-            await self._make_room(delivery)  # `fetch` would evict only spare copies.
-        self._check_room(delivery.signed)
+    async def _download(self, job: _Job) -> None:
+        services, reference = self._services, job.reference
         try:
-            swarm = None if delivery.source is None else OneParent(delivery.source)
-            await fetch(self._services, delivery.signed, meter=delivery.meter, swarm=swarm)
-        except NoSpace as error:
-            self._refused = _Refused(size, error.message, trio.current_time() + FULL_S)
-            raise
-        if delivery.source is not None:
-            await disprove(self._services, delivery.signed)
-
-    def _end(self, delivery: _Delivery) -> None:
-        if not delivery.ended.is_set():
-            del self._all[delivery.signed.hash]
-            delivery.ended.set()
-
-
-# False manifests under a cid that names its content (`sha256:`, `tree:`)
-#
-# A peer can publish such a manifest before somebody imports the content: it has the right digest,
-# and pieces that do not add up to it. A scheduler replaces the manifest after it has fetched the
-# content from the importer, and has verified it against the cid. Peers can lie, so their word is
-# not enough.
-
-
-class OneParent:
-    """The `ParentSource` of content that one node has, and that no record names yet."""
-
-    cross_zone_plan: CrossZonePlan = NO_CROSS_ZONE_PLAN
-
-    def __init__(self, parent: NodeId) -> None:
-        self._parents: tuple[NodeId, ...] = (parent,)
-
-    async def next_parents(self) -> tuple[NodeId, ...]:
-        """The node, once."""
-        if not self._parents:
-            await trio.sleep_forever()
-        parents, self._parents = self._parents, ()
-        return parents
-
-    def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
-        """Nobody needs the report."""
-
-    def report_failure(self, parent: NodeId, reason: str) -> None:
-        """There is no other parent."""
-
-
-async def disprove(services: NodeContext, mine: SignedManifest) -> None:
-    """Puts `mine` in the place of the manifest in the record, if that one is false. Call this on a
-    scheduler that has the content. Raises `TimedOut`."""
-    standing = await services.records.read_manifest(mine.task_id, timeout_s=RECORD_TIMEOUT_S)
-    if standing is not None:
-        manifest = standing.manifest
-        if await services.env.workers.run(lambda: _is_true(services.store, manifest)):
+            with trio.move_on_after(job.time_slice_s) as time_slice:
+                if services.store.index.find_blob(reference.blob_id) is None:
+                    self._check_peer_quota(job, reference.size)
+                    await evict_for(services, reference.size, is_wanted=job.mode != "push")
+                source = job.requester if reference.is_pending else None
+                with self._allow_preemption(reference):
+                    await fetch_blob(services, reference, tracker=job.tracker, source=source)
+                if job.disproves is not None:
+                    await services.records.restore(reference.signed, disproves=job.disproves)
+                # A download that ran for another caller has not made the reference pending.
+                await self._add_references([job])
+        except (GossipcacheError, OSError) as error:
+            services.metrics.count("replication_failures")
+            self._finish_job(job, normalize_error(error))
             return
-    await services.records.restore(mine, disproves=standing)
+        if time_slice.cancelled_caught:
+            job.time_slice_s *= 2  # A single piece can take longer than a time slice.
+            self._enqueue(job)
+        else:
+            self._finish_job(job, None)
+
+    @contextmanager
+    def _allow_preemption(self, reference: Reference) -> Iterator[None]:
+        """Let eviction cancel the block, which then raises `NoSpace`."""
+        with trio.CancelScope() as scope:
+            self._services.running_copies[scope] = reference
+            try:
+                yield
+            finally:
+                del self._services.running_copies[scope]
+        if scope.cancelled_caught:
+            raise self._make_quota_error(reference)
+
+    def _finish_job(self, job: _Job, error: GossipcacheError | None) -> None:
+        self._jobs.pop(job.key, None)
+        _finish(job, error)
+        if job.reference.is_pending:  # Its hold may have ended before the reference was stored.
+            self._services.reconciler.schedule([job.reference.task_id], RPC_TIMEOUT_S)
 
 
-def _is_true(store: Store, manifest: Manifest) -> bool:
-    """Whether a manifest describes the content that is stored here."""
-    signed = store.require(TaskId(manifest.task_id)).signed
-    known = signed.manifest
-    if (known.size, known.listing_size) != (manifest.size, manifest.listing_size):
-        return False
-    with closing(store.open_data(signed)) as file:
-        return compute_digest_tree(file, manifest.piece_size).root == manifest.root
+def _can_fetch_inline(job: _Job) -> bool:
+    return job.disproves is None and is_inline_size(job.reference)
+
+
+def _finish(job: _Job, error: GossipcacheError | None) -> None:
+    if not job.finished.is_set():
+        job.error = error
+        job.finished.set()
+
+
+def _describe_progress(job: _Job) -> CopyProgress:
+    if job.error is not None:
+        return CopyProgress(0, False, job.error.code, job.error.message[:MAX_FAILURE_MESSAGE_CHARS])
+    if job.finished.is_set():
+        return CopyProgress(job.reference.size, True)
+    return CopyProgress(job.tracker.done_bytes, False)

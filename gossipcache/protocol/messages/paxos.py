@@ -78,7 +78,7 @@ class VersionedRing(CompactRecord, frozen=True):
 NO_RING = VersionedRing()
 
 
-class Register(CompactRecord, frozen=True):
+class Register(CompactRecord, frozen=True, gc=False):
     """An acceptor's state for one record. `value` is empty if the record does not exist."""
 
     promised: Ballot = NO_BALLOT
@@ -151,15 +151,17 @@ class StateTransferRequest(Message, frozen=True, kw_only=True, tag="copy_registe
 
     The receiver leaves its old ring before it responds. It omits records that the requester
     replicated on all of the rings in `since`, and those with a version below `newer_than`.
+    `digest` is a hash of the requester's own next records, which need not be sent if they match.
     """
 
     ring: VersionedRing
     since: Annotated[tuple[RingMembers, ...], Meta(max_length=MAX_PREVIOUS_RINGS)] | None = None
     newer_than: Count = 0
     after: Annotated[bytes, Meta(max_length=TASK_ID_BYTES)] = b""
+    digest: Annotated[bytes, Meta(max_length=32)] = b""
 
 
-class TransferredRegister(CompactRecord, frozen=True):
+class TransferredRegister(CompactRecord, frozen=True, gc=False):
     """One record in a state transfer."""
 
     key: TaskIdBytes
@@ -173,7 +175,8 @@ class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_c
 
     `until` is the cursor for the next request, and is empty on the last page. `floor` is the
     highest ballot of any purge, `forgotten` is the highest purged version, and `born` is the number
-    of the responder's first ring.
+    of the responder's first ring. `is_match` means that `rows` is omitted, because the page
+    consists of the records in the request's `digest`.
     """
 
     ring: VersionedRing | None = None
@@ -182,6 +185,7 @@ class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_c
     floor: Ballot = NO_BALLOT
     forgotten: Count = 0
     born: Count = 0
+    is_match: bool = False
 
 
 class RingExchangeRequest(Message, frozen=True, kw_only=True, tag="greet"):

@@ -19,14 +19,16 @@ and the requester merges the pages.
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta, Struct
 
 from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
-from gossipcache.protocol.codec import CompactRecord, MapRecord, Message
+from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES, CompactRecord, MapRecord, Message
 from gossipcache.protocol.manifest import Count, Digest, NodeIdBytes, TaskIdBytes
 from gossipcache.protocol.signing import Signed
+from gossipcache.requests import Retention
 
 MAX_TASKS_PER_MESSAGE = 128
 MAX_RECORD_BYTES = 48 * 1024
@@ -42,6 +44,27 @@ ErrorCode = Annotated[str, Meta(max_length=40)]
 """An error code, or empty on success."""
 
 
+T = TypeVar("T")
+
+
+def split_into_messages(
+    items: Iterable[T], get_size_bytes: Callable[[T], int] = lambda _item: 0
+) -> Iterator[list[T]]:
+    """Group `items` into batches that respect both `MAX_TASKS_PER_MESSAGE` and the size limit."""
+    batch: list[T] = []
+    batch_bytes = 0
+    for item in items:
+        size_bytes = get_size_bytes(item)
+        is_full = len(batch) == MAX_TASKS_PER_MESSAGE
+        if batch and (is_full or batch_bytes + size_bytes > MAX_RESPONSE_ROWS_BYTES):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(item)
+        batch_bytes += size_bytes
+    if batch:
+        yield batch
+
+
 class RecordRevision(CompactRecord, frozen=True):
     """An entry in a record's history. `digest` is the content digest, or empty for a deletion."""
 
@@ -51,6 +74,8 @@ class RecordRevision(CompactRecord, frozen=True):
     publisher: NodeIdBytes
     digest: Annotated[str, Meta(max_length=80)]
     write_id: WriteId
+    generation: Count = 0
+    """The generation of the manifest that was published or renewed, or 0 for a deletion."""
 
 
 class RecordValue(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -64,6 +89,9 @@ class RecordValue(Struct, frozen=True, kw_only=True, omit_defaults=True):
     manifest: Signed | None = None
     renewal: Signed | None = None
     tombstone: Signed | None = None
+    previous: Signed | None = None
+    """The manifest that `manifest` replaced, which `rollback` and `export --version` can reach."""
+    previous_renewal: Signed | None = None
     history: Annotated[tuple[RecordRevision, ...], Meta(max_length=MAX_HISTORY_ENTRIES)] = ()
     """The most recent revisions, ending with this one."""
 
@@ -78,9 +106,12 @@ class RecordChange(MapRecord, frozen=True, kw_only=True):
     renewal: Signed | None = None
     tombstone: Signed | None = None
     condition: Annotated[str, Meta(max_length=80)] = ""
-    """The precondition. For a manifest: empty (no record, or the same content), "none" (no record),
-    "any" (unconditional), or the expected content digest. For a tombstone: the expected record
-    version, or empty."""
+    """The precondition.
+
+    For a manifest: empty (no record, or the same content), "none" (no record), "any"
+    (unconditional), the expected content digest, or the expected generation in decimal. For a
+    tombstone: the expected record version, or empty.
+    """
     is_restore: bool = False
     """Whether a holder is restoring a lost record from `manifest` and its `renewal`, if any."""
     disproves: Digest | None = None
@@ -148,6 +179,7 @@ class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_writ
 
 
 MAX_TASKS_PER_PAGE = 1000
+MAX_LISTED_ETAG_BYTES = 80
 MAX_LISTED_HOLDERS = 8
 """How many holders a listing names per task. Any others are only counted."""
 
@@ -176,6 +208,7 @@ class ListedTask(CompactRecord, frozen=True):
     version: Count
     """The version of the task's record."""
     size: Count
+    """The size of the content. For an index, the total size of what it lists."""
     created_at: Count
     """The Unix time of publication, according to the publisher's clock."""
     publisher: NodeIdBytes
@@ -183,6 +216,11 @@ class ListedTask(CompactRecord, frozen=True):
     """The number of live nodes with a complete copy."""
     holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_LISTED_HOLDERS)]
     """The IDs of up to eight of the nodes with a complete copy."""
+    kind: Literal["file", "tree", "index"] = "file"
+    digest: Annotated[str, Meta(max_length=80)] = ""
+    etag: Annotated[str, Meta(max_length=MAX_LISTED_ETAG_BYTES)] = ""
+    """The "etag" in the manifest's metadata, if any."""
+    retention: Retention = "keep"
 
 
 class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):

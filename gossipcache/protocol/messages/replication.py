@@ -1,68 +1,89 @@
-"""Creating, verifying and deleting copies of a task, and draining a scheduler."""
+"""Creating, verifying and reconciling copies of tasks, and draining a scheduler."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from gossipcache.protocol.codec import Message
+from gossipcache.protocol.codec import CompactRecord, Message
 from gossipcache.protocol.manifest import Count, Digest, TaskIdBytes
+from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, ErrorCode, TaskIdBatch
 from gossipcache.protocol.signing import Signed
 
 NONCE_BYTES = 16
 
 
-class DeleteCopyRequest(Message, frozen=True, kw_only=True, tag="drop_task"):
-    """A request that a holder delete its copy, sent by the node that deleted the task.
+MAX_FAILURE_MESSAGE_CHARS = 100
 
-    The holder verifies both statements and checks the write policy itself. It responds once the
-    copy has been removed.
+ReplicationMode = Literal["copy", "push", "pending", "link"]
+"""Why a node is asked to keep a reference.
+
+copy     The record names the blob and wants another copy.
+push     The same, but only to warm the cache, so no last copy is evicted for it.
+pending  The sender signed the manifest and is about to publish it. It is the only source.
+link     Like `pending`, but for a blob that the receiver already has. Nothing is downloaded.
+"""
+
+
+class ReconcileRequest(Message, frozen=True, kw_only=True, tag="reconcile"):
+    """A notice that the sender has changed the records of some tasks.
+
+    The receiver reads the records itself, so the sender need not be trusted.
     """
 
-    tombstone: Signed
-    manifest: Signed
+    task_ids: TaskIdBatch
+    ends_publish: bool = False
+    """Whether the references that the sender requested for these tasks stop being pending."""
 
 
-class DeleteCopyResponse(Message, frozen=True, kw_only=True, tag="task_dropped"):
-    """Confirmation that the responder no longer has a copy."""
+class ReconcileResponse(Message, frozen=True, kw_only=True, tag="reconciled"):
+    """Confirmation that the responder's references reflect the records."""
 
 
-class ReplicateRequest(Message, frozen=True, kw_only=True, tag="keep_copy"):
-    """A request that the receiver download and keep a copy of a task.
+class ReplicateRequest(Message, frozen=True, kw_only=True, tag="replicate"):
+    """A request that the receiver keep a complete copy of some tasks.
 
-    The receiver verifies the manifest and asks the replicas whether the manifest is current. If
-    `wait` is true, the receiver responds when the copy is complete or after one second, and the
-    sender polls by repeating the request.
+    If `wait` is true, the receiver responds when the copies are complete or after one second, and
+    the sender polls by repeating the request. A pending reference expires 60 s after the last one.
     """
 
-    manifest: Signed
+    manifests: Annotated[tuple[Signed, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    mode: ReplicationMode
     wait: bool
-    is_wanted: bool = True
-    """False for a push, which only warms the cache and must not evict the last copy of a task."""
 
 
-class ReplicateResponse(Message, frozen=True, kw_only=True, tag="copy_state"):
-    """The progress of the copy. `is_complete` means that the whole task is durably stored."""
+class CopyProgress(CompactRecord, frozen=True):
+    """The state of one requested copy. `is_complete` means that it is durably stored."""
 
     done_bytes: Count
     is_complete: bool
+    code: ErrorCode = ""
+    message: Annotated[str, Meta(max_length=MAX_FAILURE_MESSAGE_CHARS)] = ""
 
 
-class StorageProofRequest(Message, frozen=True, kw_only=True, tag="show_copy"):
-    """A challenge to prove possession of a task, sent by a holder before it evicts its own copy."""
+class ReplicateResponse(Message, frozen=True, kw_only=True, tag="replicated"):
+    """The state of each copy, in request order."""
 
-    task_id: TaskIdBytes
-    manifest_name: Digest
+    copies: Annotated[tuple[CopyProgress, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class StorageProofRequest(Message, frozen=True, kw_only=True, tag="prove_storage"):
+    """A challenge to prove possession of some tasks, sent before the sender evicts its copies."""
+
+    tasks: Annotated[tuple[tuple[TaskIdBytes, Digest], ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    """Each task id, with the hash of the manifest that must be current on the receiver."""
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
-    """Selects 32 samples of 1 KiB. Sample `i` starts at the 64-bit BLAKE2b digest of the nonce and
-    the byte `i`, modulo the content size."""
+    """Selects 32 samples of 1 KiB from each blob, unless it is small enough to be hashed whole.
+
+    Sample `i` starts at the 64-bit BLAKE2b digest of the nonce and the byte `i`, modulo the size.
+    """
 
 
-class StorageProofResponse(Message, frozen=True, kw_only=True, tag="copy_shown"):
-    """The BLAKE2b-256 digest of the nonce, the responder's node ID and the selected samples."""
+class StorageProofResponse(Message, frozen=True, kw_only=True, tag="storage_proved"):
+    """For each task, the BLAKE2b-256 digest of the nonce, the responder's id and the samples."""
 
-    digest: Digest
+    digests: Annotated[tuple[Digest | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
 class SuccessorRequest(Message, frozen=True, kw_only=True, tag="successor_request"):

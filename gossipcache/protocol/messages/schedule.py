@@ -2,7 +2,8 @@
 
 Holders announce changes in what they store to each task's replicas, in signed batches. Between
 changes, a heartbeat with a digest of all their announcements renews the lease. Heartbeats make no
-new claims, so they are not signed.
+new claims, so they are not signed. Both responses list the tasks whose record has changed since the
+version that the holder announced.
 
     holder                             replica
     AnnounceRequest           ->
@@ -11,12 +12,19 @@ new claims, so they are not signed.
                               <-       HeartbeatResponse
     EvictRequest              ->
                               <-       EvictResponse
+    SampleTasksRequest        ->
+                              <-       SampleTasksResponse
 
     any node                           replica
     HoldersRequest            ->
                               <-       HoldersResponse
+    CopiesRequest             ->
+                              <-       CopiesResponse
+
+A *copy* is a live holder whose entry is complete and current, and has the record's current blob.
 
 A downloading child holds a *session* with one of the task's replicas, which assigns its parents.
+A session is for one blob of one task.
 
     child                              replica
     RegisterPeerRequest       ->
@@ -37,12 +45,13 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from gossipcache.protocol.codec import CompactRecord, MapRecord, Message
+from gossipcache.protocol.codec import CompactRecord, Message
 from gossipcache.protocol.manifest import (
     MAX_PIECES,
+    BlobIdBytes,
     ClusterIdBytes,
     Count,
-    Digest,
+    Generation,
     NodeIdBytes,
     TaskIdBytes,
 )
@@ -51,37 +60,35 @@ from gossipcache.protocol.signing import Signed
 from gossipcache.protocol.swarm import STRIPE_COUNT
 
 ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
-MAX_ANNOUNCE_BATCH_ENTRIES = 800
-"""Keeps a batch within the size limit of a control message."""
-MAX_TOMBSTONES_PER_MESSAGE = 32
-"""The maximum number of tombstones per response. The rest follow in the next one."""
+MAX_TASKS_PER_MESSAGE = 800
+MAX_OTHER_BLOBS = 16
+ENCODED_ID_BYTES = 34
+"""An upper bound on the encoded size of a task, blob or node ID."""
 MAX_HOLDERS_PER_MESSAGE = 1000
+MIN_COPIES_LIMIT = 16
+"""A list of copies is never truncated to fewer nodes than this."""
 MAX_REPLICAS = 16
 ANNOUNCED_SET_DIGEST_BYTES = 16
 
 PieceCount = Annotated[int, Meta(ge=0, le=MAX_PIECES)]
-TaskIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_ANNOUNCE_BATCH_ENTRIES)]
+TaskIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 ReplicaIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REPLICAS)]
+HolderIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_HOLDERS_PER_MESSAGE)]
 
 
-class DeletionProof(MapRecord, frozen=True, kw_only=True):
-    """Proof that a task was deleted. The receiver verifies both statements itself."""
-
-    task_id: TaskIdBytes
-    tombstone: Signed
-    manifest: Signed
-
-
-DeletionProofs = Annotated[tuple[DeletionProof, ...], Meta(max_length=MAX_TOMBSTONES_PER_MESSAGE)]
-
-
-class AnnouncedTask(CompactRecord, frozen=True):
-    """A holder's report of how many pieces it has of one version of a task."""
+class AnnouncedTask(CompactRecord, frozen=True, gc=False):
+    """A holder's report of the blobs that it has under one task."""
 
     task_id: TaskIdBytes
-    manifest_name: Digest
+    version: Count
+    """The version of the task's record that the holder knows."""
+    blob_id: BlobIdBytes
+    """The blob of the holder's current reference, or else of its newest one."""
     pieces: PieceCount
     piece_count: PieceCount
+    is_current: bool
+    other_blobs: Annotated[tuple[BlobIdBytes, ...], Meta(max_length=MAX_OTHER_BLOBS)] = ()
+    """Further complete blobs, which are superseded or pending."""
 
     @property
     def complete(self) -> bool:
@@ -93,7 +100,7 @@ class AnnounceBatch(CompactRecord, frozen=True, kw_only=True):
 
     fresh: bool = False
     """Whether this batch replaces all of the node's earlier announcements to the replica."""
-    held: Annotated[tuple[AnnouncedTask, ...], Meta(max_length=MAX_ANNOUNCE_BATCH_ENTRIES)] = ()
+    held: Annotated[tuple[AnnouncedTask, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)] = ()
     withdrawn: TaskIds = ()
 
 
@@ -117,16 +124,15 @@ class AnnounceRequest(Message, frozen=True, kw_only=True, tag="announce"):
 
 
 class AnnounceResponse(Message, frozen=True, kw_only=True, tag="announce_reply"):
-    """The result of an announcement. Tasks that appear in none of the lists were accepted."""
+    """The result of an announcement. Every task that is not in `refused` was accepted."""
 
     refused: TaskIds = ()
     """Tasks rejected because the responder is full or is not their replica. The holder should retry
     later or elsewhere."""
     unknown: TaskIds = ()
-    """Accepted tasks for which the replica has no record. The holder should restore the records."""
-    mismatched: TaskIds = ()
-    """Tasks rejected because their record has a different manifest or piece count."""
-    deleted: DeletionProofs = ()
+    """Tasks announced as current whose record is missing or older than the announced version."""
+    changed: TaskIds = ()
+    """Tasks whose record is newer than the announced version."""
 
 
 class HeartbeatRequest(Message, frozen=True, kw_only=True, tag="heartbeat"):
@@ -143,13 +149,19 @@ class HeartbeatResponse(Message, frozen=True, kw_only=True, tag="heartbeat_reply
     """Confirmation of the renewal. If `resync` is true, the holder must re-announce everything."""
 
     resync: bool = False
-    deleted: DeletionProofs = ()
+    changed: TaskIds = ()
+    """Tasks whose record is newer than the announced version. They are repeated until the holder
+    announces that version or withdraws them."""
+    has_more: bool = False
+    """Whether `changed` is truncated. The holder gets the next page with another heartbeat."""
 
 
 class HoldersRequest(Message, frozen=True, kw_only=True, tag="ask_holders"):
     """A request to a replica for the nodes that have pieces of a task."""
 
     task_id: TaskIdBytes
+    blob_id: BlobIdBytes | None = None
+    """The blob to look for, by default the task's current one."""
 
 
 class HolderEntry(CompactRecord, frozen=True):
@@ -171,8 +183,44 @@ class HoldersResponse(Message, frozen=True, kw_only=True, tag="holders_reply"):
     replica itself."""
 
 
-class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
-    """A holder's request to each replica for permission to evict its complete copy."""
+class CopiesRequest(Message, frozen=True, kw_only=True, tag="ask_copies"):
+    """A request to a replica for the copies of several tasks."""
+
+    task_ids: TaskIds
+
+
+class CopiesResponse(Message, frozen=True, kw_only=True, tag="copies_reply"):
+    """The copies of as many of the requested tasks as fit, in the order of the request."""
+
+    copies: Annotated[tuple[HolderIds | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    """Each list starts with the publisher if it has a copy, and may be truncated. None means that
+    the responder is not a replica of that task."""
+
+
+SampleKind = Literal["spare", "under_replicated"]
+
+
+class SampleTasksRequest(Message, frozen=True, kw_only=True, tag="sample_tasks"):
+    """A holder's request for a random sample of its own tasks.
+
+    `spare` selects tasks that have more copies than their record requires, or whose record has
+    changed. `under_replicated` selects tasks that have fewer copies and that this holder should
+    repair.
+    """
+
+    kind: SampleKind
+
+
+class SampleTasksResponse(Message, frozen=True, kw_only=True, tag="sample_tasks_reply"):
+    """The sampled tasks."""
+
+    task_ids: TaskIds
+    total: Count = 0
+    """For `under_replicated`, the estimated number of tasks that the sample was drawn from."""
+
+
+class Eviction(CompactRecord, frozen=True):
+    """A copy that its holder wants to evict."""
 
     task_id: TaskIdBytes
     others: Annotated[
@@ -181,15 +229,21 @@ class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
     """The nodes that will still have copies. Each has passed a `StorageProofRequest`."""
 
 
-class EvictResponse(Message, frozen=True, kw_only=True, tag="release_reply"):
-    """A replica's vote on an eviction.
+class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
+    """A holder's request to each replica for permission to evict its copies."""
 
-    The vote is granted if every node in `others` is alive, has a complete copy and does not hold a
-    grant itself. A grant lasts 30 s. The holder needs grants from a majority of the task's
-    replicas, so that two holders cannot concurrently evict the last copies.
+    evictions: Annotated[tuple[Eviction, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class EvictResponse(Message, frozen=True, kw_only=True, tag="release_reply"):
+    """A replica's votes on a batch of evictions.
+
+    An eviction is granted if every node in `others` has a copy and does not hold a grant itself. A
+    grant lasts 30 s. The holder needs grants from a majority of the task's replicas, so that two
+    holders cannot concurrently evict the last copies.
     """
 
-    granted: bool
+    granted: TaskIds
 
 
 MAX_PIECE_RUNS = 4096
@@ -233,9 +287,13 @@ class RegisterPeerRequest(Message, frozen=True, kw_only=True, tag="register_peer
     """A child's request to open a session, or to move one from another replica."""
 
     task_id: TaskIdBytes
-    manifest_name: Digest
+    blob_id: BlobIdBytes
+    generation: Generation
+    """The generation of the child's manifest, which shows whether a tombstone applies to it."""
+    publisher: NodeIdBytes
+    """The signer of that manifest, which is the parent of last resort."""
     session: SessionNumber
-    """A number chosen by the child. A new one replaces its previous session for the task."""
+    """A number chosen by the child. A new one replaces its previous session for the blob."""
     piece_count: PieceCount
     have: PieceRuns
     parents: ParentIds
@@ -249,6 +307,7 @@ class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces
     """
 
     task_id: TaskIdBytes
+    blob_id: BlobIdBytes
     session: SessionNumber
     have: PieceRuns
     """The pieces received since the last report."""
@@ -270,8 +329,6 @@ class SessionResponse(Message, frozen=True, kw_only=True, tag="session_reply"):
     """A stripe mask. Bit `i` selects the pieces whose index modulo 8 is `i`."""
     replicas: ReplicaIds = ()
     """For the status `not_replica`, the task's replicas according to the responder's ring."""
-    deleted: DeletionProof | None = None
-    """For the status `deleted`, the proof of deletion."""
 
 
 class AssignParents(Message, frozen=True, kw_only=True, tag="assign_parents"):
@@ -283,12 +340,13 @@ class AssignParents(Message, frozen=True, kw_only=True, tag="assign_parents"):
     parents: ParentIds
     far: ParentIds = ()
     shares: StripeMask = 0
-    deleted: DeletionProof | None = None
+    deleted: bool = False
 
 
 class LeaveTask(Message, frozen=True, kw_only=True, tag="leave_task"):
     """A child's notification that its session has ended. `complete` means it has every piece."""
 
     task_id: TaskIdBytes
+    blob_id: BlobIdBytes
     session: SessionNumber
     complete: bool

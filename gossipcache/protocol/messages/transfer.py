@@ -1,10 +1,10 @@
 """Piece transfer between a parent and a child, and inline transfer of small tasks.
 
-A piece channel serves one task to one child:
+A piece channel serves one blob to one child:
 
     child                              parent
-    OpenTaskRequest           ->
-                              <-       OpenTaskResponse and Have, or TaskRefused
+    OpenBlobRequest           ->
+                              <-       OpenBlobResponse and Have, or BlobRefused
     DigestPageRequest         ->
                               <-       DigestPageResponse (one per page, in order)
     PieceRequest              ->
@@ -32,7 +32,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import MAX_PIECES, Digest, NodeIdBytes, TaskIdBytes
+from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes, Digest, NodeIdBytes
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdBatch
 
 MAX_PAGE_BYTES = 32 * 1024
@@ -43,22 +43,21 @@ MAX_OUTSTANDING_REQUESTS = 64
 
 RequestId = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 PieceIndex = Annotated[int, Meta(ge=0, le=MAX_PIECES - 1)]
-TaskRefusalCode = Literal["not_found", "damaged", "unreadable", "busy"]
-"""Why a parent refused a task: the task or piece is missing, the copy is corrupt, the disk failed,
+BlobRefusalCode = Literal["not_found", "damaged", "unreadable", "busy"]
+"""Why a parent refused a blob: the blob or piece is missing, the copy is corrupt, the disk failed,
 or the parent is at capacity."""
 
 
-class OpenTaskRequest(Message, frozen=True, kw_only=True, tag="open_task"):
-    """The child's first message on a channel, which selects the task and manifest."""
+class OpenBlobRequest(Message, frozen=True, kw_only=True, tag="open_blob"):
+    """The child's first message on a channel, which selects the blob."""
 
-    task_id: TaskIdBytes
-    manifest_name: Digest
+    blob_id: BlobIdBytes
     follow: bool
     """Whether to send `Have` updates on this channel. A child sets it on only one channel."""
 
 
-class OpenTaskResponse(Message, frozen=True, kw_only=True, tag="task_opened"):
-    """The parent's confirmation that it serves the task. `complete` means it has every piece.
+class OpenBlobResponse(Message, frozen=True, kw_only=True, tag="blob_opened"):
+    """The parent's confirmation that it serves the blob. `complete` means it has every piece.
 
     With `super_seeding` (BEP 16), the parent has every piece but advertises different ones to each
     child, so that the children exchange them with each other. It still serves unadvertised pieces,
@@ -69,21 +68,21 @@ class OpenTaskResponse(Message, frozen=True, kw_only=True, tag="task_opened"):
     super_seeding: bool = False
 
 
-class TaskRefused(Message, frozen=True, kw_only=True, tag="task_refused"):
-    """The parent's refusal to serve the task, sent instead of `OpenTaskResponse` or later.
+class BlobRefused(Message, frozen=True, kw_only=True, tag="blob_refused"):
+    """The parent's refusal to serve the blob, sent instead of `OpenBlobResponse` or later.
 
     The parent then closes the channel. If the code is `busy`, the child retries with increasing,
     jittered backoff.
     """
 
-    code: TaskRefusalCode
+    code: BlobRefusalCode
 
 
 class Have(Message, frozen=True, kw_only=True, tag="have"):
     """A slice of the sender's piece bitmap, which adds to all earlier slices.
 
     The bit order follows BEP 3: the most significant bit of the first byte is piece `first`. A
-    parent that is downloading or super-seeding sends this message after `OpenTaskResponse` and
+    parent that is downloading or super-seeding sends this message after `OpenBlobResponse` and
     whenever new pieces become available. A child sends this message to a super-seeding parent, on
     the `follow` channel, to decline pieces that the child already has or is fetching elsewhere.
     """
@@ -144,9 +143,9 @@ class PieceCancel(Message, frozen=True, kw_only=True, tag="cancel"):
 
 
 PieceMessage = (
-    OpenTaskRequest
-    | OpenTaskResponse
-    | TaskRefused
+    OpenBlobRequest
+    | OpenBlobResponse
+    | BlobRefused
     | Have
     | DigestPageRequest
     | DigestPageResponse
@@ -164,19 +163,21 @@ MAX_SUGGESTED_HOLDERS = 4
 
 
 class InlineContentRequest(Message, frozen=True, kw_only=True, tag="get_contents"):
-    """A request to a replica or holder for the content of a batch of small tasks."""
+    """A request to a replica or holder for a batch of small blobs."""
 
-    task_ids: TaskIdBatch
+    ids: TaskIdBatch
+    by_task: bool
+    """Whether `ids` are task ids rather than blob ids, which saves waiting for the records."""
 
 
 class InlineContentEntry(CompactRecord, frozen=True):
-    """The complete content of one task, and the hash of its manifest.
+    """A complete blob, which the receiver verifies against the root in its manifest.
 
-    The receiver verifies the content against the manifest's root. `data` is None if the task is too
-    large or not cached by the responder, in which case a replica suggests some complete `holders`.
+    `data` is None if the blob is too large or the responder lacks it. A replica that was asked by
+    task id then suggests some complete `holders`.
     """
 
-    manifest_name: Digest | None
+    blob_id: Digest | None
     data: Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)] | None
     holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_SUGGESTED_HOLDERS)]
 

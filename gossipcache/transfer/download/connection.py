@@ -10,20 +10,20 @@ from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, T
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import PieceChannel, RpcTransport
 from gossipcache.protocol.bitmap import decode_have, full_bitmap, make_have_messages
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.transfer import (
     MAX_PAGES_PER_REQUEST,
+    BlobRefused,
     DigestPageRequest,
     DigestPageResponse,
     Have,
-    OpenTaskRequest,
-    OpenTaskResponse,
+    OpenBlobRequest,
+    OpenBlobResponse,
     PieceCancel,
     PieceQueued,
     PieceRefused,
     PieceRequest,
-    TaskRefused,
 )
 from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.transfer.download.events import (
@@ -46,8 +46,8 @@ EventCallback = Callable[[Event], None]
 class SharedDigestTree:
     """The digest tree of a download, assembled from the pages that its parents send."""
 
-    def __init__(self, signed: SignedManifest) -> None:
-        self._builder = DigestTreeBuilder(signed.manifest.root, signed.manifest.piece_count)
+    def __init__(self, blob: BlobInfo) -> None:
+        self._builder = DigestTreeBuilder(blob.root, blob.leaf_count)
         self._tree = self._builder.tree
         self.completed = trio.Event()
         """Set once `tree` is available."""
@@ -122,8 +122,8 @@ class _BufferedChannel:
             await self.channel.flush()
 
 
-class _TaskRefusedError(Exception):
-    def __init__(self, refusal: TaskRefused) -> None:
+class _BlobRefusedError(Exception):
+    def __init__(self, refusal: BlobRefused) -> None:
         super().__init__(refusal.code)
         self.refusal = refusal
 
@@ -139,13 +139,13 @@ class ParentConnection:
         self,
         transport: RpcTransport,
         node: NodeId,
-        signed: SignedManifest,
+        blob: BlobInfo,
         digest_tree: SharedDigestTree,
         emit: EventCallback,
     ) -> None:
         self._transport = transport
         self._node = node
-        self._signed = signed
+        self._blob = blob
         self._digest_tree = digest_tree
         self._emit = emit
         self._channels: dict[int, _BufferedChannel] = {}
@@ -172,9 +172,9 @@ class ParentConnection:
                 final_event = ParentLost(self._node, cause="silent")
             except* trio.EndOfChannel:
                 final_event = ParentLost(self._node, graceful=True)
-            except* _TaskRefusedError as refused:
+            except* _BlobRefusedError as refused:
                 error = leaf_exceptions(refused)[0]
-                assert isinstance(error, _TaskRefusedError)
+                assert isinstance(error, _BlobRefusedError)
                 final_event = ParentRefused(self._node, error.refusal.code)
             except* (ProtocolError, IntegrityError):
                 final_event = ParentLost(self._node, hostile=True)
@@ -223,8 +223,8 @@ class ParentConnection:
         self._channels[slot] = _BufferedChannel(channel)
         try:
             try:
-                opened, rtt_s = await self._open_task(channel, parent_index, follow=slot == 0)
-            except _TaskRefusedError:
+                opened, rtt_s = await self._open_blob(channel, parent_index, follow=slot == 0)
+            except _BlobRefusedError:
                 if slot == 0:
                     raise
                 return  # A busy parent accepts only one channel per child.
@@ -241,29 +241,24 @@ class ParentConnection:
         finally:
             await channel.aclose()
 
-    async def _open_task(
+    async def _open_blob(
         self, channel: PieceChannel, parent_index: int, *, follow: bool
-    ) -> tuple[OpenTaskResponse, float]:
-        """Open the task on `channel` and fetch any missing pages of the digest tree.
+    ) -> tuple[OpenBlobResponse, float]:
+        """Open the blob on `channel` and fetch any missing pages of the digest tree.
 
         The first page request is pipelined to save a round trip. Returns the parent's response and
         the round-trip time in seconds.
         """
         sent_at = trio.current_time()
-        manifest_hash = self._signed.hash
-        await channel.send(
-            OpenTaskRequest(
-                task_id=self._signed.task_id, manifest_name=manifest_hash, follow=follow
-            )
-        )
+        await channel.send(OpenBlobRequest(blob_id=self._blob.blob_id, follow=follow))
         request = await self._request_pages(channel, parent_index)
         match await channel.receive():
-            case OpenTaskResponse() as opened:
+            case OpenBlobResponse() as opened:
                 rtt_s = trio.current_time() - sent_at
-            case TaskRefused() as refusal:
-                raise _TaskRefusedError(refusal)
+            case BlobRefused() as refusal:
+                raise _BlobRefusedError(refusal)
             case other:
-                raise ProtocolError(f"expected OpenTaskResponse, got {type(other).__name__}")
+                raise ProtocolError(f"expected OpenBlobResponse, got {type(other).__name__}")
         while request is not None:
             for index in range(request.first, request.first + request.count):
                 page = await self._receive_page(channel)
@@ -300,11 +295,11 @@ class ParentConnection:
                 self._emit(RequestQueued(self._node, request_id, is_over))
             case Have() as have:
                 self._emit(ParentHasPieces(self._node, decode_have(have, self._piece_count)))
-            case TaskRefused() as refusal:
-                raise _TaskRefusedError(refusal)
+            case BlobRefused() as refusal:
+                raise _BlobRefusedError(refusal)
             case _:
                 raise ProtocolError(f"unexpected message from parent: {type(message).__name__}")
 
     @property
     def _piece_count(self) -> int:
-        return self._signed.manifest.piece_count
+        return self._blob.piece_count

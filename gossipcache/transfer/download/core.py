@@ -24,7 +24,7 @@ from operator import attrgetter, itemgetter
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
-from gossipcache.protocol.manifest import Manifest
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.rate_limit import RateLimiter
 from gossipcache.transfer.download.events import (
     BufferBudgetChanged,
@@ -64,7 +64,7 @@ MAX_ACTIVE_PARENTS = 5
 PARENT_STALL_TIMEOUT_S = 5.0
 """If a parent sends nothing for this long, its pieces are requested from other parents."""
 PARENT_OPEN_TIMEOUT_S = 10.0
-"""How long a parent may stay silent before it has opened the task."""
+"""How long a parent may stay silent before it has opened the blob."""
 PARENT_QUEUE_TIMEOUT_S = 240.0
 """How long a parent may keep requests queued without delivering a piece.
 
@@ -82,7 +82,7 @@ _ENDGAME_MIN_SPEEDUP = 3.0
 _ENDGAME_MIN_AGE_S = 1.0
 """In the endgame, younger requests are duplicated only if their parent is clearly slower."""
 _PARENT_OPEN_GRACE_S = 1.0
-"""A parent that has not opened the task within this time is reported as unresponsive."""
+"""A parent that has not opened the blob within this time is reported as unresponsive."""
 _MAX_PRIORITY_DELAY_S = 0.02
 """The longest that other requests may delay a priority piece before we cancel them."""
 _MAX_VERIFY_BACKLOG = 4
@@ -150,7 +150,7 @@ class ThroughputEstimator:
 
 @dataclass(slots=True, eq=False)
 class ParentState:
-    """The state of one parent. `slots` is empty until the parent has opened the task."""
+    """The state of one parent. `slots` is empty until the parent has opened the blob."""
 
     node: NodeId
     window: int
@@ -270,12 +270,12 @@ class ParentBackoff:
 
 
 class DownloadCore:
-    """The sans-I/O state machine for downloading one task."""
+    """The sans-I/O state machine for downloading one blob."""
 
     def __init__(
         self,
         config: TransferConfig,
-        manifest: Manifest,
+        blob: BlobInfo,
         budget: int,
         rng: random.Random,
         limiter: RateLimiter | None = None,
@@ -286,13 +286,13 @@ class DownloadCore:
         At most `budget` pieces may be in flight or awaiting verification. `limiter` throttles new
         requests.
         """
-        self._manifest = manifest
+        self._blob = blob
         self._budget = budget
         self._rng = rng
         self._limiter = limiter or RateLimiter()
         self._throttled_until: float | None = None
         """When the rate limiter will allow the next request, if it is blocking one."""
-        self._picker = PiecePicker(manifest.piece_count, rng)
+        self._picker = PiecePicker(blob.piece_count, rng)
         self._parents: dict[NodeId, ParentState] = {}
         self._assigned: tuple[NodeId, ...] = ()
         """The parents assigned by the scheduler, best first."""
@@ -523,7 +523,7 @@ class DownloadCore:
         fault: str | None = None
         cause: FaultCause = "silent"
         if not parent.slots and now >= parent.last_progress_at + PARENT_OPEN_TIMEOUT_S:
-            fault = "timed out opening the task"
+            fault = "timed out opening the blob"
         elif not (parent.requests or parent.is_stalled):
             return []
         elif (
@@ -573,7 +573,7 @@ class DownloadCore:
     def _send_request(self, parent: ParentState, index: int, now: float) -> FetchPiece:
         self._last_request_id += 1
         slot = min(parent.slots, key=lambda slot: (parent.slots[slot], slot))
-        size = self._manifest.piece_length(index)
+        size = self._blob.piece_length(index)
         request = InFlightRequest(
             self._last_request_id, parent, slot, index, size, requested_at=now
         )
@@ -772,9 +772,7 @@ class DownloadCore:
 
     def _latency_sort_key(self, parent: ParentState) -> tuple[bool, float, tuple[float, float]]:
         """Return a sort key that orders parents by the expected latency of one more request."""
-        latency_s = parent.estimate_backlog_s() + parent.estimate_transfer_s(
-            self._manifest.piece_size
-        )
+        latency_s = parent.estimate_backlog_s() + parent.estimate_transfer_s(self._blob.piece_size)
         return parent.is_queued or parent.is_late, latency_s, parent.load
 
     def _has_short_pipeline(self, parent: ParentState) -> bool:
@@ -933,7 +931,7 @@ class StallDetector:
     """A timer that measures how long a download has been waiting for data.
 
     A slow trickle of piece data counts as progress, but control messages do not: a parent with a
-    hung disk can reopen the task indefinitely without ever sending a piece.
+    hung disk can reopen the blob indefinitely without ever sending a piece.
     """
 
     FIRST_CHECK_DELAY_S = 1.0

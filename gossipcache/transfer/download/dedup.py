@@ -1,10 +1,10 @@
-"""Deduplicate downloads by copying content that other local tasks already contain.
+"""Deduplicate downloads by copying content that other local blobs already contain.
 
 Versions of a directory usually share most of their files, which we match by the digests in their
 listings. The listings are read when a download starts, so there is no index to maintain.
 
-Versions of a large file often share pieces, as with an append-only log or a checkpoint with frozen
-layers. We match those by piece digest.
+Versions of a large file often share leaves, as with an append-only log or a checkpoint with frozen
+layers. We match those by leaf digest.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from itertools import islice
 from operator import attrgetter
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.model.ids import BlobId
+from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.listing import read_listing
 from gossipcache.transfer.merkle import DigestTree
-from gossipcache.transfer.store.index import StoredTask
-from gossipcache.transfer.store.store import Store, same_pieces
+from gossipcache.transfer.store.rows import Blob
+from gossipcache.transfer.store.store import Store
 
 MAX_SCANNED_LISTING_BYTES = 16 * 2**20
 """Limit on the stored listings that one download reads, equivalent to about 150,000 files."""
@@ -31,94 +32,88 @@ MAX_COMPARED_VERSIONS = 8
 
 @dataclass(frozen=True, slots=True)
 class _Extent:
-    """A byte range of the download that is also stored in another task.
+    """A byte range of the download that is also stored in another blob.
 
     `start` and `size` locate the range in the download; `offset` is its position in `source`.
     """
 
     start: int
     size: int
-    source: SignedManifest
+    source: BlobId
     offset: int
 
 
 class LocalDedup:
     """A finder and reader for the parts of a download that are already stored locally.
 
-    All methods block, so call them from a worker thread.
+    Only the task's own blobs and those with several leaves are searched, so the cost does not grow
+    with the number of small files in the store. All methods block.
     """
 
     def __init__(self, store: Store, signed: SignedManifest) -> None:
-        """Check whether the whole content is already stored, as a task or within a directory."""
+        """Check whether the download is a file that a stored directory contains."""
         self._store = store
-        self._signed = signed
+        self._manifest = manifest = signed.manifest
+        self._blob = manifest.blob
         self._extents: list[_Extent] = []
-        self._piece_extents: dict[int, _Extent] = {}
-        """Matches by piece index. These may overlap `_extents`."""
+        self._piece_extents: dict[int, list[_Extent]] = {}
+        """The leaves of each piece that was matched by digest. These may overlap `_extents`."""
         self._buffer = memoryview(b"")
-        others = [
-            stored
-            for stored in store.tasks(unpublished=True)
-            if stored.complete and stored.task_id != signed.task_id
-        ]
-        self._other_tasks = sorted(others, key=attrgetter("last_use"), reverse=True)
-        manifest = signed.manifest
-        for task in self._other_tasks:
-            if task.size == manifest.size and _has_same_content(task.signed, signed):
-                self._extents = [_Extent(0, task.size, task.signed, 0)]
-                return
+        self._candidates = _list_candidates(store, signed)
         scheme, _, digest = manifest.digest.partition(":")
         if scheme == "blake3":
-            self._add_file_extents([(bytes.fromhex(digest), manifest.size)], 0)
+            self._add_file_extents([(bytes.fromhex(digest), manifest.size, 0)])
 
     @property
     def may_share_files(self) -> bool:
-        """Whether the download is a directory whose files might exist in other local tasks."""
-        is_tree = self._signed.manifest.kind == "tree"
-        return is_tree and not self._extents and bool(self._other_tasks)
+        """Whether the download is a directory whose files might exist in other local blobs."""
+        return self._manifest.kind == "tree" and bool(self._candidates)
 
     def find_duplicate_pieces(self, tree: DigestTree) -> None:
-        """Match the piece digests in `tree` against other versions of the task.
+        """Match the leaf digests in `tree` against the blobs that are stored under the same cid."""
+        digests = [tree.get_leaf_digest(leaf) for leaf in range(tree.leaf_count)]
+        wanted, locations = frozenset(digests), dict[bytes, tuple[BlobId, int]]()
+        for version in islice(filter(self._has_same_cid, self._candidates), MAX_COMPARED_VERSIONS):
+            with suppress(GossipcacheError), self._store.lease(version.blob_id):
+                known = self._store.load_tree(version.blob_id)
+                for leaf in range(known.leaf_count):
+                    if (digest := known.get_leaf_digest(leaf)) in wanted:
+                        offset = leaf * version.info.leaf_size
+                        locations.setdefault(digest, (version.blob_id, offset))
+        blob = self._blob
+        for index in range(blob.piece_count if locations else 0):
+            leaves = blob.get_leaves(index)
+            if all(digests[leaf] in locations for leaf in leaves):
+                self._piece_extents[index] = [
+                    _Extent(
+                        leaf * blob.leaf_size, blob.leaf_length(leaf), *locations[digests[leaf]]
+                    )
+                    for leaf in leaves
+                ]
 
-        These are the task's superseded content, and tasks with the same cid but a different tag.
-        """
-        manifest, task_id = self._signed.manifest, self._signed.task_id
-        cid = manifest.cid.encode()
-        versions = (
-            stored
-            for stored in self._other_tasks
-            if stored.earlier_of == task_id or cid in stored.payload
-        )
-        for task in islice(versions, MAX_COMPARED_VERSIONS):
-            with suppress(GossipcacheError):
-                known = self._store.tree(task.signed)
-                size = task.signed.manifest.piece_size
-                offsets = {
-                    known.get_piece_digest(index): index * size
-                    for index in range(known.piece_count)
-                }
-                for index in range(tree.piece_count):
-                    if (offset := offsets.get(tree.get_piece_digest(index))) is not None:
-                        start, length = index * manifest.piece_size, manifest.piece_length(index)
-                        self._piece_extents[index] = _Extent(start, length, task.signed, offset)
+    def _has_same_cid(self, blob: Blob) -> bool:
+        # Search the raw payload, because decoding every manifest can take seconds.
+        cid = self._manifest.cid.encode()
+        return any(cid in item.payload for item in self._store.index.list_referrers(blob.blob_id))
 
     def find_duplicate_files(self, file: DiskFile) -> None:
         """Find local copies of a directory's files; `file` must already contain the listing."""
-        manifest = self._signed.manifest
-        files = read_listing(file, manifest).files()
-        self._add_file_extents(
-            [(entry.digest, entry.size) for entry in files], manifest.listing_size
-        )
+        try:
+            listing = read_listing(file, self._manifest)
+        except GossipcacheError:
+            return  # Only this manifest is wrong, and the blob may have other names.
+        files = listing.locate_files(self._manifest.listing_size, self._manifest.leaf_size)
+        self._add_file_extents([(entry.digest, entry.size, offset) for entry, offset in files])
 
     @property
     def copyable_pieces(self) -> list[int]:
         """The indexes of the pieces that are entirely available locally."""
-        manifest, found = self._signed.manifest, set(self._piece_extents)
+        blob, found = self._blob, set(self._piece_extents)
         start = end = 0  # Merge adjacent extents.
         for extent in [*self._extents, None]:
             if extent is None or extent.start != end:
-                stop = end // manifest.piece_size if end < manifest.size else manifest.piece_count
-                found.update(range(-(-start // manifest.piece_size), stop))
+                stop = end // blob.piece_size if end < blob.size else blob.piece_count
+                found.update(range(-(-start // blob.piece_size), stop))
                 start = end if extent is None else extent.start
             end = end if extent is None else extent.start + extent.size
         return sorted(found)
@@ -128,16 +123,15 @@ class LocalDedup:
 
         The data is unverified, and the next call overwrites it.
         """
-        manifest = self._signed.manifest
+        blob = self._blob
         if not self._buffer:
-            self._buffer = memoryview(bytearray(manifest.piece_size))
-        piece = self._buffer[: manifest.piece_length(index)]
-        if (same := self._piece_extents.get(index)) is not None:
-            return piece if self._read_into(same.source, same.offset, piece) else None
-        start, done = index * manifest.piece_size, 0
-        position = bisect_right(self._extents, start, key=attrgetter("start")) - 1
+            self._buffer = memoryview(bytearray(blob.piece_size))
+        piece = self._buffer[: blob.piece_length(index)]
+        extents = self._piece_extents.get(index, self._extents)
+        start, done = index * blob.piece_size, 0
+        position = bisect_right(extents, start, key=attrgetter("start")) - 1
         while done < len(piece):
-            extent = self._extents[position]
+            extent = extents[position]
             skipped = start + done - extent.start
             view = piece[done : done + extent.size - skipped]
             if not self._read_into(extent.source, extent.offset + skipped, view):
@@ -146,62 +140,69 @@ class LocalDedup:
             position += 1
         return piece
 
-    def _read_into(self, source: SignedManifest, offset: int, buffer: memoryview) -> bool:
+    def _read_into(self, source: BlobId, offset: int, buffer: memoryview) -> bool:
         try:
-            with closing(self._store.open_complete(source)) as file:
+            with self._store.lease(source), closing(self._store.open_complete(source)) as file:
                 return file.read_into(offset, buffer) == len(buffer)
         except (GossipcacheError, OSError):
             return False
 
-    def _add_file_extents(self, files: Sequence[tuple[bytes, int]], start: int) -> None:
-        """Add an extent for each of `files` that is already in the store.
-
-        The files are laid out contiguously, beginning at offset `start`.
-        """
-        locations = self._locate_files_in_store({digest: size for digest, size in files if size})
-        for digest, size in files:
+    def _add_file_extents(self, files: Sequence[tuple[bytes, int, int]]) -> None:
+        """Add an extent for each file that is in the store, given its digest, size and offset."""
+        locations = self._locate_files_in_store({digest: size for digest, size, _ in files if size})
+        for digest, size, start in files:
             if digest in locations:
-                source, offset = locations[digest]
-                self._extents.append(_Extent(start, size, source, offset))
-            start += size
+                self._extents.append(_Extent(start, size, *locations[digest]))
 
     def _locate_files_in_store(
         self, wanted: Mapping[bytes, int]
-    ) -> dict[bytes, tuple[SignedManifest, int]]:
-        """Search the store for files, and return the task and offset of each one found.
+    ) -> dict[bytes, tuple[BlobId, int]]:
+        """Search the store for files, and return the blob and offset of each one found.
 
         `wanted` maps the digest of each file to its size.
         """
-        locations: dict[bytes, tuple[SignedManifest, int]] = {}
+        locations: dict[bytes, tuple[BlobId, int]] = {}
         sizes, remaining_bytes = frozenset(wanted.values()), MAX_SCANNED_LISTING_BYTES
-        for task in self._other_tasks:
-            # Filter on the raw payload, because decoding every manifest can take seconds.
-            if task.size not in sizes and b"tree:" not in task.payload:
-                continue
-            manifest = task.signed.manifest
-            if manifest.listing_size <= remaining_bytes and len(locations) < len(wanted):
+        for blob in self._candidates:
+            manifest = self._find_manifest(blob, may_be_file=blob.size in sizes)
+            if (
+                manifest
+                and manifest.listing_size <= remaining_bytes
+                and len(locations) < len(wanted)
+            ):
                 remaining_bytes -= manifest.listing_size
-                for digest, offset in self._iter_file_digests(task):
+                for digest, offset in self._iter_file_digests(blob.blob_id, manifest):
                     if digest in wanted:
-                        locations.setdefault(digest, (task.signed, offset))
+                        locations.setdefault(digest, (blob.blob_id, offset))
         return locations
 
-    def _iter_file_digests(self, task: StoredTask) -> Iterator[tuple[bytes, int]]:
-        """Yield the digest and content offset of each file in `task`."""
-        manifest = task.signed.manifest
+    def _find_manifest(self, blob: Blob, *, may_be_file: bool) -> Manifest | None:
+        """Return a manifest that gives the BLAKE3 digests of the files in `blob`."""
+        for item in self._store.index.list_referrers(blob.blob_id):
+            if b"tree:" in item.payload or (may_be_file and b"blake3:" in item.payload):
+                return item.signed.manifest
+        return None
+
+    def _iter_file_digests(
+        self, blob_id: BlobId, manifest: Manifest
+    ) -> Iterator[tuple[bytes, int]]:
+        """Yield the digest and content offset of each file in a blob."""
         scheme, _, digest = manifest.digest.partition(":")
         if scheme == "blake3":
             yield bytes.fromhex(digest), 0
         if manifest.kind != "tree":
             return
-        with suppress(GossipcacheError, OSError), self._store.using(task.task_id):
-            with closing(self._store.open_complete(task.signed)) as file:
+        with suppress(GossipcacheError, OSError):
+            with self._store.lease(blob_id), closing(self._store.open_complete(blob_id)) as file:
                 listing = read_listing(file, manifest)
-            offset = manifest.listing_size
-            for entry in listing.files():
+            for entry, offset in listing.locate_files(manifest.listing_size, manifest.leaf_size):
                 yield entry.digest, offset
-                offset += entry.size
 
 
-def _has_same_content(first: SignedManifest, second: SignedManifest) -> bool:
-    return first.manifest.digest == second.manifest.digest or same_pieces(first, second)
+def _list_candidates(store: Store, signed: SignedManifest) -> list[Blob]:
+    """Return the complete blobs to search: the task's own, and then the most recently used."""
+    index = store.index
+    own = [item.blob_id for item in index.get_references(signed.task_id)]
+    found = map(index.find_blob, dict.fromkeys([*own, *list(index.large_blobs)]))
+    blobs = [blob for blob in found if blob and blob.is_complete and blob.blob_id != signed.blob_id]
+    return sorted(blobs, key=lambda blob: (blob.blob_id not in own, -index.get_last_use(blob)))

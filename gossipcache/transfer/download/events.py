@@ -17,7 +17,7 @@ class StoreReady(Struct, frozen=True):
     """The store is open and already holds the pieces in `present`.
 
     No pieces are requested before this event, although parents are connected. It is repeated
-    whenever pieces are copied from other local tasks.
+    whenever pieces are copied from other local blobs.
     """
 
     present: int
@@ -32,7 +32,7 @@ class ParentsAssigned(Struct, frozen=True):
 
 
 class ChannelOpened(Struct, frozen=True):
-    """A parent opened the task on connection number `slot`, counting from 0."""
+    """A parent opened the blob on connection number `slot`, counting from 0."""
 
     parent: NodeId
     slot: int
@@ -91,7 +91,7 @@ class RequestRejected(Struct, frozen=True):
 
 
 class ParentRefused(Struct, frozen=True):
-    """A parent declined to serve the task, and its channels are closing.
+    """A parent declined to serve the blob, and its channels are closing.
 
     The code `busy` is temporary; `not_found`, `damaged` and `unreadable` are permanent.
     """
@@ -153,7 +153,7 @@ Event = (
 
 
 class ConnectToParent(Struct, frozen=True):
-    """Open `connections` channels to a parent, and open the task on each."""
+    """Open `connections` channels to a parent, and open the blob on each."""
 
     parent: NodeId
     connections: int

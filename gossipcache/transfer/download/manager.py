@@ -1,27 +1,33 @@
-"""Run at most one download per task, shared among all callers that need it."""
+"""Run at most one download per blob, shared among its callers whatever name they use."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
 
 import trio
 
-from gossipcache.errors import Conflict, Interrupted, TaskNotFound
-from gossipcache.model.ids import TaskId
+from gossipcache.errors import GossipcacheError, Interrupted, TaskNotFound
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
-from gossipcache.system.concurrency import run_and_log_errors, unwrap_single_error
+from gossipcache.system.concurrency import Wakeup, run_and_log_errors, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.download.parents import ParentUnion
 from gossipcache.transfer.download.progress import (
     DownloadProgress,
     DownloadProgressCallback,
     DownloadResult,
+    ParentFault,
+    StallVerdict,
 )
-from gossipcache.transfer.download.runner import Downloader, LivePieces, PieceDemand
+from gossipcache.transfer.download.runner import Downloader, PieceDemand, fail_on_stall_timeout
+from gossipcache.transfer.store.rows import Reference
 
 DOWNLOAD_LINGER_S = 5.0
 """How long a download continues after its last reader leaves, since readers often return."""
@@ -45,6 +51,8 @@ class DownloadHandle:
         fetch_all: bool = True,
     ) -> None:
         self.fetch_all = fetch_all
+        self.is_started = False
+        """Whether the blob and this caller's reference are in the store."""
         self.priority_pieces = 0
         """The bitmap of the pieces that this caller is blocked on."""
         self._on_demand_changed = on_demand_changed
@@ -76,13 +84,23 @@ class DownloadHandle:
             self.priority_pieces = needed
             self._on_demand_changed()
 
+    def fetch_remaining(self) -> None:
+        """Ask for the whole blob, like `fetch_all` in `DownloadManager.join`."""
+        self.fetch_all = True
+        self._on_demand_changed()
+
+    async def wait_started(self) -> None:
+        """Wait until the tree and the reference are stored, or raise the download's error."""
+        while isinstance(self._outcome, BaseException) or not self.is_started:
+            await self._wait_for_change()
+
     async def wait_for_piece(self, index: int) -> None:
         """Wait until piece `index` is readable, or raise the error that stopped the download."""
         while not self._present >> index & 1:
             await self._wait_for_change()
 
     async def wait_written(self) -> DownloadResult:
-        """Wait until the task is complete and readable, though not necessarily durable.
+        """Wait until the blob is complete and readable, though not necessarily durable.
 
         If the download fails, raise its error.
         """
@@ -91,7 +109,7 @@ class DownloadHandle:
         return self._written
 
     async def wait_durable(self) -> DownloadResult:
-        """Wait until the task is complete and durable, or raise the download's error."""
+        """Wait until the blob is complete and durable, or raise the download's error."""
         while not isinstance(self._outcome, DownloadResult):
             await self._wait_for_change()
         return self._outcome
@@ -111,7 +129,7 @@ class DownloadHandle:
         self._wake_waiters()
 
     def notify_written(self, outcome: DownloadResult) -> None:
-        """Mark the task as complete but not yet durable."""
+        """Mark the blob as complete but not yet durable."""
         self._written = outcome
         self._present = (1 << self._piece_count) - 1
         self._wake_waiters()
@@ -128,71 +146,289 @@ class DownloadHandle:
         self._changed = trio.Event()
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class _Caller:
+    handle: DownloadHandle
+    reference: Reference
+    source: NodeId | None
+
+    @property
+    def origin(self) -> tuple[TaskId, NodeId | None]:
+        """Identifies where the caller's parents come from: a task's schedulers, or a fixed node."""
+        return self.reference.task_id, self.source
+
+
 class _SharedDownload:
-    """A running download and the handles attached to it."""
+    """The download of one blob, along with its callers and their scheduler sessions."""
 
     def __init__(
         self,
+        downloader: Downloader,
+        open_session: SchedulerSessionFactory,
         signed: SignedManifest,
-        live_pieces: LivePieces,
-        *,
-        check_digest: bool,
-        swarm: ParentSource | None = None,
+        compute_digest: str | None = None,
     ) -> None:
-        self.signed = signed
-        self._live_pieces = live_pieces
-        self.swarm = swarm
-        self.check_digest = check_digest
-        self.written: DownloadResult | None = None
-        """Set once the task is complete and only the final sync remains."""
-        self.is_in_store = False
-        """Whether the task was added to the store. It may have been deleted since."""
-        self.handles: tuple[DownloadHandle, ...] = ()
-        """The attached handles. This is a tuple because worker threads read it without a lock."""
-        self.present = 0
-        self.demand = PieceDemand(self.on_progress, self.on_written, check_digest=check_digest)
+        self._downloader = downloader
+        self._store = downloader.store
+        self._open_session = open_session
+        self._signed = signed
+        self.blob_id = signed.blob_id
+        self._callers: list[_Caller] = []
+        self._added: dict[TaskId, Reference] = {}
+        """The latest reference that was added to the store for each task."""
+        self._stall_errors: dict[_Caller, Exception] = {}
+        self._parents = ParentUnion()
+        self._sessions: dict[TaskId, trio.CancelScope] = {}
+        self._demand = PieceDemand(
+            self._on_progress, self._on_written, compute_digest=compute_digest
+        )
+        self._present: int | None = None
+        """The bitmap of the readable pieces, or None until the blob has a row in the store."""
+        self._written: DownloadResult | None = None
+        """Set once the blob is complete and only the final sync remains."""
+        self._progress = DownloadProgress(0, 0, {})
+        self._transfer_scope = trio.CancelScope()
+        """Cancelled if an import completes the blob first."""
+        self._callers_waiting = Wakeup()
+        self._nursery: trio.Nursery | None = None
         self.scope = trio.CancelScope()
         self.finished = trio.Event()
 
     @property
     def is_abandoned(self) -> bool:
         """Whether the download is incomplete and has no callers left."""
-        return not self.handles and self.written is None
-
-    def update_demand(self) -> None:
-        """Combine the piece demands of all handles.
-
-        If there are no handles, `fetch_all` is left unchanged.
-        """
-        pieces = 0
-        for handle in self.handles:
-            pieces |= handle.priority_pieces
-        fetch_all = (
-            any(handle.fetch_all for handle in self.handles)
-            if self.handles
-            else self.demand.fetch_all
-        )
-        self.demand.update(pieces, fetch_all=fetch_all)
-
-    def on_progress(self, progress: DownloadProgress) -> None:
-        """Forward new pieces and progress to every handle."""
-        present = self._live_pieces.get_bitmap(self.signed.task_id)
-        self.is_in_store = present is not None
-        self.present = present or 0
-        for handle in self.handles:
-            handle.notify_pieces_available(self.present, progress)
+        return not self._callers and self._written is None
 
     @property
-    def needs_digest_check(self) -> bool:
-        """Whether a caller that joined late requires the content digest to be verified."""
-        return self.check_digest and not self.demand.check_digest
+    def is_joinable(self) -> bool:
+        """False if the download is stopping, or its content was found to be corrupt."""
+        is_intact = self._written is None or self._store.index.has_complete_blob(self.blob_id)
+        return is_intact and not (self.scope.cancel_called or self._demand.has_failed)
 
-    def on_written(self, outcome: DownloadResult) -> None:
-        """Notify every handle of completion, unless a digest check is still pending."""
-        if not self.needs_digest_check:
-            self.written = outcome
-            for handle in self.handles:
-                handle.notify_written(outcome)
+    # Callers
+
+    def attach(self, caller: _Caller) -> None:
+        self._callers.append(caller)
+        self.scope.deadline = math.inf
+        if caller.source is not None:
+            self._parents.add_fixed_parent(caller.source)
+        self.update_demand()
+        self._start_sessions()
+        self._start_or_queue([caller])
+
+    def detach(self, caller: _Caller, linger_s: float = 0.0) -> None:
+        if caller not in self._callers:
+            return
+        self._callers.remove(caller)
+        self.update_demand()
+        if self.is_abandoned and linger_s and self._added:
+            self.scope.deadline = trio.current_time() + linger_s
+        elif self.is_abandoned:
+            self.scope.cancel()
+
+    def _fail_callers(self, callers: Iterable[_Caller], error: BaseException) -> None:
+        for caller in list(callers):
+            caller.handle.notify_finished(error)
+            self.detach(caller)
+
+    def update_demand(self) -> None:
+        """Combine the piece demands of all callers. Without callers, `fetch_all` is unchanged."""
+        pieces, fetch_all = 0, self._demand.fetch_all and not self._callers
+        for caller in self._callers:
+            pieces |= caller.handle.priority_pieces
+            fetch_all |= caller.handle.fetch_all
+        self._demand.update(pieces, fetch_all=fetch_all)
+
+    def _on_progress(self, progress: DownloadProgress) -> None:
+        was_open, self._progress = self._present is not None, progress
+        self._present = self._downloader.live_pieces.get_bitmap(self.blob_id)
+        for caller in self._callers:
+            present = self._present if caller.handle.is_started else 0
+            caller.handle.notify_pieces_available(present or 0, progress)
+        if not was_open:
+            self._start_or_queue(self._callers)
+
+    def _on_written(self, result: DownloadResult) -> None:
+        self.drop_removed_references(self._added)
+        self._written = result
+        for caller in self._callers:
+            if caller.handle.is_started:
+                caller.handle.notify_written(result)
+
+    def finish_if_imported(self) -> None:
+        """Stop fetching pieces if the blob has become complete by other means."""
+        blob = self._store.index.find_blob(self.blob_id)
+        if self._written is None and blob is not None and blob.state == "complete":
+            self._transfer_scope.cancel()
+
+    # References
+
+    def _iter_initial_references(self) -> Iterator[Reference]:
+        """Yield the references of the callers, including those that join in the meantime."""
+        tried: list[Reference] = []
+        while caller := next((c for c in self._callers if c.reference not in tried), None):
+            tried.append(caller.reference)
+            yield caller.reference
+
+    def _start_or_queue(self, callers: Iterable[_Caller]) -> None:
+        """Start the callers whose reference is stored already, since a commit costs an fsync."""
+        if self._present is None:
+            return
+        for caller in callers:
+            reference = caller.reference
+            stored = self._store.index.find_reference(reference.task_id, self.blob_id)
+            # A commit may have merged the reference, and its flags may have been cleared since.
+            has_flags = reference.is_pending or reference.is_pinned
+            was_merged = not has_flags and reference == self._added.get(reference.task_id)
+            if stored is not None and (stored == reference or was_merged):
+                self._start_caller(caller)
+            else:
+                self._callers_waiting.notify()
+
+    def _start_caller(self, caller: _Caller) -> None:
+        self._added[caller.reference.task_id] = caller.reference
+        caller.handle.is_started = True
+        caller.handle.notify_pieces_available(self._present or 0)
+        if self._written is not None:
+            caller.handle.notify_written(self._written)
+
+    async def _commit_loop(self) -> None:
+        while True:
+            await self._callers_waiting.wait_until(None)
+            await self._commit_references()
+
+    async def _commit_references(self) -> None:
+        """Add the references of the waiting callers to the store, and start those callers."""
+        while callers := [caller for caller in self._callers if not caller.handle.is_started]:
+            commit = partial(self._store.commit, [caller.reference for caller in callers])
+            try:
+                errors = await self._downloader.env.workers.run(commit)
+            except (GossipcacheError, OSError) as error:
+                self._fail_callers(callers, error)
+                continue
+            for position, caller in enumerate(callers):
+                if position in errors:
+                    self._fail_callers([caller], errors[position])
+                elif caller in self._callers:
+                    self._start_caller(caller)
+            # A removal that overtook us found none of these references in `_added`.
+            self.drop_removed_references([caller.reference.task_id for caller in callers])
+
+    def drop_removed_references(self, task_ids: Collection[TaskId]) -> None:
+        """Fail the callers among `task_ids` whose reference has been removed from the store."""
+        for task_id in [task_id for task_id in self._added if task_id in task_ids]:
+            if self._store.index.is_referenced(self.blob_id, task_id):
+                continue
+            del self._added[task_id]
+            callers = [caller for caller in self._callers if caller.reference.task_id == task_id]
+            self._fail_callers(
+                [caller for caller in callers if caller.handle.is_started],
+                TaskNotFound("the file was deleted during the download"),
+            )
+            if task_id in self._sessions:
+                self._sessions[task_id].cancel()
+            if self.is_abandoned and not self._added:
+                self.scope.cancel()
+
+    # Parents
+
+    def _start_sessions(self) -> None:
+        """Open a scheduler session for each task that lacks one. It outlives the task's callers."""
+        if self._nursery is None or self._written is not None:
+            return
+        for caller in self._callers:
+            if caller.source is None and caller.reference.task_id not in self._sessions:
+                scope = self._sessions[caller.reference.task_id] = trio.CancelScope()
+                self._nursery.start_soon(self._run_session, caller.reference.signed, scope)
+
+    async def _run_session(self, signed: SignedManifest, scope: trio.CancelScope) -> None:
+        if self._present is not None:
+            have: Collection[int] = PieceSet(self._present, signed.manifest.piece_count)
+        else:
+            stored = self._store.index.find_blob(self.blob_id)
+            have = () if stored is None else stored.have
+        try:
+            with scope:
+                async with self._open_session(signed, have) as session:
+                    await self._parents.follow_session(session)
+        except Exception as error:
+            # A later generation may have been published since this one was deleted.
+            failed = [
+                caller
+                for caller in self._callers
+                if caller.origin == (signed.task_id, None)
+                and caller.reference.generation <= signed.manifest.generation
+            ]
+            self._fail_callers(failed, unwrap_single_error(error))
+        del self._sessions[signed.task_id]
+        if self.is_abandoned and not self._sessions:
+            self.scope.cancel()
+        self._start_sessions()
+
+    async def _judge_stall(
+        self, faults: Sequence[ParentFault], stalled_s: float, timed_out: bool
+    ) -> StallVerdict:
+        """Diagnose a stall under each name. It is fatal only if it is fatal for all of them."""
+        if not self._callers:
+            return await fail_on_stall_timeout(self._signed, faults, stalled_s, timed_out)
+        verdicts: dict[tuple[TaskId, NodeId | None], StallVerdict] = {}
+        while caller := next((c for c in self._callers if c.origin not in verdicts), None):
+            diagnose = fail_on_stall_timeout if caller.source else self._downloader.diagnose_stall
+            verdict = await diagnose(caller.reference.signed, faults, stalled_s, timed_out)
+            if verdict.error is None:
+                return verdict
+            verdicts[caller.origin] = verdict
+        self._stall_errors = {
+            caller: error for caller in self._callers if (error := verdicts[caller.origin].error)
+        }
+        return verdicts[self._callers[0].origin] if self._callers else StallVerdict("", None)
+
+    # Running
+
+    async def run(self) -> None:
+        """Download the blob, and deliver the result or error to every caller."""
+        outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
+        try:
+            with self.scope, self._store.lease(self.blob_id):
+                result = await self._download()
+                await self._commit_references()
+                self.drop_removed_references(self._added)
+                outcome = result
+        except Exception as error:
+            outcome = unwrap_single_error(error)
+            if self._written is not None:
+                self._downloader.metrics.count("download_sync_failures")
+                fields = {"task": self._signed.task_id, "cause": str(outcome)}
+                _log.warning("failed to sync completed download", extra={"fields": fields})
+        finally:
+            # Each caller gets the diagnosis for its own name.
+            errors = self._stall_errors if outcome in self._stall_errors.values() else {}
+            for caller in self._callers:
+                caller.handle.notify_finished(errors.get(caller, outcome))
+
+    async def _download(self) -> DownloadResult:
+        with self._transfer_scope:
+            return await self._transfer()
+        received = dict(self._progress.bytes_by_source)
+        return DownloadResult(received, self._signed.manifest.size - sum(received.values()))
+
+    async def _transfer(self) -> DownloadResult:
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(self._commit_loop)
+            self._start_sessions()
+            try:
+                result = await self._downloader.download(
+                    self._signed,
+                    self._parents,
+                    self._demand,
+                    references=self._iter_initial_references(),
+                    judge_stall=self._judge_stall,
+                )
+            finally:
+                self._nursery = None
+            nursery.cancel_scope.cancel()
+        return result
 
 
 class DownloadManager:
@@ -206,19 +442,19 @@ class DownloadManager:
         self,
         downloader: Downloader,
         session: SchedulerSessionFactory,
-        on_end: Callable[[TaskId], None] = lambda _task_id: None,
+        on_end: Callable[[BlobId], None] = lambda _blob_id: None,
     ) -> None:
         """Create a manager, which starts no downloads until `run` is called.
 
         Args:
             downloader: Performs each download.
-            session: Registers with the task's schedulers, given the pieces already stored.
+            session: Registers with a task's schedulers, given the pieces already stored.
             on_end: Called after every download, whether or not it succeeded.
         """
         self._downloader = downloader
         self._open_session = session
         self._on_end = on_end
-        self._running: dict[TaskId, _SharedDownload] = {}
+        self._running: dict[BlobId, _SharedDownload] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -233,90 +469,48 @@ class DownloadManager:
         """The number of running downloads."""
         return len(self._running)
 
-    def get_active_manifest(self, task_id: TaskId) -> SignedManifest | None:
-        """Return the manifest being downloaded for `task_id`, or None if there is none."""
-        shared = self._running.get(task_id)
-        is_stopping = shared is None or shared.written is not None or shared.scope.cancel_called
-        return (
-            None if shared is None or is_stopping or self._is_invalidated(shared) else shared.signed
-        )
-
-    def check_no_version_conflict(self, signed: SignedManifest) -> None:
-        """Raise `Conflict` if another version of the task is being downloaded for a caller."""
-        if self._find_conflicting_download(signed) is not None:
-            raise Conflict("another version of this file is being downloaded", "try again later")
-
-    async def wait_for_conflicting_download(self, signed: SignedManifest) -> bool:
-        """Wait for the download of any other version of the task to finish.
-
-        Returns whether there was one, in which case `signed` may be out of date.
-        """
-        other = self._find_conflicting_download(signed)
-        if other is not None:
-            await other.finished.wait()
-        return other is not None
-
-    def _find_conflicting_download(self, signed: SignedManifest) -> _SharedDownload | None:
-        shared = self._running.get(signed.task_id)
-        if shared is None or shared.signed.hash == signed.hash or shared.is_abandoned:
-            return None
-        return None if shared.scope.cancel_called or self._is_invalidated(shared) else shared
-
-    def cancel_if_deleted(self, task_id: TaskId) -> None:
-        """Cancel the download of `task_id` if the task has been deleted from the store."""
-        shared = self._running.get(task_id)
-        if shared is not None and self._was_deleted(shared):
-            shared.scope.cancel()
+    def on_references_changed(self, task_ids: Iterable[TaskId]) -> None:
+        """Fail the callers whose reference is gone, and finish downloads of imported blobs."""
+        changed = frozenset(task_ids)
+        for shared in self._running.values():
+            shared.drop_removed_references(changed)
+            shared.finish_if_imported()
 
     @asynccontextmanager
     async def join(
         self,
-        signed: SignedManifest,
+        reference: Reference,
         *,
         on_progress: DownloadProgressCallback | None = None,
-        check_digest: bool = False,
+        compute_digest: str | None = None,
         fetch_all: bool = True,
         linger_s: float = 0.0,
-        swarm: ParentSource | None = None,
+        source: NodeId | None = None,
     ) -> AsyncIterator[DownloadHandle]:
-        """Attach to the download of a task, starting it if necessary.
+        """Attach to the download of a blob, starting it if necessary, and hold a lease on it.
 
         Leaving the block does not affect other callers. When the last caller leaves an incomplete
         download, it is cancelled, and a later download resumes from its pieces.
 
         Args:
-            signed: The manifest of the task.
+            reference: Added to the store before the handle reports any piece.
             on_progress: See `PieceDemand`.
-            check_digest: See `PieceDemand`.
+            compute_digest: See `PieceDemand`. Ignored if the download is running.
             fetch_all: If false, this caller needs only the pieces that it passes to
                 `DownloadHandle.prioritize_pieces`.
             linger_s: How long to keep downloading if this caller is the last to leave.
-            swarm: Supplies parents instead of the scheduler. Ignored if the download is running.
-
-        Raises:
-            Conflict: If another version of the task is being downloaded.
+            source: A parent to use instead of asking the task's schedulers.
         """
-        shared = await self._get_or_start_download(signed, check_digest, swarm)
-        piece_count = signed.manifest.piece_count
-        own_handle = DownloadHandle(
-            piece_count, on_progress, shared.update_demand, fetch_all=fetch_all
-        )
-        shared.handles += (own_handle,)
-        shared.update_demand()
-        shared.scope.deadline = math.inf
-        own_handle.notify_pieces_available(shared.present)
-        if shared.written is not None and not check_digest:
-            own_handle.notify_written(shared.written)
-        try:
-            yield own_handle
-        finally:
-            shared.handles = tuple(handle for handle in shared.handles if handle is not own_handle)
-            shared.update_demand()
-            if shared.is_abandoned:
-                if linger_s:
-                    shared.scope.deadline = trio.current_time() + linger_s
-                else:
-                    shared.scope.cancel()
+        shared = await self._get_or_start_download(reference.signed, compute_digest)
+        piece_count = reference.signed.manifest.piece_count
+        handle = DownloadHandle(piece_count, on_progress, shared.update_demand, fetch_all=fetch_all)
+        caller = _Caller(handle, reference, source)
+        with self._downloader.store.lease(reference.blob_id):
+            try:
+                shared.attach(caller)
+                yield handle
+            finally:
+                shared.detach(caller, linger_s)
 
     async def download_uncached(
         self,
@@ -324,97 +518,54 @@ class DownloadManager:
         into: DiskFile,
         *,
         on_progress: DownloadProgressCallback | None = None,
-        check_digest: bool = False,
     ) -> DownloadResult:
-        """Download a task directly into the file `into`, for when the store is full.
+        """Download a blob directly into the file `into`, for when the store is full.
 
-        Other downloads of the task must wait, because a node can have only one scheduler session
-        per task.
+        Other downloads of the blob must wait, because a node can have only one scheduler session
+        for each task and blob.
         """
-        while (running := self._running.get(signed.task_id)) is not None:
+        while (running := self._running.get(signed.blob_id)) is not None:
             if running.is_abandoned:
                 running.scope.cancel()
             await running.finished.wait()
-        placeholder = self._running[signed.task_id] = _SharedDownload(
-            signed, self._downloader.live_pieces, check_digest=check_digest
-        )
+        placeholder = _SharedDownload(self._downloader, self._open_session, signed)
         placeholder.scope.cancel()  # Prevents other callers from joining.
+        self._running[signed.blob_id] = placeholder
         try:
             async with self._open_session(signed, ()) as swarm:
-                demand = PieceDemand(on_progress, check_digest=check_digest)
-                return await self._downloader.download(signed, swarm, demand, into)
+                demand = PieceDemand(on_progress)
+                return await self._downloader.download(signed, swarm, demand, into=into)
         finally:
-            del self._running[signed.task_id]
-            placeholder.finished.set()
+            self._unregister(placeholder)
 
     async def _get_or_start_download(
-        self, signed: SignedManifest, check_digest: bool, swarm: ParentSource | None
+        self, signed: SignedManifest, compute_digest: str | None
     ) -> _SharedDownload:
-        while (shared := self._running.get(signed.task_id)) is not None:
-            self.check_no_version_conflict(signed)
-            is_stopping = shared.scope.cancel_called or self._is_invalidated(shared)
-            if shared.signed.hash == signed.hash and not is_stopping:
-                shared.check_digest |= check_digest
+        while (shared := self._running.get(signed.blob_id)) is not None:
+            shared.drop_removed_references([signed.task_id])
+            if shared.is_joinable:
                 return shared
-            shared.scope.cancel()
             await shared.finished.wait()
         if self._nursery is None:
             raise Interrupted("the node is not running")
-        shared = _SharedDownload(
-            signed, self._downloader.live_pieces, check_digest=check_digest, swarm=swarm
-        )
-        self._running[signed.task_id] = shared
+        shared = _SharedDownload(self._downloader, self._open_session, signed, compute_digest)
+        self._running[signed.blob_id] = shared
         metrics = self._downloader.metrics
         self._nursery.start_soon(
             run_and_log_errors, metrics, "a download", self._run_download, shared
         )
         return shared
 
-    def _was_deleted(self, shared: _SharedDownload) -> bool:
-        """Return whether the task was deleted while its download was running."""
-        return shared.is_in_store and self._downloader.store.find(shared.signed.task_id) is None
-
-    def _is_invalidated(self, shared: _SharedDownload) -> bool:
-        """Return whether the downloaded content was deleted or found to be corrupt."""
-        stored = self._downloader.store.find(shared.signed.task_id)
-        if stored is None:
-            return shared.is_in_store
-        return shared.written is not None and not stored.complete
-
     async def _run_download(self, shared: _SharedDownload) -> None:
-        outcome: DownloadResult | BaseException | None = None
         try:
-            with shared.scope:
-                outcome = await self._download_and_verify(shared)
-        except Exception as error:
-            outcome = unwrap_single_error(error)
-            if shared.written is not None:
-                self._downloader.metrics.count("download_sync_failures")
-                fields = {"task": shared.signed.task_id, "cause": str(outcome)}
-                _log.warning("failed to sync completed download", extra={"fields": fields})
+            await shared.run()
         finally:
-            if shared.scope.cancelled_caught and self._was_deleted(shared):
-                outcome = TaskNotFound("the file was deleted during the download")
-            del self._running[shared.signed.task_id]
-            shared.finished.set()
-            for handle in shared.handles:
-                handle.notify_finished(outcome or Interrupted("the download was cancelled"))
-            self._on_end(shared.signed.task_id)
+            self._unregister(shared)
 
-    async def _download_and_verify(self, shared: _SharedDownload) -> DownloadResult:
-        signed, store = shared.signed, self._downloader.store
-        stored = store.find(signed.task_id)
-        have = stored.have if stored and stored.manifest_name == signed.hash else ()
-        session = (
-            self._open_session(signed, have) if shared.swarm is None else nullcontext(shared.swarm)
-        )
-        async with session as swarm:
-            outcome = await self._downloader.download(signed, swarm, shared.demand)
-        if shared.needs_digest_check:
-            await self._downloader.env.workers.run(
-                lambda: store.finish(signed.task_id, manifest_name=signed.hash, check_digest=True)
-            )
-        return outcome
+    def _unregister(self, shared: _SharedDownload) -> None:
+        del self._running[shared.blob_id]
+        shared.finished.set()
+        self._on_end(shared.blob_id)
 
 
 def _range_to_bitmap(pieces: range) -> int:

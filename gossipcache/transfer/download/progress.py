@@ -19,7 +19,7 @@ FaultCause = Literal[
 - silent: the parent stopped responding.
 - broken: the connection was lost.
 - hostile: the parent violated the protocol.
-- missing: it does not have the task or piece.
+- missing: it does not have the blob or piece.
 - damaged: its data is corrupt.
 - unreadable: its disk reports errors.
 - busy: it has too many children.

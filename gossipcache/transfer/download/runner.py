@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -12,10 +12,11 @@ import trio
 
 from gossipcache.errors import NodeUnreachable
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.bitmap import PieceSet
-from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.protocol.blob import BlobInfo
+from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource, PieceReport
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
@@ -56,12 +57,16 @@ from gossipcache.transfer.download.progress import (
 )
 from gossipcache.transfer.download.writer import WRITER_THREADS, PieceCheckResult, PieceWriter
 from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
 PIECE_REPORT_INTERVAL_S = 0.25
 BUFFER_POOL_BYTES = 40 * 2**20
 """Memory for in-flight pieces, shared by all downloads of a node."""
 MAX_BUFFERS_PER_DOWNLOAD = 32
+
+StallJudge = Callable[[Sequence[ParentFault], float, bool], Awaitable[StallVerdict]]
+"""A `StallDiagnoser` for a whole download, which may serve several manifests."""
 
 
 async def fail_on_stall_timeout(
@@ -79,9 +84,9 @@ class PieceDemand:
 
     Args:
         on_progress: Called when the store has been opened, for each piece, and during stalls.
-        on_written: Called when the task is complete and readable, but not yet durable.
-        check_digest: Verify the digest of the whole content. This is always done if the cid is that
-            digest.
+        on_written: Called when the blob is complete and readable, but not yet durable.
+        compute_digest: "sha256" or "blake3", to hash the content as it arrives. The store remembers
+            the result, so that `Store.verify_digest` need not read the blob again.
     """
 
     def __init__(
@@ -89,15 +94,17 @@ class PieceDemand:
         on_progress: DownloadProgressCallback | None = None,
         on_written: DownloadWrittenCallback | None = None,
         *,
-        check_digest: bool = False,
+        compute_digest: str | None = None,
     ) -> None:
         self.on_progress = on_progress
         self.on_written = on_written
-        self.check_digest = check_digest
+        self.compute_digest = compute_digest
         self.priority_pieces = 0
         """The bitmap of the pieces to fetch first."""
         self.fetch_all = True
         """Whether to fetch the remaining pieces as well."""
+        self.has_failed = False
+        """Set as soon as the download fails. It raises the error once it has saved its pieces."""
         self._changed = trio.Event()
 
     def update(self, pieces: int, *, fetch_all: bool) -> None:
@@ -112,40 +119,40 @@ class PieceDemand:
 
 
 class LivePieces:
-    """The pieces that running downloads have written, by task.
+    """The pieces that running downloads have written, by blob.
 
     This lets us serve a piece before it is checkpointed in the store's index. Not thread-safe.
     """
 
     def __init__(self) -> None:
-        self._pieces: dict[TaskId, int] = {}
-        self._changed: dict[TaskId, trio.Event] = {}
+        self._pieces: dict[BlobId, int] = {}
+        self._changed: dict[BlobId, trio.Event] = {}
 
-    def register(self, task_id: TaskId, present: PieceSet) -> None:
+    def register(self, blob_id: BlobId, present: PieceSet) -> None:
         """Start tracking a download that already has the pieces in `present`."""
-        self._pieces[task_id] = present.bits
-        self._wake_waiters(task_id)
+        self._pieces[blob_id] = present.bits
+        self._wake_waiters(blob_id)
 
-    def add(self, task_id: TaskId, index: int) -> None:
+    def add(self, blob_id: BlobId, index: int) -> None:
         """Publish a piece that has been verified and written."""
-        self._pieces[task_id] |= 1 << index
-        self._wake_waiters(task_id)
+        self._pieces[blob_id] |= 1 << index
+        self._wake_waiters(blob_id)
 
-    def unregister(self, task_id: TaskId) -> None:
+    def unregister(self, blob_id: BlobId) -> None:
         """Stop tracking a download. From now on, the store's bitmap is authoritative."""
-        self._pieces.pop(task_id, None)
-        self._wake_waiters(task_id)
+        self._pieces.pop(blob_id, None)
+        self._wake_waiters(blob_id)
 
-    def get_bitmap(self, task_id: TaskId) -> int | None:
-        """Return the pieces written so far, or None if the task is not being downloaded."""
-        return self._pieces.get(task_id)
+    def get_bitmap(self, blob_id: BlobId) -> int | None:
+        """Return the pieces written so far, or None if the blob is not being downloaded."""
+        return self._pieces.get(blob_id)
 
-    async def wait_for_change(self, task_id: TaskId) -> None:
-        """Block until the task gains a piece, or its download starts or stops."""
-        await self._changed.setdefault(task_id, trio.Event()).wait()
+    async def wait_for_change(self, blob_id: BlobId) -> None:
+        """Block until the blob gains a piece, or its download starts or stops."""
+        await self._changed.setdefault(blob_id, trio.Event()).wait()
 
-    def _wake_waiters(self, task_id: TaskId) -> None:
-        event = self._changed.pop(task_id, None)
+    def _wake_waiters(self, blob_id: BlobId) -> None:
+        event = self._changed.pop(blob_id, None)
         if event is not None:
             event.set()
 
@@ -209,8 +216,8 @@ class _ParentTransferStats:
 class DownloadStats:
     """Byte counts for one download, and the per-parent reports pending for the scheduler."""
 
-    def __init__(self, manifest: Manifest) -> None:
-        self._manifest = manifest
+    def __init__(self, blob: BlobInfo) -> None:
+        self._blob = blob
         self._unreported: dict[NodeId, _ParentTransferStats] = {}
         self.resumed_bytes = 0
         self.done_bytes = 0
@@ -221,14 +228,14 @@ class DownloadStats:
         self.resumed_bytes = self.done_bytes = self._count_bytes(have)
 
     def record_copied(self, index: int) -> None:
-        """Count a piece that was copied from another local task."""
-        size = self._manifest.piece_length(index)
+        """Count a piece that was copied from another local blob."""
+        size = self._blob.piece_length(index)
         self.resumed_bytes += size
         self.done_bytes += size
 
     def record_received(self, source: NodeId, index: int, elapsed_s: float) -> None:
         """Count a verified piece that `source` delivered in `elapsed_s`."""
-        size = self._manifest.piece_length(index)
+        size = self._blob.piece_length(index)
         self.done_bytes += size
         self.bytes_by_source[source] = self.bytes_by_source.get(source, 0) + size
         stats = self._unreported.setdefault(source, _ParentTransferStats())
@@ -254,14 +261,14 @@ class DownloadStats:
         )
 
     def _count_bytes(self, have: PieceSet) -> int:
-        total, size = self._manifest.piece_count, have.count * self._manifest.piece_size
+        total, size = self._blob.piece_count, have.count * self._blob.piece_size
         if total - 1 in have:
-            size += self._manifest.piece_length(total - 1) - self._manifest.piece_size
+            size += self._blob.piece_length(total - 1) - self._blob.piece_size
         return size
 
 
 class Downloader:
-    """The downloader of a node. Use it through `DownloadManager`, which allows one run per task."""
+    """The downloader of a node. Use it through `DownloadManager`, which allows one run per blob."""
 
     def __init__(
         self,
@@ -289,24 +296,36 @@ class Downloader:
         signed: SignedManifest,
         swarm: ParentSource,
         demand: PieceDemand | None = None,
+        *,
+        references: Iterable[Reference] = (),
         into: DiskFile | None = None,
+        judge_stall: StallJudge | None = None,
     ) -> DownloadResult:
-        """Download a task into the store, and return once it is complete and durable.
+        """Download a blob into the store, and return once it is complete and durable.
 
         The download resumes from any stored pieces, and keeps its progress if cancelled. A corrupt
-        piece is fetched again from another parent.
+        piece is fetched again from another parent. The manifest's digest is not checked.
 
-        If `into` is given, the content goes to that file instead, which must already have the right
-        size. Such a download cannot be resumed, and its pieces are not served to other nodes.
+        Args:
+            signed: A manifest of the blob.
+            swarm: Supplies the parents.
+            demand: The pieces to fetch. The default is all of them.
+            references: The blob is stored under the first of these that has not been deleted. They
+                are consumed only once the digest tree has arrived.
+            into: A file of the right size, to be written instead of the store. Such a download
+                cannot be resumed, and its pieces are not served to other nodes.
+            judge_stall: Replaces `diagnose_stall` for this download.
 
         Raises:
-            TaskNotFound: If the task is deleted during the download.
-            IntegrityError: If the content does not match the digest that its publisher signed.
+            TaskNotFound: If all of `references` were deleted.
             NoSpace: If the store or the disk is full.
             OSError: If a write fails.
         """
-        with self.store.using(signed.task_id), self.buffers.track_download():
-            return await _DownloadRunner(self, signed, swarm, demand or PieceDemand(), into).run()
+        demand = demand or PieceDemand()
+        judge_stall = judge_stall or partial(self.diagnose_stall, signed)
+        with self.store.lease(signed.blob_id), self.buffers.track_download():
+            runner = _DownloadRunner(self, signed, swarm, demand, references, into, judge_stall)
+            return await runner.run()
 
 
 class _DownloadRunner:
@@ -321,29 +340,33 @@ class _DownloadRunner:
         signed: SignedManifest,
         swarm: ParentSource,
         demand: PieceDemand,
+        references: Iterable[Reference],
         into: DiskFile | None,
+        judge_stall: StallJudge,
     ) -> None:
         self._downloader = downloader
         self._demand = demand
+        self._references = references
+        self._judge_stall = judge_stall
         self._stall_reason = ""
         """The stall reason that was last reported to callers."""
         self._workers = downloader.env.workers
         self._config = downloader.config
         self._metrics = downloader.metrics
         self._signed = signed
-        self._manifest = signed.manifest
+        self._blob = signed.manifest.blob
         self._parent_source = swarm
         self._buffers = downloader.buffers
-        self._budget = self._buffers.max_buffers_per_download(self._manifest.piece_size)
+        self._budget = self._buffers.max_buffers_per_download(self._blob.piece_size)
         limiter = downloader.limits.download.create_limiter(signed.task_id)
         rng = downloader.env.rng
         self._core = DownloadCore(
-            self._config, self._manifest, self._budget, rng, limiter, trio.current_time()
+            self._config, self._blob, self._budget, rng, limiter, trio.current_time()
         )
-        self._digest_tree = SharedDigestTree(signed)
-        self._stats = DownloadStats(self._manifest)
+        self._digest_tree = SharedDigestTree(self._blob)
+        self._stats = DownloadStats(self._blob)
         self._writer = PieceWriter(
-            self._workers, downloader.store, signed, into, self._on_piece_checked
+            self._workers, downloader.store, self._blob, into, self._on_piece_checked
         )
         self._is_cached = into is None
         self._live_pieces = downloader.live_pieces if self._is_cached else LivePieces()
@@ -351,7 +374,7 @@ class _DownloadRunner:
         self._receiving: dict[int, tuple[NodeId, memoryview]] = {}
         """The parent and receive buffer of each request in flight."""
         self._is_copying = False
-        """Whether pieces are still being copied from other local tasks."""
+        """Whether pieces are still being copied from other local blobs."""
         self._timer_scope = trio.CancelScope()
         """A cancel scope whose deadline tracks the core's next timeout."""
         self._nursery: trio.Nursery | None = None
@@ -402,6 +425,7 @@ class _DownloadRunner:
 
     def _fail(self, error: Exception) -> None:
         self._error = self._error or error
+        self._demand.has_failed = True
         self._stop()
 
     def _stop(self) -> None:
@@ -438,12 +462,12 @@ class _DownloadRunner:
         await self._digest_tree.completed.wait()
         self._dispatch_event(DigestTreeReady())
         resumed = await self._writer.open(
-            self._digest_tree.tree, check_digest=self._demand.check_digest
+            self._digest_tree.tree, self._references, self._demand.compute_digest
         )
         self._stats.record_resumed(resumed)
-        self._live_pieces.register(self._signed.task_id, resumed)
+        self._live_pieces.register(self._signed.blob_id, resumed)
         self._notify_progress()
-        if not resumed.complete:
+        if not resumed.complete and self._blob.leaf_count > 1:
             dedup = await self._workers.run(self._find_local_duplicates)
             self._is_copying = dedup.may_share_files or bool(dedup.copyable_pieces)
             self._dispatch_demand()
@@ -454,13 +478,13 @@ class _DownloadRunner:
     # Deduplication
 
     def _has_piece(self, index: int) -> bool:
-        pieces = self._live_pieces.get_bitmap(self._signed.task_id)
+        pieces = self._live_pieces.get_bitmap(self._signed.blob_id)
         return pieces is not None and bool(pieces >> index & 1)
 
     @property
     def _listing_pieces(self) -> int:
         """The bitmap of the pieces that contain the directory listing."""
-        return (1 << -(-self._manifest.listing_size // self._manifest.piece_size)) - 1
+        return (1 << -(-self._signed.manifest.listing_size // self._blob.piece_size)) - 1
 
     def _find_local_duplicates(self) -> LocalDedup:
         dedup = LocalDedup(self._downloader.store, self._signed)
@@ -468,7 +492,7 @@ class _DownloadRunner:
         return dedup
 
     async def _copy_local_duplicates(self, dedup: LocalDedup) -> None:
-        """Copy pieces from other local tasks, as soon as a caller needs the whole task.
+        """Copy pieces from other local blobs, as soon as a caller needs the whole blob.
 
         Apart from priority pieces and the listing, nothing is fetched until this is done.
         """
@@ -481,13 +505,13 @@ class _DownloadRunner:
             await self._demand.wait_for_change()
         if dedup.may_share_files:
             while not all(map(self._has_piece, range(self._listing_pieces.bit_length()))):
-                await self._live_pieces.wait_for_change(self._signed.task_id)
+                await self._live_pieces.wait_for_change(self._signed.blob_id)
             await self._workers.run(lambda: dedup.find_duplicate_files(self._writer.file))
         for index in dedup.copyable_pieces:
             is_copied = not self._has_piece(index) and await self._workers.run(copy)
             if is_copied and not self._has_piece(index):
                 self._stats.record_copied(index)
-                self._live_pieces.add(self._signed.task_id, index)
+                self._live_pieces.add(self._signed.blob_id, index)
                 self._parent_source.report_pieces((index,) if self._is_cached else (), ())
                 self._notify_progress()
                 self._dispatch_event(StoreReady(1 << index))
@@ -523,7 +547,7 @@ class _DownloadRunner:
     def _handle_event(self, event: Event, now: float) -> list[Effect]:
         if isinstance(event, ParentLost | ParentRefused):
             self._on_parent_lost(event)
-        budget = self._buffers.max_buffers_per_download(self._manifest.piece_size)
+        budget = self._buffers.max_buffers_per_download(self._blob.piece_size)
         if budget == self._budget:
             return self._core.handle_event(event, now)
         self._budget = budget
@@ -548,13 +572,13 @@ class _DownloadRunner:
             case ConnectToParent(parent, connections):
                 self._connect_to_parent(parent, connections)
             case FetchPiece(parent, slot, index, request_id):
-                buffer = self._buffers.acquire(self._manifest.piece_size)
+                buffer = self._buffers.acquire(self._blob.piece_size)
                 self._receiving[request_id] = (parent, buffer)
-                view = buffer[: self._manifest.piece_length(index)]
+                view = buffer[: self._blob.piece_length(index)]
                 self._connections[parent].request_piece(slot, request_id, index, view)
             case VerifyPiece(request_id=request_id):
                 _, buffer = self._receiving.pop(request_id)
-                length = self._manifest.piece_length(effect.index)
+                length = self._blob.piece_length(effect.index)
                 is_awaited = bool(self._demand.priority_pieces >> effect.index & 1)
                 self._writer.enqueue(effect, buffer, length, is_priority=is_awaited)
             case CancelPieceRequest(parent, slot, request_id):
@@ -573,7 +597,7 @@ class _DownloadRunner:
     def _connect_to_parent(self, node: NodeId, connections: int) -> None:
         transport = self._downloader.transport
         connection = ParentConnection(
-            transport, node, self._signed, self._digest_tree, self._dispatch_event
+            transport, node, self._blob, self._digest_tree, self._dispatch_event
         )
         self._spawn(partial(connection.run, connections, len(self._connections)))
         self._connections[node] = connection
@@ -585,7 +609,7 @@ class _DownloadRunner:
             case ParentRefused(code="busy") | ParentLost(graceful=True):
                 return
             case ParentRefused():
-                fault = f"refused to serve the task ({event.code})"
+                fault = f"refused to serve the blob ({event.code})"
             case ParentLost(hostile=True):
                 fault = "protocol violation"
             case ParentLost():
@@ -609,8 +633,7 @@ class _DownloadRunner:
         """Report the reason for a stall to callers, or raise an error if it is fatal."""
         now, since = trio.current_time(), self._core.stalled_since
         faults = self._core.collect_faults(now)
-        diagnose_stall = self._downloader.diagnose_stall
-        verdict = await diagnose_stall(self._signed, faults, now - since, effect.timed_out)
+        verdict = await self._judge_stall(faults, now - since, effect.timed_out)
         if self._core.stalled_since != since:
             return  # The download made progress during the diagnosis.
         if verdict.error is not None:
@@ -634,14 +657,14 @@ class _DownloadRunner:
 
     def _record_piece(self, check: VerifyPiece) -> None:
         if self._has_piece(check.index):
-            return  # Already copied from a local task.
-        length = self._manifest.piece_length(check.index)
+            return  # Already copied from a local blob.
+        length = self._blob.piece_length(check.index)
         self._metrics.count("pieces_received")
         self._metrics.count("piece_received_bytes", length)
         is_first = not self._stats.done_bytes
         self._stall_reason = ""
         self._stats.record_received(check.parent, check.index, check.elapsed_s)
-        self._live_pieces.add(self._signed.task_id, check.index)
+        self._live_pieces.add(self._signed.blob_id, check.index)
         if is_first:
             self._report_to_scheduler()
         self._notify_progress()
@@ -683,4 +706,4 @@ class _DownloadRunner:
         try:
             await self._writer.close(failed=self._error is not None)
         finally:
-            self._live_pieces.unregister(self._signed.task_id)
+            self._live_pieces.unregister(self._signed.blob_id)

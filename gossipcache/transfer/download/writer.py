@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 
@@ -14,12 +14,13 @@ from blake3 import blake3
 
 from gossipcache.errors import GossipcacheError, IntegrityError, TaskNotFound
 from gossipcache.protocol.bitmap import PieceSet
-from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.events import VerifyPiece
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
 WRITER_THREADS = 2
@@ -51,7 +52,7 @@ class PieceWriter:
         self,
         workers: WorkerPool,
         store: Store,
-        signed: SignedManifest,
+        blob: BlobInfo,
         into: DiskFile | None,
         on_checked: Callable[[PieceCheckResult], None],
     ) -> None:
@@ -61,7 +62,8 @@ class PieceWriter:
         """
         self._workers = workers
         self._store = store
-        self._signed = signed
+        self._blob = blob
+        self._blob_id = blob.blob_id
         self._into = into
         self._on_checked = on_checked
         self._queue: deque[Callable[[], PieceCheckResult]] = deque()
@@ -69,7 +71,6 @@ class PieceWriter:
         self._tree: DigestTree | None = None
         self._file: DiskFile | None = None
         self._content_hasher: OutOfOrderHasher | None = None
-        self._checks_digest = False
         self._unsynced: list[int] = []
         """Pieces written since the last checkpoint."""
         self._can_checkpoint = into is None
@@ -83,48 +84,57 @@ class PieceWriter:
 
     async def load_stored_tree(self) -> DigestTree | None:
         """Return the digest tree saved by an earlier download of the same content, if any."""
-        stored = self._store.find(self._signed.task_id)
-        if stored is None or stored.signed.manifest.root != self._signed.manifest.root:
+        if self._store.index.find_blob(self._blob_id) is None:
             return None
         try:
-            return await self._workers.run(lambda: self._store.tree(self._signed))
-        except (IntegrityError, TaskNotFound):
+            return await self._workers.run(lambda: self._store.load_tree(self._blob_id))
+        except IntegrityError:
             return None
 
-    async def open(self, tree: DigestTree, *, check_digest: bool) -> PieceSet:
-        """Create or resume the partial task, and return the pieces that are already present.
+    async def open(
+        self, tree: DigestTree, references: Iterable[Reference], compute_digest: str | None = None
+    ) -> PieceSet:
+        """Create or resume the partial blob, and return the pieces that are already present.
 
-        The digest of the whole content is verified if `check_digest` is set or the cid is that
-        digest. Directories are exempt, because their files are verified when they are unpacked.
-        Errors from `Store.begin` propagate.
+        See `Downloader.download` for `references`, and `PieceDemand` for `compute_digest`. Errors
+        from `Store.begin_download` propagate.
         """
         self._tree = tree
-        self._checks_digest = check_digest or self._signed.manifest.is_content_addressed
-        return await self._workers.run(self._open_destination)
-
-    def _open_destination(self) -> PieceSet:
-        signed, manifest = self._signed, self._signed.manifest
-        resumed, is_complete = PieceSet.empty(manifest.piece_count), False
         if self._into is None:
-            assert self._tree is not None
-            self._store.begin(signed, self._tree)
-            stored = self._store.find(signed.task_id)
-            if stored is None:
-                raise TaskNotFound("the file was deleted during the download")
-            resumed, is_complete = stored.have, stored.complete
-        self._file = self._into or self._store.open_data(signed)
-        if not is_complete:
-            resumed = self._fill_zero_pieces(resumed)
-        if self._checks_digest and not is_complete and OutOfOrderHasher.supports_manifest(manifest):
-            self._content_hasher = OutOfOrderHasher(manifest, self._file)
+            await self._begin_download(tree, references)
+        return await self._workers.run(lambda: self._open_destination(compute_digest))
+
+    async def _begin_download(self, tree: DigestTree, references: Iterable[Reference]) -> None:
+        error = TaskNotFound("the file was deleted during the download")
+        for reference in references:
+            try:
+                await self._workers.run(partial(self._store.begin_download, reference, tree))
+            except TaskNotFound as deleted:
+                error = deleted
+            else:
+                return
+        raise error
+
+    def _open_destination(self, compute_digest: str | None) -> PieceSet:
+        resumed = PieceSet.empty(self._blob.piece_count)
+        self._file = self._into or self._store.open(self._blob_id)
+        if self._into is None:
+            # Read the row last, because an import can complete the blob at any time.
+            stored = self._store.index.get_blob(self._blob_id)
+            if stored.is_complete:
+                return stored.have
+            resumed = stored.have
+        resumed = self._fill_zero_pieces(resumed)
+        if compute_digest is not None:
+            self._content_hasher = OutOfOrderHasher(self._blob, compute_digest, self._file)
             self._content_hasher.add_existing_pieces(list(resumed))
         return resumed
 
     def _fill_zero_pieces(self, present: PieceSet) -> PieceSet:
         """Create the all-zero pieces locally, and return `present` with them added."""
         assert self._tree is not None
-        size = self._signed.manifest.piece_size
-        holes = [index for index in self._tree.find_zero_pieces(size) if index not in present]
+        size = self._blob.piece_size
+        holes = [index for index in self._tree.find_zero_pieces(self._blob) if index not in present]
         zeros = memoryview(bytes(size if holes else 0))
         for index in holes:
             write_sparse(self.file.write_at, index * size, zeros, self.file.punch_hole)
@@ -169,9 +179,9 @@ class PieceWriter:
         This method blocks, and is safe to call from several threads.
         """
         assert self._tree is not None
-        if not self._tree.verify_piece(index, data):
+        if not self._tree.verify_piece(self._blob, index, data):
             return False
-        offset = index * self._signed.manifest.piece_size
+        offset = index * self._blob.piece_size
         write_sparse(self.file.write_at, offset, data, self.file.punch_hole)
         if self._content_hasher is not None:
             self._content_hasher.feed(index, data)
@@ -182,16 +192,13 @@ class PieceWriter:
         """Sync newly written pieces and record them in the store's index.
 
         After a failure, checkpoints are disabled, because a second fsync can succeed even though
-        data was lost. Raises `OSError`, `NoSpace` or `TaskNotFound`.
+        data was lost. Raises `OSError` or `NoSpace`.
         """
         pieces = list(self._unsynced)
         if not pieces or not self._can_checkpoint:
             return
-        task_id, manifest_hash = self._signed.task_id, self._signed.hash
         try:
-            await self._workers.run(
-                lambda: self._store.mark(task_id, pieces, manifest_name=manifest_hash)
-            )
+            await self._workers.run(lambda: self._store.checkpoint_pieces(self._blob_id, pieces))
         except Exception:
             self._can_checkpoint = False
             raise
@@ -200,29 +207,18 @@ class PieceWriter:
     # Completion
 
     async def finalize(self) -> None:
-        """Mark the task as complete. Call this after every piece has been written.
-
-        Raises:
-            IntegrityError: If the digest of the whole content does not match the manifest.
-            TaskNotFound: If the task was deleted.
-        """
-        await self._workers.run(self._finalize)
+        """Make the blob readable. Call this after every piece has been written."""
+        if self._into is None:
+            await self._workers.run(self._finalize)
 
     def _finalize(self) -> None:
-        if self._content_hasher is not None:
-            self._content_hasher.verify()
-        if self._into is None:
-            self._store.accept(
-                self._signed.task_id,
-                manifest_name=self._signed.hash,
-                check_digest=self._checks_digest,
-                digest_checked=self._content_hasher is not None,
-            )
+        hasher = self._content_hasher
+        self._store.finish_download(self._blob_id, [] if hasher is None else [hasher.finish()])
 
     async def sync(self) -> None:
-        """Make a finalized task durable, and disable further checkpoints.
+        """Make a finalized blob durable, and disable further checkpoints.
 
-        This is shielded from cancellation. Raises `OSError` or `TaskNotFound`.
+        This is shielded from cancellation. Raises `OSError` or `NoSpace`.
         """
         self._can_checkpoint = False
         with trio.CancelScope(shield=True):
@@ -231,15 +227,15 @@ class PieceWriter:
 
     def _sync(self) -> None:
         if self._into is None:
-            self._store.settle(self._signed.task_id, manifest_name=self._signed.hash)
+            self._store.sync_download(self._blob_id)
 
     def _mark_incomplete(self) -> None:
-        self._store.withdraw(self._signed.task_id, manifest_name=self._signed.hash)
+        self._store.abort_download(self._blob_id)
 
     async def close(self, *, failed: bool) -> None:
         """Checkpoint any new pieces and close the file.
 
-        If `failed` is set, as after a failed sync, the task is marked incomplete again.
+        If `failed` is set, as after a failed sync, the blob is marked incomplete again.
         """
         if self._file is None:
             return
@@ -261,25 +257,20 @@ class OutOfOrderHasher:
     rest are read back from the file later.
     """
 
-    def __init__(self, manifest: Manifest, file: DiskFile) -> None:
-        self._manifest = manifest
+    def __init__(self, blob: BlobInfo, scheme: str, file: DiskFile) -> None:
+        self._blob = blob
         self._file = file
-        scheme = manifest.digest.partition(":")[0]
+        self._scheme = scheme
         self._state = hashlib.sha256() if scheme == "sha256" else blake3()
         self._next_index = 0
         self._pending: set[int] = set()
         self._buffered: dict[int, memoryview] = {}
         """Copies of the pending pieces that fit in the reorder buffer."""
         self._free_buffers: list[memoryview] = []
-        self._buffers_available = _REORDER_BUFFER_BYTES // manifest.piece_size
+        self._buffers_available = _REORDER_BUFFER_BYTES // blob.piece_size
         self._pending_lock = threading.Lock()
         self._hash_lock = threading.Lock()
         self._scratch: bytearray | None = None
-
-    @staticmethod
-    def supports_manifest(manifest: Manifest) -> bool:
-        """Return whether the manifest's digest is a hash of the raw bytes (not of a listing)."""
-        return manifest.digest.startswith(("sha256:", "blake3:"))
 
     def is_beyond_window(self, index: int) -> bool:
         """Return whether piece `index` is too far ahead to be buffered in memory.
@@ -310,17 +301,12 @@ class OutOfOrderHasher:
         finally:
             self._hash_lock.release()
 
-    def verify(self) -> None:
-        """Finish hashing the complete file, and raise `IntegrityError` on a mismatch."""
+    def finish(self) -> str:
+        """Hash the rest of the complete file, and return its digest as `scheme:hex`."""
         with self._hash_lock:
-            while self._next_index < self._manifest.piece_count:
+            while self._next_index < self._blob.piece_count:
                 self._hash_next_piece()
-            digest = self._state.hexdigest()
-        if digest != self._manifest.digest.partition(":")[2]:
-            raise IntegrityError(
-                f"content does not match the digest in its manifest ({self._manifest.digest})",
-                "the publisher signed an incorrect digest; choose another with --publisher",
-            )
+            return f"{self._scheme}:{self._state.hexdigest()}"
 
     def add_existing_pieces(self, pieces: list[int]) -> None:
         """Register pieces that were already in the file when the download started."""
@@ -328,7 +314,7 @@ class OutOfOrderHasher:
             self._pending.update(pieces)
 
     def _defer_piece(self, index: int, data: memoryview) -> None:
-        size = self._manifest.piece_size
+        size = self._blob.piece_size
         with self._pending_lock:
             if not self._buffers_available or self.is_beyond_window(index):
                 self._pending.add(index)
@@ -353,7 +339,7 @@ class OutOfOrderHasher:
         if buffer is None:
             self._hash_next_piece_from_file()
         else:
-            self._state.update(buffer[: self._manifest.piece_length(self._next_index)])
+            self._state.update(buffer[: self._blob.piece_length(self._next_index)])
             with self._pending_lock:
                 self._free_buffers.append(buffer)
                 self._buffers_available += 1
@@ -361,9 +347,9 @@ class OutOfOrderHasher:
 
     def _hash_next_piece_from_file(self) -> None:
         if self._scratch is None:
-            self._scratch = bytearray(min(2**20, self._manifest.piece_size))
-        offset = self._next_index * self._manifest.piece_size
-        end = offset + self._manifest.piece_length(self._next_index)
+            self._scratch = bytearray(min(2**20, self._blob.piece_size))
+        offset = self._next_index * self._blob.piece_size
+        end = offset + self._blob.piece_length(self._next_index)
         while offset < end:
             part = memoryview(self._scratch)[: end - offset]
             if self._file.read_into(offset, part) != len(part):

@@ -1,7 +1,7 @@
 """Copy a file or stream into the store, hashing it in the same pass.
 
 We use a hard link if the user asks for one, and otherwise a reflink if the file system supports it.
-A plain copy uses three threads: one reads and hashes pieces, one hashes the whole content, and one
+A plain copy uses three threads: one reads and hashes leaves, one hashes the whole content, and one
 writes. Sparse files stay sparse. A file that changes while it is being read is rejected.
 """
 
@@ -17,6 +17,7 @@ from pathlib import PurePath
 from blake3 import blake3
 
 from gossipcache.errors import NotPermitted, SourceChanged, UsageError
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.env import SerialWorkerFactory
 from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStat
 from gossipcache.transfer.files.chunks import (
@@ -30,8 +31,8 @@ from gossipcache.transfer.files.chunks import (
 )
 from gossipcache.transfer.files.materialize import CopyMethod
 from gossipcache.transfer.merkle import DigestTree
-from gossipcache.transfer.store.blobs import Staging
-from gossipcache.transfer.store.index import LinkStamp
+from gossipcache.transfer.store.files import Staging
+from gossipcache.transfer.store.rows import LinkStamp
 
 _MAX_SYMLINK_HOPS = 40
 
@@ -41,7 +42,7 @@ class IngestResult:
     """The size and digests of staged content, from which its manifest is built."""
 
     size: int
-    piece_size: int
+    leaf_size: int
     tree: DigestTree
     blake3: str | None
     """The hex BLAKE3-256 of the content. None for a directory, or if SHA-256 was requested."""
@@ -51,7 +52,13 @@ class IngestResult:
     """The hex digest of the listing, for a directory."""
     method: CopyMethod = "copy"
     """How the data was placed in the store."""
-    linked: LinkStamp | None = None
+    link: LinkStamp | None = None
+    """Set if the staged file is a hard link to the source."""
+    segments: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def info(self) -> BlobInfo:
+        return BlobInfo(self.size, self.leaf_size, self.tree.root)
 
     @property
     def digest(self) -> str:
@@ -61,33 +68,33 @@ class IngestResult:
         return f"sha256:{self.sha256}" if self.sha256 else f"blake3:{self.blake3}"
 
 
-class PieceHasher:
-    """An incremental hasher that splits a byte stream into pieces and hashes each one."""
+class LeafHasher:
+    """An incremental hasher that splits a byte stream into leaves and hashes each one."""
 
-    def __init__(self, piece_size: int) -> None:
-        self._piece_size = piece_size
-        self._piece = blake3()
-        self._piece_bytes = 0
+    def __init__(self, leaf_size: int) -> None:
+        self._leaf_size = leaf_size
+        self._leaf = blake3()
+        self._leaf_bytes = 0
         self._digests = bytearray()
 
     def update(self, data: memoryview) -> None:
         while data:
-            part = data[: self._piece_size - self._piece_bytes]
-            self._piece.update(part)
-            self._piece_bytes += len(part)
+            part = data[: self._leaf_size - self._leaf_bytes]
+            self._leaf.update(part)
+            self._leaf_bytes += len(part)
             data = data[len(part) :]
-            if self._piece_bytes == self._piece_size:
-                self._finish_piece()
+            if self._leaf_bytes == self._leaf_size:
+                self._finish_leaf()
 
     def finish(self) -> bytes:
-        """Finish the last piece, and return the concatenated digests."""
-        if self._piece_bytes:
-            self._finish_piece()
+        """Finish the last leaf, and return the concatenated digests."""
+        if self._leaf_bytes:
+            self._finish_leaf()
         return bytes(self._digests)
 
-    def _finish_piece(self) -> None:
-        self._digests += self._piece.digest()
-        self._piece, self._piece_bytes = blake3(), 0
+    def _finish_leaf(self) -> None:
+        self._digests += self._leaf.digest()
+        self._leaf, self._leaf_bytes = blake3(), 0
 
 
 class StreamIngester:
@@ -96,10 +103,10 @@ class StreamIngester:
     `feed` and `finish` block and must not run concurrently. Always call `close`.
     """
 
-    def __init__(self, disk: Disk, staging: Staging, *, want_sha256: bool, piece_size: int) -> None:
+    def __init__(self, disk: Disk, staging: Staging, *, want_sha256: bool, leaf_size: int) -> None:
         self._staging = staging
-        self._file = disk.open(staging.data, "create")
-        self._hasher = _ContentHasher(want_sha256, piece_size)
+        self._file = disk.open(staging.path, "create")
+        self._hasher = _ContentHasher(want_sha256, leaf_size)
 
     def feed(self, data: Buffer) -> None:
         """Append `data` to the content. Raises `NoSpace` if the store is full."""
@@ -122,19 +129,19 @@ class StreamIngester:
 
 
 class _ContentHasher:
-    def __init__(self, want_sha256: bool, piece_size: int) -> None:
-        self._piece_size = piece_size
-        self._pieces = PieceHasher(piece_size)
+    def __init__(self, want_sha256: bool, leaf_size: int) -> None:
+        self._leaf_size = leaf_size
+        self._leaves = LeafHasher(leaf_size)
         self._sha256 = hashlib.sha256() if want_sha256 else None
         self._blake3 = None if want_sha256 else blake3()
         self.size = 0
 
     def update(self, data: memoryview) -> None:
-        self.update_piece_hashes(data)
+        self.update_leaf_hashes(data)
         self.update_content_hash(data)
 
-    def update_piece_hashes(self, data: memoryview) -> None:
-        self._pieces.update(data)
+    def update_leaf_hashes(self, data: memoryview) -> None:
+        self._leaves.update(data)
         self.size += len(data)
 
     def update_content_hash(self, data: memoryview) -> None:
@@ -143,16 +150,16 @@ class _ContentHasher:
                 state.update(data)
 
     def build_result(
-        self, method: CopyMethod = "copy", linked: LinkStamp | None = None
+        self, method: CopyMethod = "copy", link: LinkStamp | None = None
     ) -> IngestResult:
         return IngestResult(
             size=self.size,
-            piece_size=self._piece_size,
-            tree=DigestTree(self._pieces.finish()),
+            leaf_size=self._leaf_size,
+            tree=DigestTree(self._leaves.finish()),
             blake3=self._blake3.hexdigest() if self._blake3 else None,
             sha256=self._sha256.hexdigest() if self._sha256 else None,
             method=method,
-            linked=linked,
+            link=link,
         )
 
 
@@ -162,7 +169,7 @@ def ingest_file(
     source: DiskFile,
     path: PurePath,
     *,
-    piece_size: int,
+    leaf_size: int,
     link: bool = False,
     want_sha256: bool = False,
     new_worker: SerialWorkerFactory = inline_worker,
@@ -178,25 +185,25 @@ def ingest_file(
         NoSpace: If the store is full.
     """
     before = source.stat()
-    hasher = _ContentHasher(want_sha256, piece_size)
+    hasher = _ContentHasher(want_sha256, leaf_size)
     method: CopyMethod = "copy"
-    if link and _try_hard_link(disk, source, staging.data):
+    if link and _try_hard_link(disk, source, staging.path):
         method = "link"
     else:
         staging.reserve(min(before.size, before.allocated_bytes))
-        if disk.clone(source, staging.data):
+        if disk.clone(source, staging.path):
             method = "reflink"
     if method != "copy":
-        with closing(disk.open(staging.data, "read")) as file:
+        with closing(disk.open(staging.path, "read")) as file:
             _hash_and_copy(file, None, before.size, hasher, new_worker, progress)
     else:
-        with closing(disk.open(staging.data, "create")) as copy:
+        with closing(disk.open(staging.path, "create")) as copy:
             copy.truncate(before.size)
             _hash_and_copy(source, copy, before.size, hasher, new_worker, progress)
     after = source.stat()
-    if hasher.size != before.size or LinkStamp.of(before) != LinkStamp.of(after):
+    if hasher.size != before.size or LinkStamp.from_stat(before) != LinkStamp.from_stat(after):
         raise make_source_changed_error(path)
-    return hasher.build_result(method, LinkStamp.of(before) if method == "link" else None)
+    return hasher.build_result(method, LinkStamp.from_stat(before) if method == "link" else None)
 
 
 def _try_hard_link(disk: Disk, source: DiskFile, new: PurePath) -> bool:
@@ -211,13 +218,13 @@ def _try_hard_link(disk: Disk, source: DiskFile, new: PurePath) -> bool:
     return True
 
 
-def hash_in_memory(data: bytes, *, piece_size: int, want_sha256: bool) -> IngestResult:
+def hash_in_memory(data: bytes, *, leaf_size: int, want_sha256: bool) -> IngestResult:
     """Compute the digests of a small file that is already in memory."""
-    if 0 < len(data) <= piece_size and not want_sha256:
-        # With a single piece, the piece digest is also the content digest.
+    if 0 < len(data) <= leaf_size and not want_sha256:
+        # With a single leaf, the leaf digest is also the content digest.
         digest = blake3(data).digest()
-        return IngestResult(len(data), piece_size, DigestTree(digest), digest.hex())
-    hasher = _ContentHasher(want_sha256, piece_size)
+        return IngestResult(len(data), leaf_size, DigestTree(digest), digest.hex())
+    hasher = _ContentHasher(want_sha256, leaf_size)
     hasher.update(memoryview(data))
     return hasher.build_result()
 
@@ -246,19 +253,10 @@ def _hash_and_copy(
             hash_worker.submit(partial(hasher.update_content_hash, chunk))
             if write is not None:
                 write_worker.submit(partial(write_sparse, write, offset, chunk))
-            hasher.update_piece_hashes(chunk)
+            hasher.update_leaf_hashes(chunk)
             progress(hasher.size)
         hash_worker.wait()
         write_worker.wait()
-
-
-def compute_digest_tree(file: DiskFile, piece_size: int) -> DigestTree:
-    hasher, offset = PieceHasher(piece_size), 0
-    buffer = memoryview(bytearray(CHUNK_BYTES))
-    while count := file.read_into(offset, buffer):
-        hasher.update(buffer[:count])
-        offset += count
-    return DigestTree(hasher.finish())
 
 
 def resolve_symlink(disk: Disk, path: PurePath) -> PurePath:

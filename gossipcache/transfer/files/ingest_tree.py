@@ -16,8 +16,9 @@ import msgspec
 from blake3 import blake3
 
 from gossipcache.errors import NoSpace, ProtocolError, UsageError
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES
-from gossipcache.system.filesystem import Buffer, Disk, FileStat, encode_path
+from gossipcache.system.filesystem import Buffer, Disk, FileStat, decode_path, encode_path
 from gossipcache.transfer.files.atomic_write import is_staging_dir_name
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
@@ -26,7 +27,7 @@ from gossipcache.transfer.files.chunks import (
 )
 from gossipcache.transfer.files.ingest import (
     IngestResult,
-    PieceHasher,
+    LeafHasher,
     make_source_changed_error,
     open_source_file,
     resolve_and_stat,
@@ -46,7 +47,8 @@ from gossipcache.transfer.files.listing import (
 )
 from gossipcache.transfer.files.mtimes import pack_mtimes
 from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree
-from gossipcache.transfer.store.blobs import Staging
+from gossipcache.transfer.store.files import Staging
+from gossipcache.transfer.store.rows import Segment
 
 _PLACEHOLDER_DIGEST = bytes(DIGEST_BYTES)
 _LENGTH_PREFIX_BYTES = 8
@@ -75,6 +77,7 @@ class ScannedTree:
     """Keyed by path relative to the root."""
     skipped: list[str] = field(default_factory=list)
     """Omitted paths: sockets, pipes, devices, staging directories and node homes."""
+    path_filter: PathFilter = ALL_PATHS
 
     @cached_property
     def draft_listing(self) -> Listing:
@@ -113,26 +116,20 @@ def serialize_tree(
 class TreeIngester:
     """A writer that stages a directory's files, and then the listing with their digests."""
 
-    def __init__(
-        self,
-        disk: Disk,
-        staging: Staging,
-        draft: Listing,
-        piece_size: int,
-    ) -> None:
+    def __init__(self, staging: Staging, draft: Listing, leaf_size: int) -> None:
         # Digests have a fixed length, so the draft is the same size as the final listing.
         self._listing_size = listing_size = len(encode_listing(draft))
-        self._size = size = listing_size + draft.content_size
+        self._size = size = draft.measure_blob(listing_size, leaf_size)
         staging.reserve(size)
         self._draft = draft
-        self._file = disk.open(staging.data, "create")
-        self._file.truncate(size)
-        self._piece_size = piece_size
-        self._head_size = min(-(-listing_size // piece_size) * piece_size, size)
-        """The total size of the pieces that overlap the listing, which are hashed last."""
+        self._segments = draft.choose_segments(listing_size, leaf_size)
+        self._file = staging.create(size, [Segment(*extent) for extent in self._segments])
+        self._leaf_size = leaf_size
+        self._head_size = min(-(-listing_size // leaf_size) * leaf_size, size)
+        """The total size of the leaves that overlap the listing, which are hashed last."""
         self._offset = listing_size
-        self._tail_hasher = PieceHasher(piece_size)
-        self._remaining_files = draft.files()
+        self._tail_hasher = LeafHasher(leaf_size)
+        self._remaining_files = draft.locate_files(listing_size, leaf_size)
         self._digests: list[bytes] = []
         self._remaining_bytes = 0
         """Bytes still expected for the current file."""
@@ -149,21 +146,30 @@ class TreeIngester:
             part = view[: min(self._remaining_bytes, CHUNK_BYTES)]
             write_sparse(self._file.write_at, self._offset, part)
             self._file_hasher.update(part)
-            self._tail_hasher.update(part[max(0, self._head_size - self._offset) :])
-            self._offset += len(part)
+            self._hash_leaves(part)
             self._remaining_bytes -= len(part)
             view = view[len(part) :]
             if not self._remaining_bytes:
                 self._digests.append(self._file_hasher.digest())
                 self._advance_to_next_file()
 
+    def _hash_leaves(self, data: memoryview) -> None:
+        self._tail_hasher.update(data[max(0, self._head_size - self._offset) :])
+        self._offset += len(data)
+
+    def _skip_padding(self, end: int) -> None:
+        if self._offset < end:
+            self._hash_leaves(memoryview(bytes(end - self._offset)))
+
     def _advance_to_next_file(self) -> None:
         """Move on to the next non-empty file, recording the digests of any empty ones."""
-        for entry in self._remaining_files:
+        for entry, offset in self._remaining_files:
+            self._skip_padding(offset)
             self._has_file, self._remaining_bytes, self._file_hasher = True, entry.size, blake3()
             if entry.size:
                 return
             self._digests.append(self._file_hasher.digest())
+        self._skip_padding(self._size)
         self._has_file = False
 
     def finish(self) -> IngestResult:
@@ -180,16 +186,17 @@ class TreeIngester:
             )
         )
         self._file.write_at(0, listing)
-        head, buffer = PieceHasher(self._piece_size), memoryview(bytearray(CHUNK_BYTES))
+        head, buffer = LeafHasher(self._leaf_size), memoryview(bytearray(CHUNK_BYTES))
         for chunk in read_chunks(self._file, 0, self._head_size, buffer):
             head.update(chunk)
         return IngestResult(
             size=self._size,
-            piece_size=self._piece_size,
+            leaf_size=self._leaf_size,
             tree=DigestTree(head.finish() + self._tail_hasher.finish()),
             blake3=None,
             listing_size=self._listing_size,
             listing_digest=hash_listing(listing),
+            segments=self._segments,
         )
 
     def close(self) -> None:
@@ -200,10 +207,9 @@ class TreeIngester:
 class TreeStreamIngester:
     """The counterpart of `StreamIngester` for the output of `serialize_tree`."""
 
-    def __init__(self, disk: Disk, staging: Staging, *, piece_size: int) -> None:
-        self._disk = disk
+    def __init__(self, staging: Staging, *, leaf_size: int) -> None:
         self._staging = staging
-        self._piece_size = piece_size
+        self._leaf_size = leaf_size
         self._head = bytearray()
         """Buffers the listing until it is complete."""
         self._ingester: TreeIngester | None = None
@@ -230,7 +236,7 @@ class TreeStreamIngester:
             return
         draft = decode_listing(bytes(self._head[_LENGTH_PREFIX_BYTES:end]))
         try:
-            self._ingester = TreeIngester(self._disk, self._staging, draft, self._piece_size)
+            self._ingester = TreeIngester(self._staging, draft, self._leaf_size)
         except NoSpace:
             del self._head[before:]
             raise
@@ -249,9 +255,11 @@ class TreeStreamIngester:
             self._ingester.close()
 
 
-def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
+def scan_tree(
+    disk: Disk, path: PurePath, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS
+) -> ScannedTree:
     """List the directory at `path` recursively. Raises `UsageError` or `SourceChanged`."""
-    tree = ScannedTree()
+    tree = ScannedTree(path_filter=path_filter)
     root = resolve_symlink(disk, path)
     pending = [(root, b"", frozenset((_get_file_id(disk.stat(root)),)))]
     while pending:
@@ -267,14 +275,19 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
             continue
         for name in names:
             entry_path, relative = directory / name, prefix + encode_path(name)
+            if path_filter.is_excluded(decode_path(relative)):
+                continue
+            is_selected = path_filter.is_selected(decode_path(relative))
             file_stat = disk.stat(entry_path)
             if file_stat is not None and file_stat.kind == "link" and follow_links:
                 entry_path, file_stat = resolve_and_stat(disk, entry_path)
-                if file_stat is None:
+                if file_stat is None and is_selected:
                     raise UsageError(
                         f"cannot follow symlink {directory / name}: its target does not exist",
                         "remove the symlink",
                     )
+            if not is_selected and (file_stat is None or file_stat.kind != "directory"):
+                continue
             if file_stat is None:
                 raise make_source_changed_error(entry_path)
             if file_stat.kind == "other" or (
@@ -296,13 +309,17 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
                     entry_path,
                     file_stat,
                 )
-        if is_empty and prefix:
+        if is_empty and prefix and path_filter.is_selected(decode_path(prefix[:-1])):
             file_stat = disk.stat(directory)
             if file_stat is None:
                 raise make_source_changed_error(directory)
             tree.entries[prefix[:-1]] = ScannedEntry(
                 DirectoryEntry(prefix[:-1]), directory, file_stat
             )
+    if path_filter.has_patterns and not tree.entries:
+        raise UsageError(
+            f"cannot select files in {path}: no file matches", "check --include and --exclude"
+        )
     return tree
 
 
@@ -347,7 +364,9 @@ def read_tree_files(
                 yield chunk_view
         if disk.stat(scanned.path) != scanned.file_stat:
             raise make_source_changed_error(scanned.path)
-    rescanned = scan_tree(disk, path, follow_links=follow_links).entries
+    rescanned = scan_tree(
+        disk, path, follow_links=follow_links, path_filter=tree.path_filter
+    ).entries
     for relative in sorted(tree.entries.keys() | rescanned.keys()):
         if tree.entries.get(relative) != rescanned.get(relative):
             known = tree.entries.get(relative) or rescanned[relative]

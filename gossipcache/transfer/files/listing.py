@@ -1,9 +1,12 @@
 """Encode and validate the listing that precedes the files in a directory's content.
 
 The content of a directory is its listing (canonical CBOR) followed by the bytes of its files in
-listing order. Paths are relative, raw file system bytes, separated by `/`. Entries are sorted by
-path component, so each directory has exactly one listing. The listing contains the digest of every
-file, and its own digest identifies the tree. Directories are listed only if they are empty.
+listing order. Zeros pad each large file to leaf boundaries, so that its leaves are the same in
+every directory that contains it.
+
+Paths are relative, raw file system bytes, separated by `/`. Entries are sorted by path component,
+so each directory has exactly one listing. The listing contains the digest of every file, and its
+own digest identifies the tree. Directories are listed only if they are empty.
 
 Listings are untrusted input. Both encoding and decoding reject any listing that could write outside
 the destination, or in which two entries collide.
@@ -11,6 +14,7 @@ the destination, or in which two entries collide.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Annotated, Literal
@@ -18,8 +22,10 @@ from typing import Annotated, Literal
 from blake3 import blake3
 from msgspec import Meta
 
-from gossipcache.errors import IntegrityError, ProtocolError
+from gossipcache.errors import IntegrityError, NotFound, ProtocolError
+from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
 from gossipcache.protocol.codec import CompactRecord, decode, encode, encode_builtins
+from gossipcache.protocol.index import Index
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Count, Digest, Manifest
 from gossipcache.system.filesystem import DiskFile
 
@@ -70,10 +76,42 @@ class Listing(CompactRecord, frozen=True, dict=True):
         """Iterate over the regular files, in the order in which their data is stored."""
         return (entry for entry in self.entries if isinstance(entry, FileEntry))
 
+    def locate_files(self, listing_size: int, leaf_size: int) -> Iterator[tuple[FileEntry, int]]:
+        """Yield each regular file with its offset in the blob. There may be gaps between files.
+
+        Both sizes come from the manifest. A `leaf_size` of 0 stands for a stream without gaps.
+        """
+        offset = listing_size
+        for entry in self.files():
+            offset = _pad(offset, entry, leaf_size)
+            yield entry, offset
+            offset = _pad(offset + entry.size, entry, leaf_size)
+
+    def measure_blob(self, listing_size: int, leaf_size: int) -> int:
+        """Return the total size of the listing, the files and their padding."""
+        size = listing_size
+        for entry, offset in self.locate_files(listing_size, leaf_size):
+            size = _pad(offset + entry.size, entry, leaf_size)
+        return size
+
+    def choose_segments(self, listing_size: int, leaf_size: int) -> tuple[tuple[int, int], ...]:
+        """Return the value of `Manifest.segments`."""
+        files = self.locate_files(listing_size, leaf_size)
+        extents = ((offset, entry.size) for entry, offset in files if _is_aligned(entry, leaf_size))
+        return tuple(sorted(heapq.nlargest(MAX_SEGMENTS, extents, key=lambda extent: extent[1])))
+
     @cached_property
     def content_size(self) -> int:
         """The total size of all files in bytes."""
         return sum(entry.size for entry in self.files())
+
+
+def _is_aligned(entry: FileEntry, leaf_size: int) -> bool:
+    return 0 < MIN_SEGMENT_LEAVES * leaf_size <= entry.size
+
+
+def _pad(offset: int, entry: FileEntry, leaf_size: int) -> int:
+    return offset + -offset % leaf_size if _is_aligned(entry, leaf_size) else offset
 
 
 def build_listing(entries: Iterable[TreeEntry]) -> Listing:
@@ -81,6 +119,23 @@ def build_listing(entries: Iterable[TreeEntry]) -> Listing:
     listing = Listing(1, tuple(sorted(entries, key=_sort_key)))
     _validate_listing(listing)
     return listing
+
+
+def build_commit_listing(commit: Index) -> Listing:
+    """Describe a Hub commit as a directory, in which each file's digest is its SHA-256.
+
+    Raises `ProtocolError` if its paths are invalid, and `NotFound` if a file has no digest.
+    """
+    entries: list[TreeEntry] = []
+    for path, file in (commit.files or {}).items():
+        if not file.digest:
+            raise NotFound(
+                f"cannot find {path!r}: it is mirrored from the upstream Hub",
+                "download this model through the gateway, with 'hf download'",
+            )
+        digest = bytes.fromhex(file.digest.partition(":")[2])
+        entries.append(FileEntry(path.encode(), file.size, False, digest))
+    return build_listing(entries)
 
 
 def encode_listing(listing: Listing) -> bytes:
@@ -187,7 +242,7 @@ def verify_listing(raw: bytes, manifest: Manifest) -> Listing:
         listing = decode_listing(raw)
     except ProtocolError as error:
         raise IntegrityError(f"invalid directory listing: {error.message}") from error
-    if manifest.listing_size + listing.content_size != manifest.size:
+    if listing.measure_blob(manifest.listing_size, manifest.leaf_size) != manifest.size:
         raise IntegrityError("directory listing does not match the size in the manifest")
     return listing
 

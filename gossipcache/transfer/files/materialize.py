@@ -7,8 +7,8 @@ file that has already been verified.
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass
 from itertools import repeat
 from pathlib import PurePath
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Literal
 from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.model.units import format_size
 from gossipcache.system.filesystem import Disk, DiskFile, decode_path
+from gossipcache.system.segmented_file import SegmentedFile, split_range
 from gossipcache.transfer.files.atomic_write import (
     EntryKind,
     FileAttributes,
@@ -30,7 +31,7 @@ from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progr
 from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
-    from gossipcache.transfer.files.listing import Listing
+    from gossipcache.transfer.files.listing import FileEntry, Listing
 
 COPY_STEP_BYTES = 64 * 2**20
 """How much to copy between progress callbacks."""
@@ -60,6 +61,10 @@ class ContentFile:
     """The modification times of the files, encoded by `pack_mtimes`."""
     verified_mtime_ns: int | None = None
     """The file's mtime when the node verified it, used to detect later writes."""
+    leaf_size: int = 0
+    """See `Listing.locate_files`."""
+    linkable_offsets: Collection[int] = ()
+    """The offsets of the segments of a directory that may be hard-linked."""
 
     def iter_mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
         """Return the modification time for each of `count` files. None means the current time."""
@@ -88,13 +93,13 @@ def materialize_content(
 ) -> CopyMethod:
     """Write `content` to `target`, and return the method that was used.
 
-    With `link`, a file is hard-linked if possible. `token` must be unique, as it names the staging
-    directory. Raises `Conflict`, `NoSpace`, `NotPermitted` or `UsageError`.
+    With `link`, a file or the large files of a directory are hard-linked if possible. `token` must
+    be unique, as it names the staging directory.
+    Raises `Conflict`, `NoSpace`, `NotPermitted` or `UsageError`.
     """
     try:
         if content.is_tree:
-            _materialize_tree(disk, content, target, options, token=token, progress=progress)
-            return "copy"
+            return _materialize_tree(disk, content, target, options, token, link, progress)
         return _materialize_file(disk, content, target, options, token, link, progress)
     except NoSpace as error:
         raise NoSpace(
@@ -133,19 +138,40 @@ def _stage_file(
     link: bool,
     progress: ByteProgressCallback,
 ) -> CopyMethod:
-    if link or content.is_temporary:
-        try:
-            output.hard_link(content.file, parts, attributes if content.is_temporary else None)
-            return "link" if link else "copy"
-        except OSError as error:
-            if error.errno not in _LINK_UNSUPPORTED_ERRNOS:
-                raise
-    if output.reflink(content.file, parts, attributes):
-        return "reflink"
+    if content.is_temporary and _try_hard_link(output, parts, content.file, attributes):
+        return "link" if link else "copy"
+    if method := _share_file(output, parts, content.file, attributes, link=link):
+        return method
     with closing(output.create_file(parts, attributes)) as file:
         file.truncate(content.size)
         copy_range(file, content.file, 0, content.size, progress)
     return "copy"
+
+
+def _share_file(
+    output: StagedOutput,
+    parts: PathParts,
+    file: DiskFile,
+    attributes: FileAttributes,
+    *,
+    link: bool,
+) -> CopyMethod | None:
+    """Stage `file` without copying its data, or return None if that is impossible."""
+    if link and _try_hard_link(output, parts, file, None):
+        return "link"
+    return "reflink" if output.reflink(file, parts, attributes) else None
+
+
+def _try_hard_link(
+    output: StagedOutput, parts: PathParts, file: DiskFile, attributes: FileAttributes | None
+) -> bool:
+    try:
+        output.hard_link(file, parts, attributes)
+    except OSError as error:
+        if error.errno not in _LINK_UNSUPPORTED_ERRNOS:
+            raise
+        return False
+    return True
 
 
 def copy_range(
@@ -163,7 +189,10 @@ def copy_range(
     """
     for at in range(0, size, COPY_STEP_BYTES):
         count = min(COPY_STEP_BYTES, size - at)
-        file.copy_from(source, start + at, count, at)
+        done = at
+        for part, offset, part_size in split_range(source, start + at, count):
+            file.copy_from(part, offset, part_size, done)
+            done += part_size
         if move:
             source.punch_hole(start + at, count)
         progress(start + at + count)
@@ -174,21 +203,16 @@ def _materialize_tree(
     content: ContentFile,
     target: PurePath,
     options: OutputOptions,
-    *,
     token: str,
+    link: bool,
     progress: ByteProgressCallback,
-) -> None:
-    """Unpack a directory into `target`, creating it if necessary.
+) -> CopyMethod:
+    """Unpack a directory into `target`, and return the best method that was used.
 
     Conflicts are detected before anything is written.
     """
     # Imported lazily to speed up the start of single-file exports.
-    from gossipcache.transfer.files.listing import (
-        DirectoryEntry,
-        FileEntry,
-        SymlinkEntry,
-        decode_listing,
-    )
+    from gossipcache.transfer.files.listing import DirectoryEntry, SymlinkEntry, decode_listing
 
     listing = decode_listing(content.file.read_at(0, content.listing_size))
     entries = listing.entries
@@ -198,21 +222,28 @@ def _materialize_tree(
     def split_output_path(path: bytes) -> PathParts:
         return (*root, *decode_path(path).split("/"))
 
+    segments = map_segments(content.file)
+    best: CopyMethod = "copy"
     with closing(output):
         output.mkdir(root)
-        start = content.listing_size
         for entry in entries:
             if isinstance(entry, DirectoryEntry):
                 output.mkdir(split_output_path(entry.path))
-            elif isinstance(entry, FileEntry):
-                attributes = FileAttributes(entry.executable, next(mtimes_ns))
-                with closing(output.create_file(split_output_path(entry.path), attributes)) as file:
-                    file.truncate(entry.size)
-                    # Consuming a temporary source avoids needing twice the disk space.
-                    copy_range(
-                        file, content.file, start, entry.size, progress, move=content.is_temporary
-                    )
-                start += entry.size
+        for entry, start in listing.locate_files(content.listing_size, content.leaf_size):
+            attributes = FileAttributes(entry.executable, next(mtimes_ns))
+            parts = split_output_path(entry.path)
+            if (segment := segments.get((start, entry.size))) is not None:
+                may_link = link and start in content.linkable_offsets
+                if method := _share_file(output, parts, segment, attributes, link=may_link):
+                    best = best if best == "link" else method
+                    progress(start + entry.size)
+                    continue
+            with closing(output.create_file(parts, attributes)) as file:
+                file.truncate(entry.size)
+                # Consuming a temporary source avoids needing twice the disk space.
+                copy_range(
+                    file, content.file, start, entry.size, progress, move=content.is_temporary
+                )
         # Create symlinks last, so that we never write through one.
         for entry in entries:
             if isinstance(entry, SymlinkEntry):
@@ -220,6 +251,45 @@ def _materialize_tree(
         check_unmodified(content.file, content.verified_mtime_ns)
         output.apply_metadata()
         output.commit()
+    return best
+
+
+def map_segments(file: DiskFile) -> dict[tuple[int, int], DiskFile]:
+    """Return the open file of each segment of `file`, keyed by its offset and size."""
+    if not isinstance(file, SegmentedFile):
+        return {}
+    return dict(zip(file.extents, file.list_files()[1:], strict=True))
+
+
+def materialize_files(
+    disk: Disk,
+    listing: Listing,
+    open_file: Callable[[FileEntry], AbstractContextManager[tuple[ContentFile, bool]]],
+    target: PurePath,
+    options: OutputOptions,
+    *,
+    token: str,
+) -> CopyMethod:
+    """Write a directory whose files are separate tasks, and return the best method that was used.
+
+    `open_file` provides the content of a file, and whether it may be hard-linked.
+    """
+    output, root = reserve_output_paths(disk, listing, target, options, token=token)
+    best: CopyMethod = "copy"
+    with closing(output):
+        output.mkdir(root)
+        for entry in listing.files():
+            parts = (*root, *decode_path(entry.path).split("/"))
+            with open_file(entry) as (content, link):
+                attributes = FileAttributes(entry.executable, None)
+                method = _stage_file(
+                    output, parts, content, attributes, link=link, progress=ignore_progress
+                )
+                check_unmodified(content.file, content.verified_mtime_ns)
+            best = method if best == "copy" else best
+        output.apply_metadata()
+        output.commit()
+    return best
 
 
 def reserve_output_paths(

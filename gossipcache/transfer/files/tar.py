@@ -53,24 +53,20 @@ class VirtualTar:
     Headers omit times and owners and ignore the umask, so every node produces identical bytes.
     """
 
-    def __init__(self, listing: Listing, listing_size: int) -> None:
+    def __init__(self, listing: Listing, listing_size: int, leaf_size: int) -> None:
         self.entries = listing.entries
         self._header_offsets = array("Q")
         """The offset of each entry's header in the archive."""
         self._content_offsets = array("Q")
         """The offset of each entry's data in the task's content."""
-        at, content = 0, listing_size
+        at, files = 0, listing.locate_files(listing_size, leaf_size)
         for entry in self.entries:
             self._header_offsets.append(at)
-            self._content_offsets.append(content)
+            self._content_offsets.append(next(files)[1] if isinstance(entry, FileEntry) else 0)
             size = entry.size if isinstance(entry, FileEntry) else 0
             at += _compute_header_size(entry) + size + -size % tarfile.BLOCKSIZE
-            content += size
-        self.verified_by_file_offset: dict[int, bool] = {}
-        """Files whose last byte was served in a range request, keyed by content offset.
-
-        The value is True if the file's digest was verified first.
-        """
+        self.verified_file_offsets: set[int] = set()
+        """The content offsets of the files that have been checked against their digests."""
         self._end = at
         self.size = at + 2 * tarfile.BLOCKSIZE
         self.size += -self.size % tarfile.RECORDSIZE

@@ -1,5 +1,7 @@
-"""The on-disk cache of a node.
+"""The on-disk cache of a node: immutable blobs, and the references that name them.
 
-Start with `store.Store`, which combines the index of tasks (`index`) with their content (`blobs`).
-`recovery` reconciles the two after a crash, and `scrub` checks content for corruption.
+Start with `rows`, which defines both, and then `store.Store`. `index` keeps the rows in a journal,
+`files` keeps the content, `sidecars` keeps its digests, `segments` shares parts of it between
+blobs, and `quota` accounts for space. `recovery` opens a store after a crash, and `integrity`
+checks content against its digests.
 """

@@ -1,17 +1,16 @@
-"""Opens a store, whatever the last run left behind: a crash, a power loss, a damaged catalogue.
+"""Open a store, repairing whatever a crash, a power loss or a corrupt index left behind.
 
-```
-format.json   format version, default quota
-index         the journal of the catalogue
-content/      see `content`
-```
-Nothing that a user or a remote chose is part of a path.
+    format.json  the format version and the default quota
+    index        the journal of `StoreIndex`
+    content/     see `files`
+
+No path contains anything that a user or another node chose.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from pathlib import PurePath
 
@@ -20,80 +19,66 @@ from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, IntegrityError, UnsupportedVersion
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import TaskId
+from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.protocol.codec import decode
-from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.filesystem import Disk, write_file_atomically
 from gossipcache.system.journal import MAX_READ_ATTEMPTS
-from gossipcache.transfer.store.blobs import SealedManifest, padded
-from gossipcache.transfer.store.index import (
-    EARLIER,
-    LinkStamp,
-    Place,
-    StoredTask,
-    coming_for,
-    new_task,
-)
-from gossipcache.transfer.store.scrub import bad_pieces, matching_tree
-from gossipcache.transfer.store.store import Store, may_be_linked, settled
+from gossipcache.transfer.store.files import may_be_linked, round_up_to_block
+from gossipcache.transfer.store.integrity import find_corrupt_pieces, match_content
+from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Reference, Segment
+from gossipcache.transfer.store.sidecars import SidecarEntry
+from gossipcache.transfer.store.store import Store
 
-FORMAT_VERSION = 1
-_DEFAULT_QUOTA_SHARE = 0.8
+FORMAT_VERSION = 2
+DEFAULT_QUOTA_FRACTION = 0.8
 _MAX_FORMAT_BYTES = 4096
 
 
 class StoreFormat(msgspec.Struct, frozen=True):
-    """`format.json`. Fields of newer versions are not read."""
+    """The content of `format.json`. Unknown fields are ignored."""
 
     format: int
     default_quota_bytes: int = 0
-    """0 in a file that a user has written anew. The quota is then the size of the content and a
-    part of the free space."""
+    """0 if a user has recreated the file, in which case the default is computed again."""
 
 
 def open_store(
-    disk: Disk,
-    root: PurePath,
-    wall_time: Callable[[], float],
-    config: StoreConfig,
+    disk: Disk, root: PurePath, wall_time: Callable[[], float], config: StoreConfig
 ) -> Store:
-    """Opens the store in `root`, or makes one. Cleans up after an interrupted run, and keeps all
-    written pieces.
+    """Open or create the store in `root`.
 
-    Raises `UnsupportedVersion` for a store of another format, which stays untouched.
+    Raises `UnsupportedVersion`, without touching the store, if it has another format.
     """
-    found = _format(disk, root)
+    store_format = _load_format(disk, root)
     disk.make_dirs(root / "content")
-
-    def opened() -> Store:
-        return Store(disk, root, wall_time, config)
-
     try:
-        store = opened()
+        store = Store(disk, root, wall_time, config)
     except IntegrityError:
-        store = opened()  # The journal has set the damaged file aside.
-    if not store.is_whole:
-        store.rebuild(_found_tasks(disk, store, wall_time()).values())
-    _sweep(store)
-    default_bytes = found.default_quota_bytes or store.used_bytes + _spare_bytes(disk, root)
-    given_bytes = config.quota_bytes
-    store.quota_bytes = default_bytes if given_bytes is None else given_bytes
-    _find_links(store)
-    for task in store.tasks(unpublished=True):
-        if not task.settled:
-            _settle(store, task)
+        store = Store(disk, root, wall_time, config)  # The corrupt journal has been moved aside.
+    if not store.index.is_initialized:
+        _rebuild_index(store, wall_time())
+    _remove_inconsistent_rows(store)
+    default_bytes = store_format.default_quota_bytes or (
+        store.index.used_bytes + _compute_default_quota(disk, root)
+    )
+    store.set_quota(default_bytes if config.quota_bytes is None else config.quota_bytes)
+    for blob_id in list(store.index.incomplete_blobs):
+        _detect_link(store, store.index.get_blob(blob_id))
+        if (blob := store.index.get_blob(blob_id)).state == "written":
+            _recover_download(store, blob)
     return store
 
 
-def _format(disk: Disk, root: PurePath) -> StoreFormat:
+def _load_format(disk: Disk, root: PurePath) -> StoreFormat:
     path = root / "format.json"
     if disk.stat(path) is None:
         disk.make_dirs(root)
-        made = StoreFormat(FORMAT_VERSION, _spare_bytes(disk, root))
-        write_file_atomically(disk, path, msgspec.json.encode(made))
+        created = StoreFormat(FORMAT_VERSION, _compute_default_quota(disk, root))
+        write_file_atomically(disk, path, msgspec.json.encode(created))
         disk.sync_dir(root.parent)
-        return made
+        return created
     try:
         with closing(disk.open(path, "read")) as file:
             found = msgspec.json.decode(file.read_at(0, _MAX_FORMAT_BYTES), type=StoreFormat)
@@ -105,7 +90,7 @@ def _format(disk: Disk, root: PurePath) -> StoreFormat:
     except OSError as error:
         if error.errno != errno.EIO:
             raise
-        return StoreFormat(FORMAT_VERSION)  # a failing disk; the journal has a version too
+        return StoreFormat(FORMAT_VERSION)  # The disk is failing. The journal has a version too.
     if found.format != FORMAT_VERSION:
         raise UnsupportedVersion(
             f"cannot open the store {root}: it has format {found.format}, "
@@ -114,122 +99,142 @@ def _format(disk: Disk, root: PurePath) -> StoreFormat:
     return found
 
 
-def _spare_bytes(disk: Disk, root: PurePath) -> int:
-    """The part of the free disk space that a store may take."""
-    return int(disk.free_bytes(root) * _DEFAULT_QUOTA_SHARE)
+def _compute_default_quota(disk: Disk, root: PurePath) -> int:
+    return int(disk.free_bytes(root) * DEFAULT_QUOTA_FRACTION)
 
 
-# A damaged catalogue is rebuilt from the manifests beside the content. All its tasks are then
-# suspect until they are verified.
+def _rebuild_index(store: Store, now_s: float) -> None:
+    """Recreate rows from the sidecars. Every blob is suspect until it has been verified."""
+    blobs: dict[BlobId, Blob] = {}
+    references: dict[tuple[TaskId, BlobId], Reference] = {}
+    for number in sorted(store.files.list_numbers(), reverse=True):  # The newest file wins.
+        segments: tuple[Segment, ...] = ()
+        for entry in _read_sidecar(store, number):
+            segments = entry.segments or segments
+            if (signed := _verify_entry(entry)) is None:
+                continue
+            if signed.blob_id not in blobs:
+                location = Location(number, entry.pack_offset)
+                if (blob := _rebuild_blob(store, signed, location, segments, now_s)) is None:
+                    continue
+                blobs[blob.blob_id] = blob
+            elif blobs[signed.blob_id].location.file_number != number:
+                continue
+            # The last entry wins, except that a new publish leaves an existing reference as it is.
+            reference = Reference.create(signed, entry.state, 0)
+            key = reference.task_id, reference.blob_id
+            if entry.state != "unpublished":
+                references[key] = reference
+            else:
+                references.setdefault(key, replace(reference, is_pending=True))
+    store.index.write("best_effort", blobs=blobs.values(), references=references.values())
+    store.index.mark_initialized()
 
 
-def _found_tasks(disk: Disk, store: Store, now: float) -> dict[TaskId, StoredTask]:
-    """The tasks that the catalogue lacks. If a task is in several files, the latest counts."""
-    found: dict[TaskId, StoredTask] = {}
-    for number in sorted(store.files.numbers(), reverse=True):
-        with suppress(IntegrityError):
-            for sealed in _sealed(store, number):
-                task = _rebuilt(sealed, number, now)
-                if store.find(task.task_id) is None and not _is_hole(store, task):
-                    stamp = store.files.stamp(task)
-                    disk_bytes = padded(task.size)
-                    if stamp is not None and not task.packed:
-                        # Only the user makes links that can be written to (`import --link`).
-                        is_users = stamp.links > 1 and stamp.mode & 0o200
-                        disk_bytes = 0 if is_users else stamp.allocated_bytes
-                    found.setdefault(task.task_id, replace(task, disk_bytes=disk_bytes))
-    return found
+def _read_sidecar(store: Store, number: int) -> list[SidecarEntry]:
+    """Read a sidecar, retrying on errors because a file without a manifest is deleted."""
+    for _ in range(MAX_READ_ATTEMPTS):
+        with suppress(OSError):
+            return list(store.sidecars.read(number))
+    return []
 
 
-def _sealed(store: Store, number: int) -> Collection[SealedManifest]:
-    """The manifests beside a file. A file without them is removed, so a failing disk is asked
-    several times."""
-    for _ in range(MAX_READ_ATTEMPTS - 1):
-        with suppress(IntegrityError):
-            return store.files.sealed(number)
-    return store.files.sealed(number)
+def _verify_entry(entry: SidecarEntry) -> SignedManifest | None:
+    with suppress(GossipcacheError):
+        cluster_id = decode(entry.payload, Manifest).cluster_id
+        return verify_manifest(Signed(entry.payload, entry.key, entry.signature), cluster_id)
+    return None
 
 
-def _rebuilt(sealed: SealedManifest, number: int, now: float) -> StoredTask:
-    manifest = decode(sealed.payload, Manifest)
-    signed = Signed(sealed.payload, sealed.key, sealed.signature)
-    place, comes_for = Place(number, sealed.start), coming_for(manifest)
-    return replace(
-        new_task(SignedManifest(signed, manifest), place, now),
-        marked=b"",
-        suspect=True,
-        # Replaced content then counts as an import that was interrupted.
-        published=comes_for is None and not manifest.cid.startswith(EARLIER),
-        coming_for=comes_for,
+def _rebuild_blob(
+    store: Store,
+    signed: SignedManifest,
+    location: Location,
+    segments: tuple[Segment, ...],
+    now_s: float,
+) -> Blob | None:
+    """Return the row for content on disk, or None if it was removed from its pack."""
+    info = signed.manifest.blob
+    blob = Blob(
+        blob_id=signed.blob_id,
+        info=info,
+        location=location,
+        state="suspect",
+        disk_bytes=round_up_to_block(info.size),
+        last_use=now_s,
         verified_at=0,
+        segments=segments,
     )
+    if blob.is_packed:
+        with suppress(OSError), closing(store.files.open(blob, "read")) as file:
+            data = file.read_at(0, info.size)
+            if not any(data) and match_content(info, data) is None:
+                return None
+    elif (stat := store.files.stat(blob)) is not None:
+        is_borrowed = stat.links > 1 and bool(stat.mode & 0o200)  # Our own links are read-only.
+        disk_bytes = 0 if is_borrowed else stat.allocated_bytes
+        return replace(blob, disk_bytes=disk_bytes, is_borrowed=is_borrowed)
+    return blob
 
 
-def _is_hole(store: Store, task: StoredTask) -> bool:
-    """Whether the task was removed from its pack."""
-    if not task.packed:
-        return False
+def _remove_inconsistent_rows(store: Store) -> None:
+    """Finish the changes that a crash interrupted, and delete the files that no row names."""
+    index = store.index
+    missing = {blob.blob_id for blob in store.files.remove_orphans(index.list_blobs())}
+    changed: list[Reference] = []
+    removed: list[Reference] = []
+    for task_id in index.list_task_ids():
+        current: list[Reference] = []
+        for item in index.get_references(task_id):
+            is_deleted = item.generation <= index.get_deleted_generation(task_id)
+            has_blob = item.blob_id not in missing and index.find_blob(item.blob_id) is not None
+            if not has_blob or (is_deleted and not item.is_pending):
+                removed.append(item)
+            elif item.is_current:
+                current.append(item)
+        changed += _demote(current[1:])
+    index.write("best_effort", references=changed, removed=removed)
+    store.collect_garbage()
+
+
+def _demote(references: Sequence[Reference]) -> list[Reference]:
+    # Resetting the version makes the record replicas send a change notice.
+    return [replace(item.with_state("superseded"), version=0) for item in references]
+
+
+def _detect_link(store: Store, blob: Blob) -> None:
+    """Record a hard link that was lost with the tail of the journal, or with all of it."""
+    if blob.is_packed or blob.link is not None:
+        return
+    stat = store.files.stat(blob)
+    link = LinkStamp.from_stat(stat) if stat is not None and may_be_linked(stat) else None
+    if link or not all(item.stamp or store.segments.is_private(item) for item in blob.segments):
+        # The file may have been edited since it was linked.
+        store.index.write("lazy", blobs=[replace(blob, link=link, state="suspect", checkpoint=b"")])
+
+
+def _recover_download(store: Store, blob: Blob) -> None:
+    """Verify and sync a download that had finished but was not yet durable."""
+    lost = _find_lost_pieces(store, blob)
     try:
-        with closing(store.files.open(task, "read")) as file:
-            data = file.read_at(0, task.size)
-    except OSError:
-        return False
-    return not any(data) and matching_tree(task.signed.manifest, data) is None
-
-
-def _sweep(store: Store) -> None:
-    """Removes what only one of catalogue and disk knows, and the second name of content whose move
-    to another name was cut off by a crash."""
-    places: dict[Place, StoredTask] = {}
-    for task in sorted(store.tasks(unpublished=True), key=lambda task: not task.published):
-        if task.size and places.setdefault(task.place, task) is not task:
-            store.drop(task.task_id)
-    for task in store.tasks(unpublished=True):
-        if store.dead_generation(task.task_id) >= task.generation:
-            store.drop(task.task_id)
-    for task in store.files.take_over(store.tasks(unpublished=True)):
-        store.drop(task.task_id)
-
-
-def _find_links(store: Store) -> None:
-    """Notes which tasks are linked, where a power loss or a damaged catalogue has hidden this."""
-    for task in store.tasks(unpublished=True):
-        if task.packed or task.linked is not None or (task.complete and task.settled):
-            continue
-        stamp = store.files.stamp(task)
-        if stamp is not None and may_be_linked(stamp):
-            _note_link(store, task.task_id, LinkStamp.of(stamp))
-
-
-def _note_link(store: Store, task_id: TaskId, linked: LinkStamp) -> None:
-    store.update_all([task_id], lambda now: replace(now, linked=linked), sync=False)
-
-
-def _settle(store: Store, task: StoredTask) -> None:
-    """Handles a task that the last run did not settle. Its pieces are kept if their digests are
-    right."""
-    bad = _lost_pieces(store, task)
-    try:
-        store.sync_together(lambda index: store.files.sync([task.place.file], index))
+        store.files.sync([blob])
     except (GossipcacheError, OSError):
-        if not bad:
-            store.unsettled.append(task.task_id)
+        if not lost:
+            store.unsynced[blob.blob_id] = None
             return
-        bad = range(task.piece_count)
-
-    def checked(now: StoredTask) -> StoredTask:
-        if bad and not now.settled:
-            return replace(now, written=False, marked=now.have.without_pieces(bad).to_bytes())
-        return settled(now)
-
-    store.update_all([task.task_id], checked, sync=False)
+        lost = range(blob.info.piece_count)
+    if lost:
+        blob = replace(blob, state="partial", checkpoint=blob.have.without_pieces(lost).to_bytes())
+    else:
+        blob = replace(blob, state="complete", checkpoint=b"")
+    store.index.write("lazy", blobs=[blob])
 
 
-def _lost_pieces(store: Store, task: StoredTask) -> Collection[int]:
-    waiting = task.durable.missing()
+def _find_lost_pieces(store: Store, blob: Blob) -> Collection[int]:
+    unsynced = blob.durable.missing()
     try:
-        tree = store.tree(task.signed)
-        with closing(store.open_data(task.signed)) as file:
-            return bad_pieces(file, task.signed.manifest, tree, waiting)
+        tree = store.load_tree(blob.blob_id)
+        with closing(store.files.open(blob, "read")) as file:
+            return find_corrupt_pieces(file, blob.info, tree, unsynced)
     except (GossipcacheError, OSError):
-        return waiting
+        return unsynced

@@ -1,17 +1,12 @@
-"""The local store: the tasks of this node with their content.
+"""The operations that change a store, keeping its index and its files consistent.
 
-The catalogue never claims anything that a crash could undo. When a task is replaced, the new
-content becomes durable first, and then the catalogue. Of a new task both become durable at the same
-moment. Until then the catalogue says that the content is only `written`, and after a crash the
-next start verifies the content (`recovery`). The start removes what the catalogue does not name.
+The index never claims anything that a crash could undo: content is synced before its row is
+written, and a row is removed before its content. The one exception is a new blob, which is
+readable while it is still being synced. Its state is "written", and `recovery` verifies it after a
+crash.
 
-A download goes through these steps: `begin`, `mark` for pieces that should survive a power loss,
-`accept`, `settle`. After `accept` the task is complete for all programs on this machine, and
-survives the death of the node. After `settle` it also survives a power loss.
-
-A user can change a file that is linked to the store. The file is trusted as long as its inode, size
-and times are the same as at the last verification. Otherwise the task is *suspect*: none of its
-pieces counts until `verify` has read it again.
+A user can modify a file that is hard-linked into the store. We trust such a file while its inode,
+size and modification time are unchanged, and otherwise mark the blob as suspect.
 """
 
 from __future__ import annotations
@@ -19,1015 +14,862 @@ from __future__ import annotations
 import errno
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import Literal
 
 from msgspec.structs import replace
 
-from gossipcache.errors import Conflict, IntegrityError, NoSpace, TaskNotFound
+from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import TaskId
-from gossipcache.model.units import format_count, parse_size_or_percentage
+from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.protocol.bitmap import PieceSet
-from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
+from gossipcache.protocol.blob import BlobInfo
+from gossipcache.protocol.manifest import Manifest, SignedTombstone
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
-from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.transfer.merkle import DigestTree
-from gossipcache.transfer.store.blobs import (
-    Budget,
-    ContentFiles,
-    OpenPacks,
-    Packing,
-    SealedManifest,
-    Staging,
-)
-from gossipcache.transfer.store.index import (
-    Catalogue,
+from gossipcache.transfer.store import integrity
+from gossipcache.transfer.store.files import ContentFiles, Staging, may_be_linked, round_up_to_block
+from gossipcache.transfer.store.index import Durability, StoreIndex
+from gossipcache.transfer.store.quota import SpaceQuota
+from gossipcache.transfer.store.rows import (
+    Blob,
     LinkStamp,
-    Place,
-    StoredTask,
-    new_task,
-    renewed,
+    Location,
+    Reference,
+    RemovalReason,
+    Segment,
+    merge_reference,
 )
-from gossipcache.transfer.store.scrub import (
-    bad_pieces,
-    check_is_damage,
-    check_whole,
-    matching_tree,
-    tree_of,
-)
+from gossipcache.transfer.store.segments import Segments, find_covered_pieces
+from gossipcache.transfer.store.sidecars import Sidecars
 
-_VERIFY = "run 'gossipcache verify'"
-# The audit log, because other loggers collapse repeated events into one line.
+_log = logging.getLogger(__name__)
+# Other loggers collapse repeated events into one line.
 _audit_log = logging.getLogger("gossipcache.audit")
 
-RemovalReason = Literal[
-    "deleted", "expired", "superseded", "publisher_quota", "unpublished", "incomplete", "spare"
-]
-"""Why content leaves the store.
-
-deleted          A user deleted the task, or this copy.
-expired          The schedulers confirmed that its TTL has passed.
-superseded       A user published other content under its name.
-publisher_quota  A peer stored more here than its share (`Shares`), and the space is needed.
-unpublished      Its import failed, so no record names it.
-incomplete       It lacks pieces, or they do not match the digest.
-spare            Another copy is known to remain. Only this reason is not logged.
-"""
-
-
-class Store(Catalogue):
-    """The catalogue of the tasks, and their content. `recovery.open_store` makes one.
-
-    `using` never blocks either. Most methods raise `TaskNotFound` if the task is not there.
-
-    A task id can get other content at any moment. Content is therefore read by manifest, never by
-    task id, and the methods that read raise `TaskNotFound` if the task has other content.
-    """
-
-    def __init__(
-        self,
-        disk: Disk,
-        root: PurePath,
-        wall_time: Callable[[], float],
-        config: StoreConfig,
-    ) -> None:
-        super().__init__(disk, root / "index")
-        self._disk = disk
-        self._wall_time = wall_time
-        self._config = config
-        self._min_free = parse_size_or_percentage(config.min_free)
-        self._changing = threading.RLock()
-        """Held while a task gets another file or other content."""
-        self._copying = threading.Lock()
-        """Held while a task is copied to a file of its own."""
-        self._renamed: list[TaskId] = []
-        """Tasks whose manifest beside the content has an earlier name; see `take_place`."""
-        self.unsettled: list[TaskId] = []
-        """Complete tasks that the disk did not make durable when the store was opened; see
-        `write_again`."""
-        self.files = ContentFiles(disk, root / "content")
-        self.budget = Budget(disk, root, 0, lambda: self.used_bytes, self._promised_bytes)
-
-    def close(self) -> None:
-        """Writes what is only noted in memory, and closes the catalogue."""
-        self._tidy_files()
-        super().close()
-
-    def tidy(self) -> None:
-        """Frees the room of removed tasks, and saves new names and the last uses. Call it from time
-        to time."""
-        self._tidy_files()
-        self.save_uses()
-
-    def _tidy_files(self) -> None:
-        self.files.tidy()
-        with self._changing:
-            renamed, self._renamed = self._renamed, []
-            for task_id in renamed:
-                try:
-                    task = self.require(task_id)
-                    self.files.reseal(task.place, task.signed, self.tree(task.signed))
-                except (NoSpace, OSError):
-                    self._renamed.append(task_id)  # The next call tries it again.
-                except (IntegrityError, TaskNotFound):
-                    pass  # It is repaired, or gone.
-
-    def using(self, task_id: TaskId) -> AbstractContextManager[None]:
-        """See `ContentFiles.using`."""
-        return self.files.using(task_id)
-
-    # Reading
-
-    def data_path(self, task_id: TaskId) -> PurePath:
-        """The file with the content of a task, or the pack that contains it (`packed`)."""
-        return self.files.path(self.require(task_id).place.file)
-
-    def _require_content(self, signed: SignedManifest) -> StoredTask:
-        task = self.require(signed.task_id)
-        if not same_pieces(task.signed, signed):
-            raise TaskNotFound(
-                f"cannot read {signed.manifest.cid!r}: it has just been replaced", "try again"
-            )
-        return task
-
-    def tree(self, signed: SignedManifest) -> DigestTree:
-        """Return the digest tree of a manifest. Raises `IntegrityError` if it is corrupt."""
-        task_id = signed.task_id
-        with self._changing:
-            task = self._require_content(signed)
-            manifest = task.signed.manifest
-            tree: DigestTree | None
-            if task.packed:
-                try:
-                    with closing(self.files.open(task, "read")) as file:
-                        tree = matching_tree(manifest, file.read_at(0, task.size))
-                except OSError as error:
-                    raise IntegrityError(f"cannot read entry {task_id.hex()}", _VERIFY) from error
-            else:
-                sealed = self.files.sealed(task.place.file)
-                tree = DigestTree(b"".join(one.digests for one in sealed))
-        if tree is None or tree.root != manifest.root:
-            raise IntegrityError(f"the piece digests of {task_id.hex()} are corrupt", _VERIFY)
-        return tree
-
-    def open_data(self, signed: SignedManifest) -> DiskFile:
-        """Open the content that `signed` describes. A partial copy is opened for writing.
-
-        The file keeps this content until the caller closes it, even if the task is replaced or
-        removed in the meantime.
-
-        Raises `IntegrityError` if the content is suspect: the file is gone, has another length, or
-        is linked and was changed from outside. `verify` then finds the pieces that are still good.
-        """
-        task_id = signed.task_id
-        with self._changing:
-            task = self._require_content(signed)
-            if not task.suspect and not _is_as_left(task, self.files.stamp(task)):
-                task = self.update(task_id, _distrusted)
-            if task.suspect:
-                raise IntegrityError(
-                    f"entry {task_id.hex()} was modified by another program", _VERIFY
-                )
-            is_writable = not (task.complete or task.packed or task.linked)
-            return self.files.open(task, "write" if is_writable else "read")
-
-    def open_complete(self, signed: SignedManifest) -> DiskFile:
-        """Open a complete copy like `open_data`. Raises `TaskNotFound` if pieces are missing."""
-        with self._changing:
-            task = self._require_content(signed)
-            if not (task.complete or task.suspect):
-                raise TaskNotFound(f"cannot read {signed.manifest.cid!r}: the copy is incomplete")
-            return self.open_data(signed)
-
-    def open_packs(self) -> OpenPacks:
-        """For `read_whole`. Close it afterwards."""
-        return OpenPacks(self._disk, self.files)
-
-    def read_whole(self, signed: SignedManifest, packs: OpenPacks) -> bytes:
-        """Read small content without verifying it. Raises the errors of `open_complete`."""
-        task = self._require_content(signed)
-        if task.packed and task.complete:
-            with suppress(FileNotFoundError):
-                data = packs.read(task)
-                # A range is punched out only after its entry is gone, and is never reused.
-                if self.require(task.task_id).place == task.place:
-                    return data
-        with closing(self.open_complete(signed)) as file:
-            return file.read_at(0, task.size)
-
-    # Complete content
-
-    def stage(self) -> Staging:
-        """A new file for content. Call `discard` on it in any case."""
-        return Staging(self._disk, self.files, self.budget)
-
-    def adopt(
-        self,
-        staging: Staging,
-        signed: SignedManifest,
-        tree: DigestTree,
-        *,
-        pinned: bool = False,
-        published: bool = False,
-        linked: LinkStamp | None = None,
-        user: int | None = None,
-        coming_for: TaskId | None = None,
-    ) -> None:
-        """Makes the content in `staging` a complete task, durable on return.
-
-        The same content can be adopted again under another manifest. `linked` is the stamp that
-        ingest returned for a hard-linked file. `published`: the record of the task names this
-        content, so it replaces other content of an earlier generation. For `user` and `coming_for`
-        see `StoredTask`.
-
-        Raises `Conflict` for other content that stays, `TaskNotFound` if this generation was
-        deleted, and `IntegrityError` if manifest and content do not fit.
-        """
-        if staging.is_adopted:
-            self._adopt_again(signed, tree, published=published)
-            return
-        stamp = self._disk.stat(staging.data)
-        if stamp is None or stamp.size != signed.manifest.size or tree.root != signed.manifest.root:
-            raise IntegrityError("the manifest does not match the staged content")
-        task = replace(
-            new_task(signed, Place(staging.number), self._wall_time()),
-            finished=True,
-            digest_checked=True,
-            pinned=pinned,
-            published=published,
-            disk_bytes=0 if linked else stamp.allocated_bytes,
-            linked=linked,
-            user=user,
-            coming_for=coming_for,
-        )
-        self._install(staging, signed, tree, task, keep_complete=not published)
-
-    def _adopt_again(self, signed: SignedManifest, tree: DigestTree, *, published: bool) -> None:
-        with self._changing:
-            self._check_generation(signed, keep_complete=True)
-            task = self.find(signed.task_id)
-            if task is None or not task.complete or not same_pieces(task.signed, signed):
-                raise TaskNotFound(f"entry {signed.task_id.hex()} was removed during its import")
-            self._take_manifest(task, signed, tree)
-            self.update(
-                signed.task_id,
-                lambda task: replace(task, published=task.published or published),
-            )
-
-    def _install(
-        self,
-        staging: Staging,
-        signed: SignedManifest,
-        tree: DigestTree,
-        task: StoredTask,
-        *,
-        keep_complete: bool,
-    ) -> None:
-        """Makes a new file the task's only one. An old file stays until the catalogue names the
-        new one, so a crash loses nothing."""
-        self.files.seal(staging.number, [SealedManifest.of(task, tree, None)])
-        with self._changing:
-            self._check_generation(signed, keep_complete=keep_complete)
-            is_new = self.find(task.task_id) is None
-            if is_new:
-                self._put_new([task])
-                staging.adopted()
-        if is_new:
-            if task.finished:
-                self._sync_new([task])
-            return  # A download makes its file durable with the first pieces (`_sync`).
-        self.files.sync([staging.number])
-        with self._changing:
-            self._check_generation(signed, keep_complete=keep_complete)
-            old = self.find(task.task_id)
-            if old is not None and task.finished and same_pieces(old.signed, signed):
-                user = old.user if old.published else task.user
-                task = replace(task, pinned=task.pinned or old.pinned, user=user)
-            self.put([task])
-            staging.adopted()
-        if old is not None:
-            self._free_content(old, "spare" if same_pieces(old.signed, signed) else "superseded")
-
-    def _put_new(self, tasks: Iterable[StoredTask]) -> None:
-        """Adds tasks that are not durable yet. Call `_sync_new` next, without the lock."""
-        written = [
-            replace(task, finished=False, written=task.finished, marked=b"") for task in tasks
-        ]
-        self.put(written, sync=False)
-
-    def _sync_new(self, tasks: Collection[StoredTask]) -> None:
-        """Makes new tasks durable, or removes them. Waits once for content and catalogue."""
-        places = {task.task_id: task.place for task in tasks}
-        try:
-            numbers = dict.fromkeys(place.file for place in places.values())
-            with ExitStack() as stack:  # Otherwise a removal would take the files away.
-                for task_id in places:
-                    stack.enter_context(self.using(task_id))
-                self.sync_together(lambda index: self.files.sync(numbers, index))
-        except BaseException:
-            with self._changing:
-                for task_id, place in places.items():
-                    now = self.find(task_id)
-                    if now is not None and now.place == place:
-                        self.drop(task_id)
-                        self._free_content(now, "spare" if now.published else "unpublished")
-            raise
-        # Not synced: without this, the next start verifies the content.
-        self.update_all(
-            places,
-            lambda now: settled(now) if now.place == places[now.task_id] else now,
-            sync=False,
-        )
-
-    def _check_generation(self, signed: SignedManifest, *, keep_complete: bool) -> None:
-        generation = signed.manifest.generation
-        if self.dead_generation(signed.task_id) >= generation:
-            raise TaskNotFound(f"generation {generation} of this entry was deleted")
-        task = self.find(signed.task_id)
-        if task is None or same_pieces(task.signed, signed):
-            return
-        complete_stays = keep_complete or task.generation == generation
-        if task.generation > generation or (task.complete and complete_stays):
-            raise Conflict(
-                f"this node has different content for the entry (generation {task.generation})",
-                "delete it first, or use a different name or tag",
-            )
-
-    def _take_manifest(self, task: StoredTask, signed: SignedManifest, tree: DigestTree) -> None:
-        """Gives a task with the same pieces a later manifest, and repairs its manifest file. If an
-        import could not publish its own manifest, it takes the one in the record, however old."""
-        # The generations of different clusters come from different clocks.
-        is_same_cluster = task.signed.manifest.cluster_id == signed.manifest.cluster_id
-        is_older = (
-            task.published and is_same_cluster and task.generation > signed.manifest.generation
-        )
-        is_same = task.manifest_name == signed.hash
-        if is_older or (is_same and task.signed.manifest.retention > signed.manifest.retention):
-            signed = task.signed
-        self.files.reseal(task.place, signed, tree)
-        accepted = _same_whole(task.signed, signed)
-        self.update(
-            task.task_id,
-            lambda task: replace(
-                _with_manifest(task, signed),
-                digest_checked=task.digest_checked and accepted,
-                finished=task.finished and accepted,
-                written=task.written and accepted,
-            ),
-        )
-
-    def rename(self, task_id: TaskId, signed: SignedManifest) -> None:
-        """Gives a complete task the name in `signed`, which describes the same content. Raises
-        `Conflict` if the new name is taken."""
-        with self._changing:
-            if self.find(signed.task_id) is not None:
-                raise Conflict(f"{signed.manifest.cid!r} has different content on this node")
-            self._rename(task_id, signed, published=True)
-
-    def take_place(self, coming: StoredTask, signed: SignedManifest, user: int | None) -> None:
-        """Gives new content that waited the name in `signed`, which is now the task's manifest, and
-        removes the old content. Does nothing if another call has done this. `user`: see
-        `StoredTask`. Raises the errors of `adopt`.
-
-        Waits for no sync: the new content is durable, and after a power loss the start of the node
-        ends the import again. The manifest beside the content gets its new name by `tidy`."""
-        with self._changing:
-            task = self.find(coming.task_id)
-            if task is None:
-                return
-            _check_pieces(task, signed)
-            self._check_generation(signed, keep_complete=False)
-            old, named = self.find(signed.task_id), _with_manifest(task, signed)
-            named = replace(named, published=True, user=user, coming_for=None)
-            self.move(task.task_id, named, sync=False)
-            self._renamed.append(named.task_id)
-        if old is not None:
-            self._free_content(old, "superseded")
-
-    def set_aside(self, task: StoredTask, signed: SignedManifest) -> None:
-        """Keeps the content of a replaced task under the name in `signed`, unpublished. Content
-        that was kept there before is removed. Raises `TaskNotFound` if the task has other content
-        by now."""
-        with self._changing:
-            self._require_named(task.task_id, task.manifest_name)
-            self.remove(signed.task_id, "superseded")
-            changes = {"earlier_of": task.task_id, "earlier_name": task.manifest_name}
-            self._rename(task.task_id, signed, published=False, invite=None, **changes)
-
-    def _rename(self, task_id: TaskId, signed: SignedManifest, **changes: object) -> None:
-        with self._changing:
-            task = self.require(task_id)
-            tree = self.tree(task.signed)
-            _check_pieces(task, signed)
-            self.files.reseal(task.place, signed, tree)
-            self.move(task_id, replace(_with_manifest(task, signed), **changes))
-
-    def pack(self) -> Packing:
-        """Collects small tasks for `adopt_all`. Call `discard` on it in any case."""
-        return Packing(self._disk, self.files, self.stage, self._wall_time)
-
-    def adopt_all(self, packing: Packing) -> list[TaskId]:
-        """Makes the tasks in `packing` part of the store, durable on return, and returns their ids.
-        Leaves out tasks that exist already or were deleted."""
-        packs = packing.finished()
-        with self._changing:
-            taken = {
-                task.task_id: task
-                for _, tasks in packs
-                for task in tasks
-                if self.find(task.task_id) is None
-                and self.dead_generation(task.task_id) < task.generation
-            }
-            if taken:
-                self._put_new(taken.values())
-            used = {task.place.file for task in taken.values()}
-            for staging, tasks in packs:
-                if staging.number in used:
-                    staging.adopted()
-                    self.files.note_pack(staging.number, len(tasks))
-        for _, tasks in packs:
-            for task in tasks:
-                if task.task_id not in taken:
-                    self._free_content(task, "spare")
-        if taken:
-            self._sync_new(taken.values())
-        return list(taken)
-
-    # Downloads
-
-    def begin(self, signed: SignedManifest, tree: DigestTree) -> None:
-        """Prepares a task for a download, or resumes it with the pieces it has.
-
-        A task with the same pieces gets the later manifest. Other content is replaced if its
-        generation is earlier, or if it is partial. Suspect content is verified first. Raises
-        `Conflict`, `NoSpace`, and `TaskNotFound` if this generation was deleted.
-        """
-        manifest, task_id = signed.manifest, signed.task_id
-        if tree.root != manifest.root or tree.piece_count != manifest.piece_count:
-            raise IntegrityError("the digest tree does not match the manifest")
-        with self._changing:
-            self._check_generation(signed, keep_complete=False)
-            task = self.find(task_id)
-            is_known = task is not None and same_pieces(task.signed, signed)
-            if task is not None and is_known:
-                self._take_manifest(task, signed, tree)
-        if not is_known:
-            self._begin_anew(signed, tree)
-            return
-        if self.require(task_id).suspect:
-            self.verify(task_id)
-        with self._copying:
-            task = self.require(task_id)
-            if not (task.complete or self._is_writable(task)):
-                self._copy(task, tree)
-
-    def _begin_anew(self, signed: SignedManifest, tree: DigestTree) -> None:
-        manifest = signed.manifest
-        staging = self.stage()
-        holes = tree.find_zero_pieces(manifest.piece_size)
-        size = manifest.size - len(holes) * manifest.piece_size
-        try:
-            staging.reserve(size)
-            with closing(self._disk.open(staging.data, "create")) as file:
-                # To allocate the room here takes as long as a copy in some file systems, and the
-                # download waits for it. So `_promised_bytes` reserves it.
-                file.truncate(manifest.size)
-            task = replace(
-                new_task(signed, Place(staging.number), self._wall_time()),
-                marked=b"",
-                disk_bytes=size,
-            )
-            self._install(staging, signed, tree, task, keep_complete=False)
-        finally:
-            staging.discard()
-
-    def _promised_bytes(self) -> int:
-        """The disk space for the missing pieces of partial tasks."""
-        stamps = [(task, self.files.stamp(task)) for task in self.partial()]
-        return sum(
-            max(0, task.disk_bytes - stamp.allocated_bytes) for task, stamp in stamps if stamp
-        )
-
-    def _is_writable(self, task: StoredTask) -> bool:
-        """Whether pieces can be written into the file. Nothing is ever written into a file of the
-        user, or between other tasks."""
-        stamp = self.files.stamp(task)
-        is_own = not task.packed and task.linked is None
-        return is_own and stamp is not None and stamp.size == task.size and not may_be_linked(stamp)
-
-    def _copy(self, task: StoredTask, tree: DigestTree) -> None:
-        """Gives a partial task a new file, with all valid pieces."""
-        manifest, staging = task.signed.manifest, self.stage()
-        try:
-            with closing(self._disk.open(staging.data, "create")) as copy:
-                copy.allocate(manifest.size)
-                with suppress(FileNotFoundError), closing(self.files.open(task, "read")) as file:
-                    for index in task.have:
-                        offset = index * manifest.piece_size
-                        copy.write_at(offset, file.read_at(offset, manifest.piece_length(index)))
-                have = task.have.without_pieces(bad_pieces(copy, manifest, tree, task.have))
-            place = Place(staging.number)
-            self.files.seal(staging.number, [SealedManifest.of(task, tree, None)])
-            self.files.sync([staging.number])
-            with self._changing:
-                if self.require(task.task_id).place != task.place:
-                    raise TaskNotFound(f"entry {task.task_id.hex()} was replaced")
-                self.update(
-                    task.task_id,
-                    lambda now: replace(
-                        now,
-                        place=place,
-                        marked=have.to_bytes(),
-                        linked=None,
-                        disk_bytes=task.size,
-                    ),
-                )
-                staging.adopted()
-        finally:
-            staging.discard()
-        self._free_content(task, "spare")
-
-    def mark(
-        self, task_id: TaskId, pieces: Collection[int], *, manifest_name: bytes | None = None
-    ) -> None:
-        """Notes that `pieces` were verified and written. Syncs the data, then the bitmap.
-
-        With `manifest_name`, raises `TaskNotFound` if the task has been replaced in the meantime.
-        """
-        if not pieces:
-            return
-        self._require_named(task_id, manifest_name)
-        self._sync(task_id)
-
-        def marked(task: StoredTask) -> StoredTask:
-            if task.complete or task.suspect or not _is_named(task, manifest_name):
-                return task
-            return replace(task, marked=task.durable.with_pieces(pieces).to_bytes())
-
-        self.update(task_id, marked)
-
-    def _sync(self, task_id: TaskId) -> None:
-        """Makes the content of a download durable, with its manifest and name."""
-        task = self.require(task_id)
-        with closing(self.open_data(task.signed)) as file:
-            file.sync()
-        self.files.sync_name(self.require(task_id).place.file)
-
-    def accept(
-        self,
-        task_id: TaskId,
-        *,
-        manifest_name: bytes | None = None,
-        check_digest: bool = False,
-        digest_checked: bool = False,
-    ) -> None:
-        """Makes a task complete whose pieces are all verified and written. This survives the death
-        of the process, but not a power loss. Call `settle` or `withdraw` next.
-
-        Verifies the digest of the whole content if the cid is this digest, or with `check_digest`.
-        `digest_checked`: the caller has done so. Raises `IntegrityError` if the digest is wrong.
-        """
-        task = self._require_named(task_id, manifest_name)
-        manifest = task.signed.manifest
-        checked = task.digest_checked or digest_checked
-        if not checked and (check_digest or manifest.is_content_addressed):
-            with closing(self.open_data(task.signed)) as file:
-                check_whole(file, manifest)
-            checked = True
-
-        def accepted(now: StoredTask) -> StoredTask:
-            if now.suspect or now.manifest_name != task.manifest_name:
-                return now
-            written = not now.finished
-            return replace(now, written=written, digest_checked=checked)
-
-        if not self.update(task_id, accepted, sync=False).complete:
-            raise IntegrityError(f"entry {task_id.hex()} changed during verification")
-
-    def settle(self, task_id: TaskId, *, manifest_name: bytes | None = None) -> None:
-        """Makes an accepted task durable. Raises `NoSpace`, `OSError`; then the task is partial
-        again."""
-        if self._require_named(task_id, manifest_name).settled:
-            return
-        try:
-            self._sync(task_id)
-        except (NoSpace, OSError):
-            # A second sync does not report what the failed one has lost.
-            self.withdraw(task_id, manifest_name=manifest_name)
-            raise
-        self.update(
-            task_id,
-            lambda now: settled(now) if _is_named(now, manifest_name) else now,
-        )
-
-    def write_again(self, task_id: TaskId) -> None:
-        """Makes a task of `unsettled` durable, by a new file: what a failed sync has lost, a second
-        one does not write. Raises `NoSpace`, `OSError`."""
-        task = self.find(task_id)
-        if task is not None and not task.settled:
-            with self._copying:
-                self._copy(task, self.tree(task.signed))
-            is_whole = self.require(task_id).durable.complete
-            (self.settle if is_whole else self.withdraw)(task_id)
-        self.unsettled.remove(task_id)
-
-    def withdraw(self, task_id: TaskId, *, manifest_name: bytes | None = None) -> None:
-        """Undoes `accept` after a failed sync. Pieces that were not marked may be lost."""
-        self.update(
-            task_id,
-            lambda now: replace(now, written=False) if _is_named(now, manifest_name) else now,
-            sync=False,
-        )
-
-    def finish(
-        self,
-        task_id: TaskId,
-        *,
-        manifest_name: bytes | None = None,
-        check_digest: bool = False,
-    ) -> None:
-        """`accept` and `settle`, for a task whose pieces were all marked. Raises `IntegrityError`
-        if some were not."""
-        have = self.require(task_id).have
-        if not have.complete:
-            raise IntegrityError(
-                f"task {task_id.hex()} lacks {format_count(have.total - have.count, 'piece')}"
-            )
-        self.accept(task_id, manifest_name=manifest_name, check_digest=check_digest)
-        self.settle(task_id, manifest_name=manifest_name)
-
-    def _require_named(self, task_id: TaskId, manifest_name: bytes | None) -> StoredTask:
-        task = self.require(task_id)
-        if not _is_named(task, manifest_name):
-            raise TaskNotFound(f"entry {task_id.hex()} was replaced by another generation")
-        return task
-
-    # Verifying
-
-    def next_to_verify(self, before: float, skip: Collection[TaskId] = ()) -> TaskId | None:
-        """A suspect task. If there is none, the task that was not verified for the longest time, if
-        that was `before` (seconds since 1970). Leaves out the tasks in `skip`, and replaced
-        content."""
-        if (suspect := self.next_suspect(skip)) is not None:
-            return suspect
-        waiting = [
-            task
-            for task in self.tasks(unpublished=True)
-            if task.verified_at < before and task.task_id not in skip and task.earlier_of is None
-        ]
-        oldest = min(waiting, key=lambda task: task.verified_at, default=None)
-        return None if oldest is None else oldest.task_id
-
-    def next_suspect(self, skip: Collection[TaskId] = ()) -> TaskId | None:
-        """A suspect task. Leaves out the tasks in `skip`, and replaced content."""
-        for task in self.partial():
-            if task.suspect and task.task_id not in skip and task.earlier_of is None:
-                return task.task_id
-        return None
-
-    def verify(
-        self, task_id: TaskId, progress: ByteProgressCallback = ignore_progress
-    ) -> tuple[int, ...]:
-        """Hashes the pieces that are there, or all pieces of a suspect task. Returns the bad ones.
-
-        Bad pieces are removed from the bitmap, so the task is partial until a download repairs it.
-        If all pieces are good but the file has another length, the task gets a new file. Raises
-        `IntegrityError` if a linked file changes during this, or if the publisher named a false
-        digest.
-        """
-        with self.using(task_id):
-            task = self.require(task_id)
-            pieces = range(task.piece_count) if task.suspect else task.have
-            before = self.files.stamp(task)
-            bad = self._bad_pieces(task, pieces, before, progress)
-            after = self.files.stamp(task)
-            if task.linked is not None and not (before and after and _same_bytes(before, after)):
-                raise IntegrityError(f"the linked file of entry {task_id.hex()} is being modified")
-            self.update(task_id, lambda now: self._verified(now, task, bad, after))
-        if not bad:
-            with suppress(NoSpace, OSError):  # `begin` tries it again.
-                self._finish_again(task_id)
-        return bad
-
-    def _finish_again(self, task_id: TaskId) -> None:
-        """Completes a task whose pieces are all good. Raises `IntegrityError` if the digest of the
-        whole is wrong, which nobody has checked before."""
-        with self._copying:
-            task = self.require(task_id)
-            if task.complete or not task.have.complete:
-                return
-            stamp = self.files.stamp(task)
-            if stamp is None or stamp.size != task.size:
-                # Somebody has added something to the file.
-                self._copy(task, self.tree(task.signed))
-        self.finish(task_id)
-
-    def _bad_pieces(
-        self,
-        task: StoredTask,
-        pieces: Collection[int],
-        stamp: FileStat | None,
-        progress: ByteProgressCallback,
-    ) -> tuple[int, ...]:
-        if stamp is None or stamp.kind != "file":
-            return tuple(pieces)
-        try:
-            with closing(self.files.open(task, "read")) as file:
-                tree = self._restored_tree(task, file)
-                return bad_pieces(file, task.signed.manifest, tree, pieces, progress)
-        except (IntegrityError, OSError) as error:
-            check_is_damage(error)
-            return tuple(pieces)
-
-    def _restored_tree(self, task: StoredTask, file: DiskFile) -> DigestTree:
-        """The digest tree. If it was damaged, it is computed from the content. Raises
-        `IntegrityError` if the content is damaged too, or not complete. `begin` then brings a new
-        tree."""
-        try:
-            return self.tree(task.signed)
-        except IntegrityError:
-            tree = tree_of(file, task.signed.manifest)
-            if tree.root != task.signed.manifest.root:
-                raise
-        self.files.reseal(task.place, task.signed, tree)
-        return tree
-
-    def _verified(
-        self, now: StoredTask, seen: StoredTask, bad: Collection[int], stamp: FileStat | None
-    ) -> StoredTask:
-        manifest = seen.signed.manifest
-        if (now.manifest_name, now.place, now.suspect) != (
-            seen.manifest_name,
-            seen.place,
-            seen.suspect,
-        ):
-            return now
-        sizes_fit = stamp is not None and stamp.size == manifest.size
-        if now.written and not bad:
-            return replace(now, verified_at=self._wall_time())
-        have = (PieceSet.full(now.piece_count) if now.suspect else now.durable).without_pieces(bad)
-        accepted = now.digest_checked or not manifest.is_content_addressed
-        was_whole = now.finished or (now.suspect and accepted)
-        finished = have.complete and sizes_fit and was_whole
-        return replace(
-            now,
-            suspect=False,
-            finished=finished,
-            written=False,
-            marked=None if finished else have.to_bytes(),
-            found_bad=bool(bad) or (now.found_bad and not finished),
-            verified_at=self._wall_time(),
-            linked=LinkStamp.of(stamp) if stamp is not None and now.linked else None,
-        )
-
-    # Hard links
-
-    def share(self, signed: SignedManifest, file: DiskFile, umask: int = 0o077) -> None:
-        """Prepare `file`, from `open_complete`, for hard links outside of the store.
-
-        The task then counts as linked. Its file is read-only, and closed to all users that `umask`
-        excludes. All links share one mode, so the mode of a linked task does not change.
-
-        Raises `TaskNotFound` if the task has another file by now, and `OSError`: EXDEV for a task
-        in a pack, EPERM if the file is open to more users than `umask` allows.
-        """
-        with self._changing:
-            task, stamp = self._require_content(signed), file.stat()
-            if task.packed:
-                raise OSError(errno.EXDEV, "the file is shared with other entries")
-            current = self.files.stamp(task)
-            if current is None or current.file_id != stamp.file_id:
-                raise TaskNotFound(f"cannot link {signed.manifest.cid!r}: its file was replaced")
-            mode = (0o555 if signed.manifest.executable else 0o444) & ~umask | 0o400
-            if task.linked is None:
-                self._disk.set_mode(self.data_path(task.task_id), mode)
-                self._relink(task.task_id, LinkStamp.of(stamp))
-            elif stamp.mode & 0o444 != mode & 0o444:
-                raise OSError(errno.EPERM, "other users can read its links")
-
-    def _relink(self, task_id: TaskId, linked: LinkStamp) -> None:
-        # A sync would wait until the content of a new task is on the disk. After a power loss the
-        # next start finds such links by the mode of the file (`recovery`).
-        is_settled = self.require(task_id).settled
-        self.update(task_id, lambda task: replace(task, linked=linked), sync=is_settled)
-
-    # Removing
-
-    @property
-    def quota_bytes(self) -> int:
-        """What all tasks may take on the disk."""
-        return self.budget.quota_bytes
-
-    @quota_bytes.setter
-    def quota_bytes(self, quota_bytes: int) -> None:
-        self.budget.quota_bytes = quota_bytes
-        self.shares.resize(quota_bytes)
-
-    def excess_bytes(self, need_bytes: int = 0) -> int:
-        """By how much the quota would be exceeded with `need_bytes` more. Not positive if they
-        fit."""
-        return self.budget.excess_bytes(need_bytes)
-
-    def disk_shortfall_bytes(self, need_bytes: int = 0) -> int:
-        """Return how much to free so that `min_free` remains after writing `need_bytes`.
-
-        The result is not positive if the disk has enough space. Blocks on statvfs(2).
-        """
-        size_bytes, fraction = self._min_free
-        min_free_bytes = size_bytes or int(fraction * self._disk.total_bytes(self.files.folder))
-        return need_bytes + min_free_bytes - self.budget.free_bytes()
-
-    def evictable(
-        self, now: float, need_bytes: int = 0, *, is_disk_low: bool = False
-    ) -> tuple[Eviction, ...]:
-        """Propose tasks to evict at `now` (seconds since 1970), so that `need_bytes` more fit.
-
-        The caller checks with the cluster, calls `evict`, and stops when there is enough space.
-        """
-        return _evictions(
-            self.tasks(),
-            now,
-            in_use=self.files.in_use(),
-            idle_ttl_s=self._config.idle_ttl_s,
-            needs_space=is_disk_low or self.excess_bytes(need_bytes) > 0,
-            exceeds_share=lambda task: self.shares.are_exceeded(task.key, task.invite),
-        )
-
-    def evict(
-        self, task_id: TaskId, reason: RemovalReason, manifest_name: bytes | None = None
-    ) -> bool:
-        """Removes the task, unless it is gone, pinned, in use or not durable yet, or has another
-        manifest than this."""
-        with self._changing:
-            task = self.find(task_id)
-            if task is None or task.pinned or not task.settled:
-                return False
-            if manifest_name not in (None, task.manifest_name):
-                return False
-            if task_id in self.files.in_use():
-                return False
-            self.remove(task_id, reason)
-        return True
-
-    def remove(self, task_id: TaskId, reason: RemovalReason) -> int:
-        """Removes the task, even in use. Returns the number of bytes that this frees. Raises
-        `OSError` if the disk refuses that; then the task is still there."""
-        with self._changing:
-            task = self.drop(task_id)
-            if task is None:
-                return 0
-            try:
-                self._free_content(task, reason, must_succeed=True)
-            except OSError:
-                self.put_back(task)
-                raise
-        return task.disk_bytes
-
-    def _free_content(
-        self, task: StoredTask, reason: RemovalReason, *, must_succeed: bool = False
-    ) -> None:
-        """Remove content that the catalogue no longer names, and log why.
-
-        Every removal goes through here. If the disk refuses, `tidy` retries later; with
-        `must_succeed`, this raises `OSError` instead.
-        """
-        if must_succeed:
-            self.files.remove(task)
-        else:
-            self.files.remove_or_retry(task)
-        if reason != "spare":
-            manifest = task.signed.manifest
-            fields = {
-                "reason": reason,
-                "cid": manifest.cid,
-                "tag": manifest.tag,
-                "size": manifest.size,
-                "digest": manifest.digest,
-            }
-            _audit_log.info("remove", extra={"fields": fields})
-
-    def remember_tombstone(self, tombstone: SignedTombstone) -> None:
-        """Removes the deleted generation of a task, and remembers the deletion so that it never
-        comes back. Durable on return, unless the disk refuses even that."""
-        task_id = tombstone.task_id
-        with self._changing:
-            self.remember_deletion(tombstone)
-            task = self.find(task_id)
-            if task is not None and task.generation <= self.dead_generation(task_id):
-                self.drop(task_id)
-                self._free_content(task, "deleted")
-        self.catch_up()  # There may be room now.
+ReferenceUpdate = Callable[[TaskId, Sequence[Reference]], Sequence[Reference | RemovalReason]]
+"""Maps each of a task's references to its new value, or to the reason for removing it."""
 
 
 @dataclass(frozen=True, slots=True)
-class Eviction:
-    """A proposal. Only `expired` and `share` may remove the last complete copy in the cluster."""
+class NewBlob:
+    """Complete, hashed content that is ready to be committed."""
 
-    task_id: TaskId
-    reason: Literal["expired", "idle", "spare", "quota", "share"]
-    """`spare`, `share`: the copy exceeds the share of its publisher. See `_evictions`."""
-    freed_bytes: int
+    info: BlobInfo
+    tree: DigestTree
+    content: bytes | Staging
+    """Small content in memory, or a staged file."""
+    digests: tuple[str, ...] = ()
+    """The content digests that this node has computed."""
+    link: LinkStamp | None = None
+    """Set if the staged file is a hard link to a user's file."""
 
 
-def _evictions(
-    tasks: Iterable[StoredTask],
-    now: float,
-    *,
-    in_use: Collection[TaskId],
-    idle_ttl_s: float | None,
-    needs_space: bool,
-    exceeds_share: Callable[[StoredTask], bool],
-) -> tuple[Eviction, ...]:
-    """First expired tasks, then unused ones. If the store `needs_space`, all others
-    follow, the least recently used first.
+class Store:
+    """A node's blobs and references. Use `recovery.open_store` to create one.
 
-    Copies that exceed the share of their publisher are proposed twice: before all others if another
-    copy exists (`spare`), and at the end in any case (`share`).
-
-    The last groups are longer than needed, since the cluster may not allow some evictions. Pinned
-    tasks, tasks in use, and tasks that are not durable yet are never proposed. A suspect task may
-    be an intact last copy, so it is proposed only if it has expired.
+    Look rows up through `index`. Except for `lease`, the methods here block and are thread-safe.
+    Hold a lease on a blob from before it is looked up until its file is closed. Methods raise
+    `TaskNotFound` if the blob is not stored.
     """
-    expired, idle, others, spare, share = [], [], [], [], []
-    for task in sorted(tasks, key=lambda task: (task.last_use, task.task_id)):
-        if task.pinned or task.task_id in in_use or not task.settled:
-            continue
-        if task.is_expired(now):
-            expired.append(Eviction(task.task_id, "expired", task.disk_bytes))
-        elif task.suspect:
-            continue
-        elif idle_ttl_s is not None and task.last_use + idle_ttl_s <= now:
-            idle.append(Eviction(task.task_id, "idle", task.disk_bytes))
-        else:
-            others.append(Eviction(task.task_id, "quota", task.disk_bytes))
-            if exceeds_share(task):
-                spare.append(Eviction(task.task_id, "spare", task.disk_bytes))
-                share.append(Eviction(task.task_id, "share", task.disk_bytes))
-    return (*expired, *idle, *((*spare, *others, *share) if needs_space else ()))
+
+    def __init__(
+        self, disk: Disk, root: PurePath, wall_time: Callable[[], float], config: StoreConfig
+    ) -> None:
+        self._disk = disk
+        self._wall_time = wall_time
+        self._lock = threading.RLock()
+        """Serializes changes to the index."""
+        self._rewrite_lock = threading.Lock()
+        self._retired: list[Blob] = []
+        """Old rows whose content could not be freed yet."""
+        self.unsynced: dict[BlobId, None] = {}
+        """Written blobs that could not be synced at startup. `sync_download` repairs them."""
+        self.files = ContentFiles(disk, root / "content")
+        self.index = StoreIndex(disk, root / "index")
+        self.sidecars = Sidecars(disk, self.files, self.index)
+        self.segments = Segments(disk, self.files, self.index)
+        self.quota = SpaceQuota(
+            disk, root, config.min_free, lambda: self.index.used_bytes, self._measure_unallocated
+        )
+
+    def close(self) -> None:
+        with self._lock:
+            self.collect_garbage()
+            self.index.close()
+
+    def set_quota(self, limit_bytes: int) -> None:
+        self.quota.limit_bytes = limit_bytes
+        self.index.peer_quotas.resize(limit_bytes)
+
+    def _measure_unallocated(self) -> int:
+        blobs = filter(None, map(self.index.find_blob, list(self.index.incomplete_blobs)))
+        files = []
+        for blob in blobs:
+            if blob.state == "partial":
+                files.append((blob.disk_bytes, self.files.stat(blob)))
+                files += [(s.disk_bytes, self.files.stat_segment(s)) for s in blob.segments]
+        return sum(max(0, charged - stat.allocated_bytes) for charged, stat in files if stat)
+
+    # Reading
+
+    def lease(self, blob_id: BlobId) -> AbstractContextManager[None]:
+        """Protect a blob from removal; see `StoreIndex.lease`."""
+        return self.index.lease(blob_id)
+
+    def open(self, blob_id: BlobId) -> DiskFile:
+        """Open a blob's content. A partial blob is opened for writing too.
+
+        Raises `IntegrityError` if the blob is suspect, or if its file turns out to be missing,
+        resized or modified through a link. `verify` then finds the pieces that are still intact.
+        """
+        blob, stat = self._check_files(blob_id)
+        if blob.state == "suspect":
+            raise IntegrityError(
+                "the cached file was modified by another program", "run 'gossipcache verify'"
+            )
+        is_writable = blob.state == "partial" and _is_private(blob, stat)
+        return self.files.open(blob, "write" if is_writable else "read")
+
+    def _check_files(self, blob_id: BlobId) -> tuple[Blob, FileStat | None]:
+        """Return a blob and the metadata of its file, marking it as suspect if they disagree."""
+        while True:
+            blob = self.index.get_blob(blob_id)
+            stat = self.files.stat(blob)
+            if blob.state == "suspect" or (
+                _is_unmodified(blob, stat) and all(map(self.segments.is_unmodified, blob.segments))
+            ):
+                return blob, stat
+            self._update_blob(blob, "best_effort", state="suspect", checkpoint=b"")
+
+    def open_complete(self, blob_id: BlobId) -> DiskFile:
+        """Open a blob like `open`, but raise `TaskNotFound` if it is partial."""
+        if self.index.get_blob(blob_id).state == "partial":
+            raise TaskNotFound("the content is not fully cached on this node")
+        return self.open(blob_id)
+
+    def read_small(self, blob_id: BlobId) -> bytes:
+        """Read and verify a whole blob. Raises `IntegrityError` if it is corrupt."""
+        with self.lease(blob_id), closing(self.open_complete(blob_id)) as file:
+            info = self.index.get_blob(blob_id).info
+            data = file.read_at(0, info.size)
+        if integrity.match_content(info, data) is None:
+            raise integrity.make_corruption_error("the file")
+        return data
+
+    def load_tree(self, blob_id: BlobId) -> DigestTree:
+        """Return a blob's Merkle tree. Raises `IntegrityError` if it is corrupt or unreadable."""
+        return self.sidecars.load_tree(self.index.get_blob(blob_id))
+
+    def open_with_tree(self, blob_id: BlobId) -> tuple[DigestTree, DiskFile]:
+        """Call `load_tree` and `open`. A corrupt tree makes the blob suspect, which rebuilds it."""
+        blob = self.index.get_blob(blob_id)
+        try:
+            tree = self.load_tree(blob_id)
+        except IntegrityError as error:
+            if blob.state == "complete" and error.__cause__ is None:
+                self._update_blob(blob, "lazy", state="suspect")
+            raise
+        return tree, self.open(blob_id)
+
+    def prepare_link(self, blob_id: BlobId, file: DiskFile, mode: int) -> None:
+        """Give the open file of a complete blob the read-only `mode`, so that users may link it.
+
+        Raises:
+            OSError: The blob is packed, has moved to another file, or already has links with other
+                permissions. All links to a file share one mode.
+        """
+        with self._lock:
+            blob, stat = self.index.get_blob(blob_id), file.stat()
+            current = self.files.stat(blob)
+            if blob.is_packed or blob.segments or not current or current.file_id != stat.file_id:
+                raise OSError(errno.EXDEV, "the content has no file of its own")
+            if blob.link is None:
+                self._disk.set_mode(self.files.get_path(blob.location.file_number), mode)
+                # Syncing the journal would wait for a new blob's data. Instead, `recovery`
+                # recognizes a linked file by its mode.
+                durability: Durability = "required" if blob.state == "complete" else "lazy"
+                self.index.write(durability, blobs=[replace(blob, link=LinkStamp.from_stat(stat))])
+            elif stat.mode & 0o555 != mode & 0o555:
+                raise OSError(errno.EPERM, "its existing links have other permissions")
+
+    def prepare_segment_link(self, blob_id: BlobId, offset: int, file: DiskFile, mode: int) -> None:
+        """Call this instead of `prepare_link` for the open file of the segment at `offset`.
+
+        Nothing is recorded, because every segment of a complete blob has a stamp.
+        """
+        with self._lock:
+            stat = file.stat()
+            for segment in self.index.get_blob(blob_id).segments:
+                if segment.offset == offset and segment.stamp == LinkStamp.from_stat(stat):
+                    break
+            else:
+                raise OSError(errno.EXDEV, "the segment has been modified or replaced")
+            if not may_be_linked(stat):
+                self._disk.set_mode(self.files.get_path(segment.file_number), mode)
+            elif stat.mode & 0o555 != mode & 0o555:
+                raise OSError(errno.EPERM, "its existing links have other permissions")
+
+    # Adding complete blobs and references
+
+    def stage(self) -> Staging:
+        return Staging(self.files, self.quota)
+
+    def commit(
+        self, references: Sequence[Reference], blobs: Iterable[NewBlob] = ()
+    ) -> dict[int, GossipcacheError]:
+        """Durably add references, and those of their blobs that are not already stored intact.
+
+        A reference that exists already is merged with the new one. The number of syncs does not
+        depend on the size of the batch.
+
+        Returns:
+            The error of each reference that was not added, by position: `NoSpace`, or
+            `TaskNotFound` if its generation was deleted or its blob is neither stored nor given.
+
+        Raises:
+            NoSpace, OSError: The disk failed, and nothing was added.
+        """
+        by_blob: defaultdict[BlobId, list[Reference]] = defaultdict(list)
+        for reference in references:
+            if self._check_not_deleted(reference) is None:
+                by_blob[reference.blob_id].append(reference)
+        offered = {key: new for new in blobs if (key := new.info.blob_id) in by_blob}
+        with ExitStack() as stack:
+            stack.callback(self.collect_garbage)
+            for blob_id in by_blob:
+                stack.enter_context(self.lease(blob_id))
+            needed = {k: new for k, new in offered.items() if not self._can_reuse(new, by_blob[k])}
+            rows, stagings, errors = self._write_content(needed, by_blob, stack)
+            for blob_id, added in by_blob.items():
+                if blob_id not in needed and (error := self._prepare_sharing(blob_id, added)):
+                    errors[blob_id] = error
+            with ExitStack() as locked:
+                locked.enter_context(self._lock)
+                # New blobs are synced along with the journal, which saves waiting twice. Nothing
+                # is lost if they turn out to be torn, whereas a replaced file would be.
+                is_new = bool(rows) and not any(map(self.index.find_blob, by_blob))
+                if is_new:
+                    rows = {key: replace(blob, state="written") for key, blob in rows.items()}
+                elif rows:
+                    locked.close()
+                    self.files.sync(rows.values())
+                    locked.enter_context(self._lock)
+                failures = {
+                    position: error
+                    for position, item in enumerate(references)
+                    if (error := self._check_not_deleted(item) or errors.get(item.blob_id))
+                }
+                accepted = [item for at, item in enumerate(references) if at not in failures]
+                self._insert_rows(rows, accepted, offered, "lazy" if is_new else "required")
+                for blob_id, staging in stagings.items():
+                    staging.mark_committed(rows[blob_id])
+            if is_new:
+                self._sync_new(rows.values(), accepted)
+            for blob_id in by_blob:
+                # A new link may have replaced a damaged copy, or raced with another name.
+                if blob_id not in errors:
+                    self._prepare_sharing(blob_id, ())
+        return failures
+
+    def _sync_new(self, blobs: Collection[Blob], references: Sequence[Reference]) -> None:
+        """Make written blobs and their references durable, or else remove the references."""
+        try:
+            with self.index.sync_externally(self._lock) as journal_path:
+                self.files.sync(blobs, journal_path)
+        except (NoSpace, OSError):
+            with self._lock:
+                for blob in blobs:
+                    self._update_blob(blob, "lazy", state="partial")
+                stored = (self.index.find_reference(r.task_id, r.blob_id) for r in references)
+                self.index.write("best_effort", removed=list(filter(None, stored)))
+            raise
+        with self._lock:
+            latest = (self.index.get_blob(blob.blob_id) for blob in blobs)
+            self.index.write(
+                "lazy",
+                blobs=[
+                    replace(now, state="complete")
+                    for blob, now in zip(blobs, latest, strict=True)
+                    if (now.location, now.state) == (blob.location, blob.state)
+                ],
+            )
+
+    def _check_not_deleted(self, reference: Reference) -> TaskNotFound | None:
+        if reference.generation > self.index.get_deleted_generation(reference.task_id):
+            return None
+        return TaskNotFound(f"{reference.signed.manifest.cid!r} was deleted")
+
+    def _can_reuse(self, new: NewBlob, references: Sequence[Reference]) -> bool:
+        """Return whether the stored copy makes `new` redundant.
+
+        The copy is verified first, because importing a file again is how users repair it.
+        """
+        blob = self.index.find_blob(new.info.blob_id)
+        if blob is None or blob.state != "complete":
+            return False
+        # A new link takes over unless other names share the blob, and a copy replaces any link.
+        if blob.is_borrowed if new.link is None else not self._has_many_names(blob, references):
+            return False
+        try:
+            self.load_tree(blob.blob_id)
+            with closing(self.open(blob.blob_id)) as file:
+                integrity.verify_all_pieces(file, blob.info, new.tree)
+        except (IntegrityError, OSError):
+            return False
+        return True
+
+    def _has_many_names(self, blob: Blob, added: Sequence[Reference]) -> bool:
+        references = (*self.index.list_referrers(blob.blob_id), *added)
+        return len({item.task_id for item in references}) > 1
+
+    def _prepare_sharing(
+        self, blob_id: BlobId, added: Sequence[Reference]
+    ) -> GossipcacheError | None:
+        """Return the reason why a stored blob cannot take the references `added`, if any.
+
+        A user's file is copied before it gets a second name, which that user's edits must not harm.
+        """
+        try:
+            blob = self.index.get_blob(blob_id)
+            if blob.is_borrowed and self._has_many_names(blob, added):
+                self._rewrite(blob, self.load_tree(blob_id))
+                self.open_complete(blob_id).close()
+        except (NoSpace, TaskNotFound) as error:
+            return error
+        except (IntegrityError, OSError) as error:
+            return TaskNotFound(f"cannot copy a file that was imported with --link: {error}")
+        return None
+
+    def _write_content(
+        self,
+        blobs: Mapping[BlobId, NewBlob],
+        references: Mapping[BlobId, Sequence[Reference]],
+        cleanup: ExitStack,
+    ) -> tuple[dict[BlobId, Blob], dict[BlobId, Staging], dict[BlobId, GossipcacheError]]:
+        """Give each blob a file with a sidecar. Return the new rows, their files and the errors."""
+        small = {key: new.content for key, new in blobs.items() if isinstance(new.content, bytes)}
+        packed = self.files.write_packs(small, self.quota, cleanup)
+        rows: dict[BlobId, Blob] = {}
+        stagings: dict[BlobId, Staging] = {}
+        errors: dict[BlobId, GossipcacheError] = {}
+        for blob_id, new in blobs.items():
+            if isinstance(new.content, Staging):
+                staging, location = new.content, Location(new.content.number)
+            elif isinstance(result := packed[blob_id], NoSpace):
+                errors[blob_id] = result
+                continue
+            else:
+                staging, location = result
+            stagings[blob_id] = staging
+            rows[blob_id] = replace(
+                self._create_row(new.info, location, self._measure_disk_bytes(new)),
+                state="complete",
+                digests=new.digests,
+                link=new.link,
+                is_borrowed=new.link is not None,
+                segments=self._share_segments(new, staging, cleanup),
+            )
+        self.sidecars.create((blob, blobs[key].tree, references[key]) for key, blob in rows.items())
+        return rows, stagings, errors
+
+    def _share_segments(
+        self, new: NewBlob, staging: Staging, leases: ExitStack
+    ) -> tuple[Segment, ...]:
+        """Return the staged segments, replacing each one that is stored intact or repeated."""
+        by_key: dict[bytes, Segment] = {}
+        segments = []
+        for staged in map(self.segments.stamp, staging.segments):
+            item = self.segments.share(staged, new.info, new.tree, leases, verify=True)
+            segments.append(replace(by_key.setdefault(item.key, item), offset=item.offset))
+        return tuple(segments)
+
+    def _measure_disk_bytes(self, new: NewBlob) -> int:
+        if isinstance(new.content, bytes):
+            return round_up_to_block(len(new.content))
+        stat = self._disk.stat(new.content.path)
+        segment_bytes = sum(segment.size for segment in new.content.segments)
+        if stat is None or stat.size + segment_bytes != new.info.size:
+            raise IntegrityError("the staged file was modified before it could be stored")
+        return 0 if new.link else stat.allocated_bytes
+
+    def _create_row(self, info: BlobInfo, location: Location, disk_bytes: int) -> Blob:
+        now = self._wall_time()
+        return Blob(
+            blob_id=info.blob_id,
+            info=info,
+            location=location,
+            state="partial",
+            disk_bytes=disk_bytes,
+            last_use=now,
+            verified_at=now,
+        )
+
+    def _insert_rows(
+        self,
+        rows: Mapping[BlobId, Blob],
+        references: Sequence[Reference],
+        offered: Mapping[BlobId, NewBlob],
+        durability: Durability = "required",
+    ) -> None:
+        """Write new blob rows and merge references into the index. The caller holds the lock."""
+        blobs, replaced = dict(rows), []
+        for blob_id, new in offered.items():
+            if (old := self.index.find_blob(blob_id)) is not None:
+                digests = tuple(dict.fromkeys((*old.digests, *new.digests)))
+                blobs[blob_id] = replace(
+                    rows.get(blob_id, old), digests=digests, last_use=self._wall_time()
+                )
+                if blobs[blob_id].location != old.location:
+                    replaced.append(old)
+        merged: dict[TaskId, list[Reference]] = {}
+        for item in references:
+            existing = merged.get(item.task_id) or self.index.get_references(item.task_id)
+            merged[item.task_id] = merge_reference(existing, item)
+        changed = [
+            item
+            for task_id, items in merged.items()
+            for item in items
+            if item != self.index.find_reference(task_id, item.blob_id)
+        ]
+        self.sidecars.add_references(item for item in changed if item.blob_id not in rows)
+        self.index.write(durability, blobs=blobs.values(), references=changed)
+        self._retired += replaced
+
+    # Downloads. The caller holds a lease throughout.
+
+    def begin_download(self, reference: Reference, tree: DigestTree) -> Blob:
+        """Add a reference, and create its blob or prepare the partial one for more pieces.
+
+        Raises `NoSpace`, or `TaskNotFound` if the reference's generation was deleted.
+        """
+        info, blob_id = reference.signed.manifest.blob, reference.blob_id
+        if tree.root != info.root or tree.leaf_count != info.leaf_count:
+            raise IntegrityError("the digest tree does not match the manifest")
+        blob = None
+        if self.index.find_blob(blob_id) is None:
+            blob = self._create_partial(reference, tree)
+        if blob is None:
+            self._prepare_resume(reference, tree)
+            is_complete = self.index.has_complete_blob(blob_id)
+            self._add_reference(reference, {}, "required" if is_complete else "lazy")
+        return self.index.get_blob(blob_id)
+
+    def _add_reference(
+        self, reference: Reference, rows: Mapping[BlobId, Blob], durability: Durability
+    ) -> None:
+        with self._lock:
+            if error := self._check_not_deleted(reference):
+                raise error
+            self._insert_rows(rows, [reference], {}, durability)
+
+    def _create_partial(self, reference: Reference, tree: DigestTree) -> Blob | None:
+        """Create an empty blob, or return None if an import has stored it in the meantime."""
+        manifest, staging = reference.signed.manifest, self.stage()
+        info = manifest.blob
+        with ExitStack() as stack:
+            stack.callback(staging.discard)
+            segments = tuple(
+                self.segments.share(Segment(*extent), info, tree, stack, verify=False)
+                for extent in manifest.segments
+            )
+            disk_bytes = _count_base_bytes(info, tree, segments)
+            staging.reserve(disk_bytes + sum(s.disk_bytes for s in segments if not s.file_number))
+            staging.create(info.size, segments).close()
+            shared = find_covered_pieces(info, [item for item in segments if item.file_number])
+            blob = replace(
+                self._create_row(info, Location(staging.number), disk_bytes),
+                checkpoint=shared.to_bytes() if shared.count else b"",
+                segments=staging.segments,
+            )
+            self.sidecars.create([(blob, tree, [reference])])
+            with self._lock:
+                if self.index.find_blob(blob.blob_id) is not None:
+                    return None
+                self._add_reference(reference, {blob.blob_id: blob}, "lazy")
+                staging.mark_committed(blob)
+        return blob
+
+    def _prepare_resume(self, reference: Reference, tree: DigestTree) -> None:
+        """Find out which pieces a stored blob has, and make sure that the rest can be written."""
+        blob, _ = self._check_files(reference.blob_id)
+        self.sidecars.restore_tree(blob, tree)
+        if blob.state == "suspect":
+            self.verify(blob.blob_id)
+        blob, stat = self._check_files(blob.blob_id)
+        can_stay = blob.is_complete or (
+            _is_private(blob, stat)
+            and all(self.segments.can_keep(item, blob, tree) for item in blob.segments)
+        )
+        if not can_stay or (blob.is_borrowed and self._has_many_names(blob, [reference])):
+            self._rewrite(blob, tree)
+        if (blob := self.index.get_blob(blob.blob_id)).state != "partial":
+            return
+        segments = tuple(
+            replace(item, stamp=None) if self.segments.is_private(item) else item
+            for item in blob.segments
+        )
+        # A rebuilt index charges only for the pieces that have been written.
+        extra_bytes = max(0, _count_base_bytes(blob.info, tree, segments) - blob.disk_bytes)
+        if not extra_bytes and segments == blob.segments:
+            return
+        with ExitStack() as stack:
+            if extra_bytes:
+                self.quota.reserve(extra_bytes)
+                stack.callback(self.quota.release, extra_bytes)
+            disk_bytes = blob.disk_bytes + extra_bytes
+            self._update_blob(blob, "lazy", disk_bytes=disk_bytes, segments=segments)
+
+    def _rewrite(self, old: Blob, tree: DigestTree) -> None:
+        """Move a blob to a new, private, durable file, keeping the pieces that are intact.
+
+        Its segments are moved only if necessary.
+        """
+        info, staging = old.info, self.stage()
+        with self._rewrite_lock, ExitStack() as stack:
+            stack.callback(staging.discard)
+            if self.index.get_blob(old.blob_id).location != old.location:
+                return
+            segments, extra_bytes = [], old.base_size - old.disk_bytes
+            for item in old.segments:
+                is_shared = self.index.is_shared(item)
+                is_durable = is_shared or old.blob_id not in self.unsynced
+                if is_durable and self.segments.can_keep(item, old, tree):
+                    segments.append(self.segments.stamp(item))
+                else:
+                    segments.append(replace(item, file_number=0, stamp=None))
+                    extra_bytes += item.disk_bytes if is_shared else 0
+            if extra_bytes > 0:
+                staging.reserve(extra_bytes)
+            pieces = PieceSet.full(info.piece_count) if old.state == "suspect" else old.have
+            with closing(staging.create(info.size, segments)) as copy:
+                with suppress(FileNotFoundError), closing(self.files.open(old, "read")) as file:
+                    integrity.copy_readable_pieces(file, copy, info, pieces)
+                corrupt = integrity.find_corrupt_pieces(copy, info, tree, pieces)
+            have = pieces.without_pieces(corrupt)
+            blob = replace(
+                self._create_row(info, Location(staging.number), round_up_to_block(old.base_size)),
+                state="complete" if have.complete else "partial",
+                checkpoint=b"" if have.complete else have.to_bytes(),
+                has_lost_pieces=not have.complete and (old.has_lost_pieces or bool(corrupt)),
+                segments=tuple(
+                    item if item.stamp else self.segments.stamp(item) for item in staging.segments
+                ),
+            )
+            self.sidecars.create([(blob, tree, ())])
+            self.files.sync([blob])
+            with self._lock:
+                current = self.index.get_blob(old.blob_id)
+                if current.location != old.location:
+                    return
+                blob = replace(blob, digests=current.digests, last_use=current.last_use)
+                self.index.write("required", blobs=[blob])
+                staging.mark_committed(blob)
+                self._retired.append(current)
+                self.unsynced.pop(blob.blob_id, None)
+
+    def _update_blob(self, seen: Blob, durability: Durability, **changes: object) -> None:
+        """Change a row, unless its blob has moved or changed state since `seen` was read."""
+        with self._lock:
+            blob = self.index.get_blob(seen.blob_id)
+            has_same_files = (blob.location, blob.segments) == (seen.location, seen.segments)
+            if has_same_files and blob.state == seen.state:
+                self.index.write(durability, blobs=[replace(blob, **changes)])
+
+    def checkpoint_pieces(self, blob_id: BlobId, pieces: Collection[int]) -> None:
+        """Sync a partial blob, and then record that `pieces` are durable."""
+        blob = self.index.get_blob(blob_id)
+        if blob.state == "partial":
+            self.files.sync([blob])
+            with self._lock:
+                durable = self.index.get_blob(blob_id).durable.with_pieces(pieces)
+                self._update_blob(blob, "required", checkpoint=durable.to_bytes())
+
+    def finish_download(self, blob_id: BlobId, digests: Sequence[str] = ()) -> None:
+        """Make a blob readable once every piece is written. Call `sync_download` next.
+
+        `digests` are any content digests that the caller computed along the way.
+        """
+        with self._lock:
+            blob, _ = self._check_files(blob_id)
+            if blob.state == "partial":
+                known = tuple(dict.fromkeys((*blob.digests, *digests)))
+                segments = tuple(s if s.stamp else self.segments.stamp(s) for s in blob.segments)
+                self._update_blob(
+                    blob,
+                    "lazy",
+                    state="written",
+                    digests=known,
+                    has_lost_pieces=False,
+                    segments=segments,
+                )
+        if not self.index.has_complete_blob(blob_id):
+            raise IntegrityError("the cached file was modified during the download", "try again")
+
+    def sync_download(self, blob_id: BlobId) -> None:
+        """Make a written blob durable. On `NoSpace` or `OSError`, it becomes partial again."""
+        blob = self.index.get_blob(blob_id)
+        if blob.state == "written" and blob_id in self.unsynced:
+            self._rewrite(blob, self.load_tree(blob_id))
+        elif blob.state == "written":
+            try:
+                self.files.sync([blob])
+            except (NoSpace, OSError):
+                # A second fsync would succeed without writing what the first one lost.
+                self.abort_download(blob_id)
+                raise
+            self._update_blob(blob, "required", state="complete", checkpoint=b"")
+        self.unsynced.pop(blob_id, None)
+
+    def abort_download(self, blob_id: BlobId) -> None:
+        """Undo `finish_download` after a failed sync, keeping only the checkpointed pieces."""
+        blob = self.index.get_blob(blob_id)
+        if blob.state == "written":
+            self._update_blob(blob, "lazy", state="partial")
+
+    # Verifying
+
+    def verify(self, blob_id: BlobId) -> tuple[int, ...]:
+        """Hash a blob's pieces, drop the corrupt ones, and return their indexes.
+
+        Raises `IntegrityError` if a linked file is being modified at this moment.
+        """
+        with self.lease(blob_id):
+            blob = self.index.get_blob(blob_id)
+            is_suspect = blob.state == "suspect"
+            pieces = PieceSet.full(blob.info.piece_count) if is_suspect else blob.have
+            before = self.files.stat(blob)
+            segments = self._restamp_segments(blob)
+            corrupt = self._find_corrupt_pieces(blob, pieces, before)
+            stat = self.files.stat(blob)
+            link = None if blob.link is None or stat is None else LinkStamp.from_stat(stat)
+            has_changed = link is not None and link != (before and LinkStamp.from_stat(before))
+            if has_changed or segments != self._restamp_segments(blob):
+                raise IntegrityError("a file that is linked into the cache is being modified")
+            changes: dict[str, object] = {"verified_at": self._wall_time(), "segments": segments}
+            if blob.link is not None:  # Otherwise, `prepare_link` may have set it by now.
+                changes["link"] = link
+            has_right_size = (
+                stat is not None
+                and stat.size == blob.base_size
+                and all(map(self.segments.has_right_size, segments))
+            )
+            is_intact = not corrupt and pieces.complete and blob.state != "partial"
+            # A suspect blob may have been a download, whose pieces are only in the page cache.
+            is_synced = not is_suspect or self._try_sync(blob)
+            if is_intact and has_right_size:
+                if is_suspect:
+                    changes |= {"state": "complete" if is_synced else "written"}
+                    changes |= {"checkpoint": b"", "has_lost_pieces": False}
+                    if not is_synced:
+                        self.unsynced[blob_id] = None
+            elif corrupt or blob.state != "partial":
+                durable = pieces if is_suspect and is_synced else blob.durable
+                changes |= {"state": "partial"}
+                changes["checkpoint"] = durable.without_pieces(corrupt).to_bytes()
+                changes["has_lost_pieces"] = blob.has_lost_pieces or bool(corrupt)
+            self._update_blob(blob, "best_effort" if "state" in changes else "lazy", **changes)
+            if is_intact and not has_right_size:  # Something was appended to the file.
+                with suppress(IntegrityError, NoSpace, OSError):
+                    self._rewrite(self.index.get_blob(blob_id), self.load_tree(blob_id))
+        return corrupt
+
+    def _restamp_segments(self, blob: Blob) -> tuple[Segment, ...]:
+        """Return a blob's segments with new stamps, except those that a download is writing to."""
+        return tuple(
+            self.segments.stamp(item) if item.stamp or blob.state != "partial" else item
+            for item in blob.segments
+        )
+
+    def _try_sync(self, blob: Blob) -> bool:
+        try:
+            self.files.sync([blob])
+        except (NoSpace, OSError):
+            return False
+        return True
+
+    def _find_corrupt_pieces(
+        self, blob: Blob, pieces: PieceSet, stat: FileStat | None
+    ) -> tuple[int, ...]:
+        if stat is None or stat.kind != "file":
+            return tuple(pieces)
+        try:
+            with closing(self.files.open(blob, "read")) as file:
+                try:
+                    tree = self.load_tree(blob.blob_id)
+                except IntegrityError:
+                    tree = integrity.compute_tree(file, blob.info)
+                    if tree.root != blob.info.root:
+                        raise
+                    with suppress(NoSpace, OSError):
+                        self.sidecars.restore_tree(blob, tree)
+                return integrity.find_corrupt_pieces(file, blob.info, tree, pieces)
+        except (IntegrityError, OSError) as error:
+            integrity.raise_unless_corruption(error)
+            return tuple(pieces)
+
+    def verify_digest(self, manifest: Manifest) -> None:
+        """Check that a complete blob has the digest that `manifest` claims, and remember it.
+
+        Raises `IntegrityError` if the claim is false or the stored copy is corrupt.
+        """
+        blob_id = manifest.blob.blob_id
+        with self.lease(blob_id):
+            if manifest.digest in self.index.get_blob(blob_id).digests:
+                return
+            tree = self.load_tree(blob_id)
+            with closing(self.open_complete(blob_id)) as file:
+                integrity.verify_digest(file, manifest)
+                # The digest describes the blob only if the file still is the blob.
+                integrity.verify_all_pieces(file, manifest.blob, tree)
+            with self._lock:
+                blob = self.index.get_blob(blob_id)
+                digests = tuple(dict.fromkeys((*blob.digests, manifest.digest)))
+                self._update_blob(blob, "lazy", digests=digests)
+
+    # Changing and removing references
+
+    def update_references(
+        self, task_ids: Iterable[TaskId], update: ReferenceUpdate, durability: Durability = "lazy"
+    ) -> list[TaskId]:
+        """Apply `update` to each task atomically, and return the tasks that changed.
+
+        Removals are always synced if the disk allows it, and free the blobs that lose their last
+        reference.
+        """
+        changed: list[Reference] = []
+        removed: list[tuple[Reference, RemovalReason]] = []
+        with self._lock:
+            for task_id in dict.fromkeys(task_ids):
+                before = self.index.get_references(task_id)
+                for old, new in zip(before, update(task_id, before), strict=True):
+                    if not isinstance(new, Reference):
+                        removed.append((old, new))
+                    elif new != old:
+                        changed.append(new)
+            self.sidecars.add_references(changed)
+            self._write_references(changed, removed, durability)
+        return list(dict.fromkeys(item.task_id for item in (*changed, *(r for r, _ in removed))))
+
+    def evict(
+        self, blobs: Mapping[BlobId, Sequence[tuple[Reference, RemovalReason]]]
+    ) -> list[BlobId]:
+        """Remove blobs along with all their references, and return those that were removed.
+
+        A blob is skipped if it is leased irrevocably, or if its references have changed.
+        """
+        with self._lock:
+            evicted = [
+                blob_id
+                for blob_id, removals in blobs.items()
+                if not self.index.is_leased_irrevocably(blob_id)
+                and self.index.list_referrers(blob_id) == [item for item, _ in removals]
+            ]
+            removed = [removal for blob_id in evicted for removal in blobs[blob_id]]
+            self._write_references([], removed, "lazy")
+        return evicted
+
+    def _write_references(
+        self,
+        changed: Sequence[Reference],
+        removed: Sequence[tuple[Reference, RemovalReason]],
+        durability: Durability,
+    ) -> None:
+        if removed and durability == "lazy":
+            durability = "best_effort"
+        self.index.write(durability, references=changed, removed=[item for item, _ in removed])
+        for item, reason in removed:
+            if reason != "spare":
+                _log_removal(item, reason)
+        # An owner outlives the local copy, because it may still delete the task cluster-wide.
+        self.index.set_owners(
+            {
+                item.task_id: None
+                for item, _ in removed
+                if item.expires_at is not None and not self.index.get_references(item.task_id)
+            }
+        )
+        self.collect_garbage()
+
+    @property
+    def has_garbage(self) -> bool:
+        """Whether `collect_garbage` has work to do. This does not block."""
+        retired = [blob.blob_id for blob in self._retired]
+        return not all(map(self.index.is_leased, retired)) or self.index.has_garbage
+
+    def collect_garbage(self) -> None:
+        """Free the content that has neither a reference nor a lease."""
+        with self._lock:
+            retired, self._retired = self._retired, []
+            unused: list[Blob] = []
+            for blob in retired:
+                (self._retired if self.index.is_leased(blob.blob_id) else unused).append(blob)
+            for blob in self.index.remove_garbage():
+                self.unsynced.pop(blob.blob_id, None)
+                unused.append(blob)
+            leased = {item.file_number for blob in self._retired for item in blob.segments}
+            for blob in unused:
+                try:
+                    for item in blob.segments:
+                        if not self.index.is_stored(item) and item.file_number not in leased:
+                            self.files.remove(item.file_number)
+                    self.files.free(blob)
+                except OSError as error:
+                    _log.warning("cannot free the space of a removed file: %s", error)
+                    self._retired.append(blob)
+
+    # Bookkeeping. See the methods of `StoreIndex` with the same names.
+
+    def flush(self) -> None:
+        with self._lock:
+            self.index.flush()
+
+    def set_owners(self, owners: Mapping[TaskId, int | None]) -> None:
+        with self._lock:
+            self.index.set_owners(owners)
+
+    def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
+        with self._lock:
+            self.index.add_deletions(tombstones)
+
+    def read_tombstone(self, task_id: TaskId, cluster_id: bytes) -> SignedTombstone | None:
+        with self._lock:
+            return self.index.read_tombstone(task_id, cluster_id)
+
+    def compact_deletions(self, before_s: float) -> None:
+        with self._lock:
+            self.index.compact_deletions(before_s)
 
 
-def same_pieces(one: SignedManifest, other: SignedManifest) -> bool:
-    """Whether two manifests describe the same content with the same pieces."""
-    return (one.manifest.root, one.manifest.size, one.manifest.piece_size) == (
-        other.manifest.root,
-        other.manifest.size,
-        other.manifest.piece_size,
-    )
+def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segment]) -> int:
+    """Return the space that a download needs besides `segments`. Pieces of zeros stay holes."""
+    data_bytes = info.size - len(tree.find_zero_pieces(info)) * info.piece_size
+    return max(0, data_bytes - sum(item.disk_bytes for item in segments))
 
 
-def settled(now: StoredTask) -> StoredTask:
-    """An accepted task whose content is durable now. Others do not change."""
-    return now if now.settled else replace(now, written=False, marked=None, finished=True)
-
-
-def _with_manifest(task: StoredTask, signed: SignedManifest) -> StoredTask:
-    return replace(
-        renewed(task, signed),
-        task_id=signed.task_id,
-        payload=signed.signed.payload,
-        key=signed.signed.key,
-        signature=signed.signed.signature,
-        generation=signed.manifest.generation,
-    )
-
-
-def _check_pieces(task: StoredTask, signed: SignedManifest) -> None:
-    """Raises `Conflict` if the task cannot get the name in `signed`."""
-    if not same_pieces(task.signed, signed):
-        raise Conflict(f"{signed.manifest.cid!r} has different pieces on this node")
-
-
-def _same_whole(one: SignedManifest, other: SignedManifest) -> bool:
-    return (one.manifest.digest, one.manifest.listing_size) == (
-        other.manifest.digest,
-        other.manifest.listing_size,
-    )
-
-
-def may_be_linked(stamp: FileStat) -> bool:
-    """Whether a content file can be one of the user's too. `share` makes a file read-only before
-    there is a link."""
-    return stamp.links > 1 or not stamp.mode & 0o200
-
-
-def _is_named(task: StoredTask, manifest_name: bytes | None) -> bool:
-    return manifest_name is None or task.manifest_name == manifest_name
-
-
-def _is_as_left(task: StoredTask, stamp: FileStat | None) -> bool:
-    if stamp is None or stamp.kind != "file" or stamp.size != task.size:
+def _is_private(blob: Blob, stat: FileStat | None) -> bool:
+    """Return whether pieces can be written in place, which we never do to a pack or a link."""
+    if stat is None or stat.size != blob.base_size:
         return False
-    return task.linked is None or task.linked == LinkStamp.of(stamp)
+    return not blob.is_packed and blob.link is None and not may_be_linked(stat)
 
 
-def _distrusted(task: StoredTask) -> StoredTask:
-    return replace(task, suspect=True, finished=False, written=False, marked=b"")
+def _is_unmodified(blob: Blob, stat: FileStat | None) -> bool:
+    if stat is None or stat.kind != "file" or stat.size != blob.base_size:
+        return False
+    return blob.link is None or blob.link == LinkStamp.from_stat(stat)
 
 
-def _same_bytes(one: FileStat, other: FileStat) -> bool:
-    """Whether only the number of links can have changed."""
-    return (one.inode, one.size, one.mtime_ns) == (other.inode, other.size, other.mtime_ns)
+def _log_removal(reference: Reference, reason: RemovalReason) -> None:
+    manifest = reference.signed.manifest
+    fields = {
+        "reason": reason,
+        "cid": manifest.cid,
+        "tag": manifest.tag,
+        "size": manifest.size,
+        "digest": manifest.digest,
+    }
+    _audit_log.info("remove", extra={"fields": fields})

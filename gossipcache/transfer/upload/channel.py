@@ -1,4 +1,4 @@
-"""Serve one task to one child over a piece channel."""
+"""Serve one blob to one child over a piece channel."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from functools import partial
 
 import trio
 
-from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TaskNotFound
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError
+from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.bitmap import decode_have, make_have_messages
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.transfer import (
     MAX_OUTSTANDING_REQUESTS,
     MAX_PAGES_PER_REQUEST,
+    BlobRefused,
     DigestPageRequest,
     DigestPageResponse,
     Have,
-    OpenTaskResponse,
+    OpenBlobResponse,
     PieceCancel,
     PieceQueued,
     PieceRefused,
     PieceRequest,
-    TaskRefused,
 )
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
@@ -35,7 +35,7 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import LivePieces
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.merkle import DigestTree, count_pages
-from gossipcache.transfer.store.index import StoredTask
+from gossipcache.transfer.store.rows import Blob
 from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.super_seeding import SuperSeeder
 
@@ -43,7 +43,7 @@ CHANNEL_IDLE_TIMEOUT_S = 300.0
 HAVE_MESSAGE_INTERVAL_S = 0.1
 """Minimum interval between `Have` messages, except to a child with no pending requests."""
 NEW_PIECES_POLL_INTERVAL_S = 30.0
-"""How often to check a partial task for new pieces when it is not being downloaded."""
+"""How often to check a partial blob for new pieces when it is not being downloaded."""
 MIN_UPLOAD_BYTES_PER_S = 16 * 1024
 """Children that receive more slowly than this are disconnected."""
 
@@ -77,41 +77,40 @@ class SuperSeedingCoordinator:
 
 
 @dataclass(frozen=True, slots=True)
-class ServedTask:
-    """A task that is open for upload on one channel."""
+class ServedBlob:
+    """A leased blob that is open for upload on one channel."""
 
     store: Store
     live_pieces: LivePieces
-    manifest: Manifest
-    manifest_name: bytes
     tree: DigestTree
     file: DiskFile
-    initial_store_entry: StoredTask
-    """The store's entry at the time the channel was opened."""
+    opened: Blob
+    """The blob's row at the time `file` was opened."""
 
     @property
-    def task_id(self) -> TaskId:
-        return TaskId(self.manifest.task_id)
+    def blob_id(self) -> BlobId:
+        return self.opened.blob_id
 
-    def find_store_entry(self) -> StoredTask | None:
-        """Return the store entry to serve from, or None if the task can no longer be served.
+    @property
+    def info(self) -> BlobInfo:
+        return self.opened.info
 
-        If the task was replaced or moved, we keep serving the open file, provided that it is
-        complete and not linked to a user's file.
+    def find_row(self) -> Blob | None:
+        """Return the row that describes `file`, or None if the blob can no longer be served.
+
+        If the blob has moved, we keep serving the open file, provided that it is complete and not
+        linked to a user's file.
         """
-        stored = self.store.named(self.task_id, self.manifest_name)
-        if stored is not None and stored.place == self.initial_store_entry.place:
-            return stored
-        if stored is None and self.store.find(self.task_id) is None:
+        stored = self.store.index.find_blob(self.blob_id)
+        if stored is None or not self.store.index.is_referenced(self.blob_id):
             return None
-        is_complete = (
-            self.initial_store_entry.have.complete and self.initial_store_entry.linked is None
-        )
-        return self.initial_store_entry if is_complete else None
+        if stored.location == self.opened.location:
+            return stored
+        return self.opened if self.opened.is_complete and self.opened.link is None else None
 
-    def get_available_pieces(self, stored: StoredTask) -> int:
+    def get_available_pieces(self, stored: Blob) -> int:
         """Return the bitmap of the pieces that can be served right now."""
-        live = None if stored.have.complete else self.live_pieces.get_bitmap(self.task_id)
+        live = None if stored.is_complete else self.live_pieces.get_bitmap(self.blob_id)
         return stored.have.bits if live is None else live
 
 
@@ -124,19 +123,20 @@ class UploadSession:
     def __init__(
         self,
         channel: PieceChannel,
-        task: ServedTask,
+        blob: ServedBlob,
         offers: SuperSeedingCoordinator | None,
         workers: WorkerPool,
         limits: TransferLimits,
         metrics: Metrics,
     ) -> None:
         self._channel = channel
-        self._task = task
+        self._blob = blob
         self._offers = offers
         self._child = channel.peer.node_id
         self._workers = workers
         self._limits = limits
-        self._limiter = limits.upload.create_limiter(task.task_id)
+        referrers = blob.store.index.list_referrers(blob.blob_id)
+        self._limiter = limits.upload.create_limiter(*(item.task_id for item in referrers))
         self._metrics = metrics
         self._requested_pages: deque[tuple[int, int]] = deque()
         self._requests: dict[int, int] = {}
@@ -149,13 +149,13 @@ class UploadSession:
         self._idle.set()
 
     async def run(self, *, follow: bool) -> None:
-        """Serve requests until the channel closes or the task is deleted."""
-        is_complete = self._task.initial_store_entry.have.complete
+        """Serve requests until the channel closes or the blob loses its last reference."""
+        is_complete = self._blob.opened.have.complete
         super_seeding = (
-            is_complete and self._offers is not None and not self._offers.core.is_task_too_small
+            is_complete and self._offers is not None and not self._offers.core.is_blob_too_small
         )
         await self._channel.send(
-            OpenTaskResponse(complete=is_complete, super_seeding=super_seeding)
+            OpenBlobResponse(complete=is_complete, super_seeding=super_seeding)
         )
         try:
             async with trio.open_nursery() as nursery:
@@ -185,7 +185,7 @@ class UploadSession:
                 if self._requests.pop(request_id, None) is not None:
                     self._finish_request()
             case Have() as have:
-                pieces = decode_have(have, self._task.manifest.piece_count)
+                pieces = decode_have(have, self._blob.info.piece_count)
                 if self._offers is not None:
                     self._offers.record_have(self._child, pieces)
             case DigestPageRequest(level=level, first=first, count=count):
@@ -195,7 +195,7 @@ class UploadSession:
         self._work_available.set()
 
     def _queue_piece_request(self, request_id: int, index: int) -> None:
-        if index >= self._task.manifest.piece_count or request_id in self._requests:
+        if index >= self._blob.info.piece_count or request_id in self._requests:
             raise ProtocolError("piece index out of range, or duplicate request ID")
         if len(self._requests) >= MAX_OUTSTANDING_REQUESTS:
             raise ProtocolError(f"too many pending requests (limit {MAX_OUTSTANDING_REQUESTS})")
@@ -214,8 +214,8 @@ class UploadSession:
             self._offers.core.finish_request(self._child, lost)
 
     def _queue_page_request(self, level: int, pages: range) -> None:
-        tree = self._task.tree
-        if level >= tree.level_count or pages.stop > count_pages(tree.piece_count, level):
+        tree = self._blob.tree
+        if level >= tree.level_count or pages.stop > count_pages(tree.leaf_count, level):
             raise ProtocolError("digest tree page out of range")
         if len(self._requested_pages) + len(pages) > MAX_PAGES_PER_REQUEST:
             raise ProtocolError(f"too many pending page requests (limit {MAX_PAGES_PER_REQUEST})")
@@ -226,13 +226,13 @@ class UploadSession:
             await self._work_available.wait()
             self._work_available = trio.Event()
             while self._requested_pages or self._requests:
-                if self._task.find_store_entry() is None:
-                    await self._send_message(TaskRefused(code="not_found"))
+                if self._blob.find_row() is None:
+                    await self._send_message(BlobRefused(code="not_found"))
                     done.cancel()
                     return
                 if self._requested_pages:
                     level, index = self._requested_pages.popleft()
-                    data = self._task.tree.get_page(level, index)
+                    data = self._blob.tree.get_page(level, index)
                     await self._send_message(
                         DigestPageResponse(level=level, index=index, data=data)
                     )
@@ -242,14 +242,14 @@ class UploadSession:
 
     async def _serve_next_request(self) -> None:
         async with self._limits.upload_slot(self._child, self._send_queue_status):
-            stored = self._task.find_store_entry()  # Check again, since the wait can take minutes.
+            stored = self._blob.find_row()  # Check again, since the wait can take minutes.
             if stored is None or not self._requests:
                 return
             request_id, index = next(iter(self._requests.items()))
             del self._requests[request_id]
             lost: int | None = index
             try:
-                if self._task.get_available_pieces(
+                if self._blob.get_available_pieces(
                     stored
                 ) >> index & 1 and await self._is_content_unmodified(stored):
                     await self._send_piece(request_id, index)
@@ -271,27 +271,27 @@ class UploadSession:
         if scope.cancelled_caught:
             raise NodeUnreachable("timed out sending a message to a child")
 
-    async def _is_content_unmodified(self, stored: StoredTask) -> bool:
+    async def _is_content_unmodified(self, stored: Blob) -> bool:
         """Return whether the content is unchanged since it was verified.
 
-        Only a task that is hard-linked to a user's file can change.
+        Only a blob that is hard-linked to a user's file can change.
         """
-        if stored.linked is None:
+        if stored.link is None:
             return True
         try:
-            await self._workers.run(lambda: self._task.store.open_data(stored.signed).close())
-        except (IntegrityError, TaskNotFound):
+            await self._workers.run(lambda: self._blob.store.open(stored.blob_id).close())
+        except IntegrityError:
             return False
         return True
 
     async def _send_piece(self, request_id: int, index: int) -> None:
-        manifest = self._task.manifest
-        offset, count = index * manifest.piece_size, manifest.piece_length(index)
+        info = self._blob.info
+        offset, count = index * info.piece_size, info.piece_length(index)
         timeout_s = PIECE_TIMEOUT_S + count / MIN_UPLOAD_BYTES_PER_S
         started_at = trio.current_time()
         with trio.move_on_after(timeout_s) as scope:
             throttle = partial(self._throttle, scope) if self._limiter.is_limited else None
-            await self._channel.send_piece(request_id, self._task.file, offset, count, throttle)
+            await self._channel.send_piece(request_id, self._blob.file, offset, count, throttle)
         if scope.cancelled_caught:
             raise NodeUnreachable("timed out sending a piece to a child")
         self._limits.slots.record_duration(trio.current_time() - started_at)
@@ -305,15 +305,13 @@ class UploadSession:
         scope.deadline = trio.current_time() + remaining_s
 
     async def _announce_pieces(self) -> None:
-        """Advertise the pieces that we have, and then each new one until the task is complete."""
-        task_id, total = self._task.task_id, self._task.manifest.piece_count
-        while (
-            stored := self._task.find_store_entry()
-        ) is not None and self._announced.bit_count() < total:
-            new_pieces = self._task.get_available_pieces(stored) & ~self._announced
+        """Advertise the pieces that we have, and then each new one until the blob is complete."""
+        blob_id, total = self._blob.blob_id, self._blob.info.piece_count
+        while (stored := self._blob.find_row()) is not None and self._announced.bit_count() < total:
+            new_pieces = self._blob.get_available_pieces(stored) & ~self._announced
             if not new_pieces:
                 with trio.move_on_after(NEW_PIECES_POLL_INTERVAL_S):
-                    await self._task.live_pieces.wait_for_change(task_id)
+                    await self._blob.live_pieces.wait_for_change(blob_id)
                 continue
             for message in make_have_messages(new_pieces, total):
                 await self._channel.send(message)
@@ -324,12 +322,9 @@ class UploadSession:
 
     async def _offer_pieces(self) -> None:
         """Advertise a few pieces at a time, as chosen by the `SuperSeeder`."""
-        offers, total = self._offers, self._task.manifest.piece_count
+        offers, total = self._offers, self._blob.info.piece_count
         assert offers is not None
-        while (
-            not offers.core.has_offered_all(self._child)
-            and self._task.find_store_entry() is not None
-        ):
+        while not offers.core.has_offered_all(self._child) and self._blob.find_row() is not None:
             for message in make_have_messages(offers.core.next_offer(self._child), total):
                 await self._channel.send(message)
             await offers.wait_until_offer_due(self._child)

@@ -64,7 +64,7 @@ class _ChildOffers:
 
 
 class SuperSeeder:
-    """The offer policy that distributes the pieces of a complete task among a seed's children."""
+    """The offer policy that distributes the pieces of a complete blob among a seed's children."""
 
     def __init__(self, piece_count: int, start: int) -> None:
         """Start offering pieces at index `start`. Each seed should use a different index."""
@@ -79,7 +79,7 @@ class SuperSeeder:
         """The number of requests that were served or cancelled."""
 
     @property
-    def is_task_too_small(self) -> bool:
+    def is_blob_too_small(self) -> bool:
         """Whether all pieces fit in a single offer, which makes super-seeding pointless."""
         return not self._all_pieces >> OFFER_BATCH_PIECES
 

@@ -5,21 +5,25 @@ See `monitor` and `oracle` for the invariants that are checked continuously.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from functools import partial
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ExportResult
 from gossipcache.requests import TaskQuery
-from gossipcache.transfer.store.index import LinkStamp
+from gossipcache.transfer.store.files import BLOCK_BYTES
+from gossipcache.transfer.store.rows import LinkStamp, Reference
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
 from sim.cluster.error_log import error_message
-from sim.cluster.invariants.oracle import TaskKey
+from sim.cluster.invariants.oracle import TaskKey, has_injected_corruption
 from sim.cluster.machine import NodeKilled
 
 FINAL_EXPORT_TIMEOUT_S = 60.0
+SETTLE_TIMEOUT_S = 150.0
+"""Covers the deadline of a pending reference, which a restart renews."""
 
 
 async def check_final_state(cluster: SimCluster) -> None:
@@ -32,7 +36,7 @@ async def check_final_state(cluster: SimCluster) -> None:
         await check_store(cluster, name)
     for task in list(cluster.oracle.model.acknowledged):
         await _check_retrievable(cluster, task)
-    for cid, tag in cluster.oracle.model.deleted:
+    for cid, tag in list(cluster.oracle.model.deleted):
         for name in cluster.running_names():
             await _check_not_found(cluster, name, TaskQuery(cid, tag))
 
@@ -45,15 +49,19 @@ async def check_store(cluster: SimCluster, name: str) -> None:
     disk = cluster.machines[name].disk
     with disk.suspend_faults():
         _check_pieces(cluster, name)
-    for task in await cluster.run_on_node(name, _list_complete_tasks):
-        expected = cluster.expected_contents.get((task.cid, task.tag))
-        if expected is None:
+    check_references(cluster, name)
+    for reference in await cluster.run_on_node(name, _list_complete_tasks):
+        manifest = reference.signed.manifest
+        task = TaskQuery(manifest.cid, manifest.tag, blob_id=reference.blob_id.hex())
+        contents = cluster.oracle.model.histories[task.cid, task.tag].collect_contents()
+        if (expected := contents.get(manifest.digest)) is None:
             cluster.report_violation(f"{name} lists task {task.cid!r}, which was never imported")
             continue
         try:
             found = await cluster.run_on_node(name, partial(_read_content, task))
         except GossipcacheError as error:
-            if disk.is_intact:
+            index = cluster.node(name).services.store.index
+            if disk.is_intact and index.is_referenced(reference.blob_id, reference.task_id):
                 cluster.report_violation(
                     f"{name} cannot read complete task {task.cid!r}: {error.message}"
                 )
@@ -62,41 +70,82 @@ async def check_store(cluster: SimCluster, name: str) -> None:
             cluster.report_violation(f"{name} stores corrupt data for {task.cid!r}")
 
 
+def check_references(cluster: SimCluster, name: str) -> None:
+    """Check that every reference has its blob, and that the quota is charged for every blob."""
+    store, disk = cluster.node(name).services.store, cluster.machines[name].disk
+    for task_id in store.index.list_task_ids():
+        references = store.index.get_references(task_id)
+        cid = references[0].signed.manifest.cid
+        if not all(store.index.find_blob(item.blob_id) for item in references):
+            cluster.report_violation(f"{name} has a reference of {cid!r} without its blob")
+        if sum(item.is_current for item in references) > 1:
+            cluster.report_violation(f"{name} has several current references of {cid!r}")
+    blobs = store.index.list_blobs()
+    segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}
+    if store.index.used_bytes != sum(blob.disk_bytes for blob in blobs) + sum(segments.values()):
+        cluster.report_violation(f"the quota of {name} does not match its blobs")
+    for blob in blobs if disk.is_intact else ():
+        with disk.suspend_faults():
+            stat = store.files.stat(blob)
+        if stat is None:
+            cluster.report_violation(f"{name} has a blob without a file")
+        elif (
+            blob.is_complete and not blob.is_borrowed and blob.disk_bytes >= stat.size + BLOCK_BYTES
+        ):
+            cluster.report_violation(f"{name} charges its quota for space that is not used")
+
+
+def list_orphan_files(cluster: SimCluster, name: str) -> list[int]:
+    """Return the numbers of the content files that no blob accounts for."""
+    store = cluster.node(name).services.store
+    blobs = store.index.list_blobs()
+    used = {blob.location.file_number for blob in blobs}
+    used |= {item.file_number for blob in blobs for item in blob.segments}
+    with cluster.machines[name].disk.suspend_faults():
+        return [number for number in store.files.list_numbers() if number not in used]
+
+
 def _check_pieces(cluster: SimCluster, name: str) -> None:
     store, disk = cluster.node(name).services.store, cluster.machines[name].disk
-    for stored in store.tasks(unpublished=True):
-        manifest = stored.signed.manifest
-        expected = cluster.oracle.model.stored.get(manifest.task_id.hex())
-        path = store.data_path(stored.task_id)
+    for blob in store.index.list_blobs():
+        expected = cluster.oracle.find_blob_content(blob.info)
+        path = store.files.get_path(blob.location.file_number)
         stat = disk.stat(path)
-        if stat is None or (stored.linked is not None and LinkStamp.of(stat) != stored.linked):
+        if expected is None or stat is None or blob.link not in (None, LinkStamp.from_stat(stat)):
             continue  # A missing or modified file is never served.
-        file = disk.open(path, "read")
-        for index in stored.have if expected is not None else ():
-            start, size = index * manifest.piece_size, manifest.piece_length(index)
-            expected_piece = expected[start : start + size] if expected is not None else b""
-            offset = stored.start + start
-            if file.read_at(offset, size) != expected_piece and not file.is_corrupt(offset, size):
-                cluster.report_violation(
-                    f"{name} marks corrupt piece {index} of {manifest.cid!r} as present"
-                )
-        file.close()
+        if not all(map(store.segments.is_unmodified, blob.segments)):
+            continue
+        with closing(store.files.open(blob, "read")) as file:
+            for index in blob.have:
+                start, size = index * blob.info.piece_size, blob.info.piece_length(index)
+                is_intact = file.read_at(start, size) == expected[start : start + size]
+                if not (is_intact or has_injected_corruption(file, start, size)):
+                    cluster.report_violation(f"{name} marks corrupt piece {index} as present")
 
 
 async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
     cid, tag = task
-    task_id = derive_task_id(cid, tag)
-    held = [
-        (name, cluster.node(name).services.store.find(task_id)) for name in cluster.running_names()
-    ]
+    indexes = {name: cluster.node(name).services.store.index for name in cluster.running_names()}
+    current = [index.find_current(derive_task_id(cid, tag)) for index in indexes.values()]
+    manifests = [reference.signed for reference in current if reference is not None]
+    if (record := cluster.find_newest_record(cid, tag)) and record.manifest:
+        manifests.append(record.manifest)
+    if not manifests:
+        return
+    newest = max(manifests, key=lambda signed: signed.manifest.generation)
+    held = {
+        name: index.get_blob(newest.blob_id)
+        for name, index in indexes.items()
+        if index.is_referenced(newest.blob_id, newest.task_id)
+    }
     # Pieces on a faulty disk may have been lost, so don't count them.
-    on_intact_disks = [stored for name, stored in held if cluster.machines[name].disk.is_intact]
-    available = {index for stored in on_intact_disks if stored is not None for index in stored.have}
-    counts = {stored.have.total for _, stored in held if stored is not None}
-    if not counts or len(available) < max(counts):
+    intact = [blob for name, blob in held.items() if cluster.machines[name].disk.is_intact]
+    if (
+        not held
+        or len({index for blob in intact for index in blob.have}) < newest.manifest.piece_count
+    ):
         return  # Some pieces were lost along with their holders.
-    lacking = [name for name, stored in held if stored is None or not stored.complete]
-    name = lacking[0] if lacking else held[0][0]
+    name = min(indexes, key=lambda name: name in held and held[name].is_complete)
     try:
         await cluster.export(name, cid, timeout_s=FINAL_EXPORT_TIMEOUT_S)
     except (GossipcacheError, NodeKilled) as error:
@@ -112,6 +161,43 @@ async def _check_not_found(cluster: SimCluster, name: str, task: TaskQuery) -> N
     except TaskNotFound:
         return
     cluster.report_violation(f"{name} still finds deleted task {task.cid!r}")
+
+
+async def check_settled(cluster: SimCluster) -> None:
+    """Check that, once faults and clients have stopped, every store comes to match the records."""
+    with suppress(AssertionError):
+        await cluster.wait_for(
+            "stores match the records",
+            lambda: not any(_find_unsettled(cluster)),
+            SETTLE_TIMEOUT_S,
+            1.0,
+        )
+    for problem in dict.fromkeys(_find_unsettled(cluster)):
+        cluster.report_violation(f"long after the last fault, {problem}")
+
+
+def _find_unsettled(cluster: SimCluster) -> Iterator[str]:
+    oracle = cluster.oracle
+    for name in cluster.running_names():
+        store = cluster.node(name).services.store
+        if store.has_garbage or list_orphan_files(cluster, name):
+            yield f"{name} stores content that has no reference"
+        for task_id in store.index.list_task_ids():
+            for item in store.index.get_references(task_id):
+                cid, tag = item.signed.manifest.cid, item.signed.manifest.tag
+                record = cluster.find_newest_record(cid, tag)
+                if item.is_pending or item.state == "unpublished":
+                    yield f"{name} has a pending reference of {cid!r}"
+                elif record is not None and record.manifest is None:
+                    yield f"{name} has a reference of the deleted name {cid!r}"
+                elif item.is_current and (record is None or record.generation != item.generation):
+                    yield f"{name} considers a superseded version of {cid!r} current"
+    for task, history in oracle.model.histories.items() if oracle.is_linearizable else ():
+        record = cluster.find_newest_record(*task)
+        if record is not None and record.manifest and record.generation < history.floor:
+            yield f"a superseded version of {task[0]!r} is current again"
+        if task in oracle.model.acknowledged and not (record and record.manifest):
+            yield f"the acknowledged name {task[0]!r} does not exist"
 
 
 def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: int) -> None:
@@ -134,8 +220,11 @@ def check_download_sources(
         )
 
 
-async def _list_complete_tasks(node: SimNode) -> list[TaskQuery]:
-    return [TaskQuery(task.cid, task.tag) for task in node.list_tasks() if task.complete]
+async def _list_complete_tasks(node: SimNode) -> list[Reference]:
+    index = node.services.store.index
+    return [
+        item for item in node.services.list_unexpired() if index.has_complete_blob(item.blob_id)
+    ]
 
 
 async def _read_content(task: TaskQuery, node: SimNode) -> bytes:

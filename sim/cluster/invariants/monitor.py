@@ -12,10 +12,11 @@ from dataclasses import dataclass, field
 import trio
 
 from gossipcache.dht.membership.member import Member
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import BlobId, TaskId, derive_task_id
+from gossipcache.transfer.store.rows import Reference
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PORT, SimCluster
-from sim.cluster.invariants.oracle import TaskKey
+from sim.cluster.invariants.final_checks import check_references, list_orphan_files
 from sim.cluster.machine import NodeInstance
 
 CHECK_INTERVAL_S = 0.1
@@ -37,7 +38,8 @@ class _MonitoredNode:
     """The monitor's observations of one node process."""
 
     instance: NodeInstance
-    complete: dict[TaskKey, None] = field(default_factory=dict)
+    copies: dict[tuple[TaskId, BlobId], Reference] = field(default_factory=dict)
+    """The references to complete blobs, as of the last check."""
     gossip_bytes: int = 0
     gossip_since: float = 0.0
     gossip_bytes_per_s: float = 0.0
@@ -48,7 +50,8 @@ async def monitor_invariants(cluster: SimCluster) -> None:
     """Check safety invariants until cancelled.
 
     Membership state is monotonic, incarnations originate from their member, deleted tasks stay
-    deleted, the last complete copy is never dropped, and resource usage stays bounded.
+    deleted, wanted copies are never dropped, a store is consistent after every start, and resource
+    usage stays bounded.
     """
     nodes: dict[NodeInstance, _MonitoredNode] = {}
     interval_s = LARGE_CLUSTER_CHECK_INTERVAL_S if cluster.members_only else CHECK_INTERVAL_S
@@ -57,12 +60,14 @@ async def monitor_invariants(cluster: SimCluster) -> None:
         def on_start(instance: NodeInstance) -> None:
             nodes[instance] = _MonitoredNode(instance, gossip_since=cluster.clock.now)
             nursery.start_soon(_monitor_membership_view, cluster, instance)
+            if not cluster.members_only:
+                _check_recovered_store(cluster, instance)
 
         cluster.on_start = on_start
         while True:
             if not cluster.members_only:
                 _check_deleted_tasks_absent(cluster)
-                _check_last_copy_kept(cluster, nodes.values())
+                _check_copies_kept(cluster, nodes.values())
             for monitored in nodes.values():
                 if not monitored.instance.is_stopping:
                     _check_resource_bounds(cluster, monitored)
@@ -169,28 +174,63 @@ def _check_deleted_tasks_absent(cluster: SimCluster) -> None:
                 deleted[task].discard(name)
 
 
-def _check_last_copy_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) -> None:
-    """Check that no node drops the last complete copy of an acknowledged task.
+def _check_recovered_store(cluster: SimCluster, instance: NodeInstance) -> None:
+    name = instance.process.name
+    check_references(cluster, name)
+    orphans = set(list_orphan_files(cluster, name))
+    if orphans & instance.inherited_files and not instance.disk.has_failed:
+        cluster.report_violation(f"{name} kept a file that its quota does not account for")
+
+
+def _check_copies_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) -> None:
+    """Check that no node drops a copy that the current version of an acknowledged name needs.
 
     Copies on the disks of stopped nodes still count.
     """
     last = {monitored.instance.process.name: monitored for monitored in nodes}
-    dropped: list[tuple[str, TaskKey]] = []
+    dropped: list[tuple[str, Reference]] = []
     for name, monitored in last.items():
         if not monitored.instance.is_stopping:
-            now = _list_complete_tasks(monitored.instance.node)
+            now = _list_copies(monitored.instance.node)
             if monitored.instance.disk.is_intact:
-                dropped += [(name, task) for task in monitored.complete if task not in now]
-            monitored.complete = now
-    for name, task in dropped:
-        elsewhere = any(task in monitored.complete for monitored in last.values())
-        if task in cluster.oracle.model.acknowledged and not elsewhere:
-            cluster.report_violation(f"{name} dropped the last complete copy of {task[0]!r}")
+                dropped += [
+                    (name, item) for key, item in monitored.copies.items() if key not in now
+                ]
+            monitored.copies = now
+    for name, item in dropped:
+        left = sum((item.task_id, item.blob_id) in other.copies for other in last.values())
+        if left < _count_wanted_copies(cluster, item):
+            what = "a wanted copy" if left else "the last complete copy"
+            cluster.report_violation(f"{name} dropped {what} of {item.signed.manifest.cid!r}")
 
 
-def _list_complete_tasks(node: SimNode) -> dict[TaskKey, None]:
-    tasks = [stored for stored in node.services.store.tasks() if stored.complete]
-    return {(task.signed.manifest.cid, task.signed.manifest.tag): None for task in tasks}
+def _count_wanted_copies(cluster: SimCluster, reference: Reference) -> int:
+    """Return how many copies eviction had to leave of a blob since the previous check."""
+    manifest, model = reference.signed.manifest, cluster.oracle.model
+    task = manifest.cid, manifest.tag
+    history, record = model.histories[task], cluster.find_newest_record(*task)
+    is_current = (
+        task in model.acknowledged
+        and history.digests.get(history.floor) == manifest.digest
+        and history.floor_raised_at < cluster.clock.now - CHECK_INTERVAL_S
+        and (record is None or (record.manifest is not None and record.generation == history.floor))
+        and (cluster.oracle.is_linearizable or len(history.mutations) == 1)
+    )
+    if not is_current or manifest.expires_at is not None or manifest.retention == "cache":
+        return 0
+    if reference.invite is not None:  # Its publisher may be over quota.
+        return 1
+    return (record.manifest.manifest if record and record.manifest else manifest).copies
+
+
+def _list_copies(node: SimNode) -> dict[tuple[TaskId, BlobId], Reference]:
+    index = node.services.store.index
+    return {
+        (task_id, item.blob_id): item
+        for task_id in index.list_task_ids()
+        for item in index.get_references(task_id)
+        if index.has_complete_blob(item.blob_id)
+    }
 
 
 # Resource bounds

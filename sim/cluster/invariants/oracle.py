@@ -1,22 +1,31 @@
 """A reference model of the guarantees that the cluster has given its clients.
 
-The oracle tracks imports, acknowledgements and deletions, and checks disk writes, served bytes and
-ring changes against them. It is a passive observer and never influences the run.
+The oracle tracks the versions of each name, and checks reads, disk writes, served bytes and ring
+changes against them. It is a passive observer and never influences the run.
 """
 
 from __future__ import annotations
 
+import hashlib
 import io
 import tarfile
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
-from gossipcache.model.ids import derive_task_id
+from blake3 import blake3
+
+from gossipcache.model.ids import BlobId
+from gossipcache.model.results import ImportResult
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.store.blobs import PackedContent
+from gossipcache.system.segmented_file import SegmentedFile, split_range
+from gossipcache.transfer.store.files import PackedContent
+from gossipcache.transfer.store.integrity import match_content
 from gossipcache.transfer.store.store import Store
+from sim.cluster.invariants.history import IN_DOUBT_S, Mutation, NameHistory
 from sim.storage.disk import SimDisk, SimFile
 
 TaskKey = tuple[str, str]
@@ -39,6 +48,8 @@ class ExportOutput:
     machine: str
     path: PurePath
     task: TaskKey
+    digest: str | None = None
+    """The digest that the export has reported, once it has succeeded."""
     has_appeared: bool = False
     is_reported: bool = False
 
@@ -48,21 +59,33 @@ class ExpectedState:
     """The state that clients should observe, given the operations so far."""
 
     contents: dict[TaskKey, bytes] = field(default_factory=dict)
-    """The content of each imported task. Directories are represented as tar archives."""
+    """The content last imported under each name. Directories are represented as tar archives."""
     trees: dict[TaskKey, Tree] = field(default_factory=dict)
-    stored: dict[str, bytes] = field(default_factory=dict)
-    """The stored bytes that each task's pieces cover, by hex task ID."""
+    histories: defaultdict[TaskKey, NameHistory] = field(
+        default_factory=lambda: defaultdict(NameHistory)
+    )
+    stored: dict[BlobId, bytes] = field(default_factory=dict)
+    """The bytes of the blobs that `Oracle.find_blob_content` has identified."""
     acknowledged: dict[TaskKey, None] = field(default_factory=dict)
-    """Tasks whose import succeeded, with no deletion requested since."""
+    """Names that were published successfully, and that no deletion can have removed since."""
     deleted: dict[TaskKey, set[str]] = field(default_factory=dict)
-    """Successfully deleted tasks, each with the machines that confirmed the deletion."""
+    """Names that are certainly deleted, each with the machines that confirmed the deletion."""
 
 
 class Oracle:
-    """A checker that compares observed behavior with the model and reports violations."""
+    """A checker that compares observed behavior with the model and reports violations.
 
-    def __init__(self, report: Callable[[str], None]) -> None:
+    Attributes:
+        is_linearizable: Whether a majority of the schedulers stays connected. Otherwise a minority
+            continues on its own, so reads may be stale and the writes of one side may be lost.
+    """
+
+    def __init__(self, report: Callable[[str], None], get_time: Callable[[], float]) -> None:
         self.model = ExpectedState()
+        self.is_linearizable = True
+        self._get_time = get_time
+        self._imported: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
+        """The bytes of every imported blob, by size."""
         self._rolled_back: dict[TaskKey, set[str]] = {}
         """For each deletion in progress, the machines whose disks have since been rolled back."""
         self._report = report
@@ -75,33 +98,75 @@ class Oracle:
 
     # Model updates
 
-    def begin_import(self, task: TaskKey, content: bytes) -> None:
-        """Record the start of a file import, which allows a deleted task to reappear."""
-        self.model.deleted.get(task, set()).clear()
+    def begin_import(self, task: TaskKey, content: bytes) -> Mutation:
+        """Record the start of a file import."""
         self.model.contents[task] = content
-        self.model.stored[derive_task_id(*task).hex()] = content
+        self._imported[len(content)][content] = None
+        hasher = hashlib.sha256(content) if task[0].startswith("sha256:") else blake3(content)
+        self.model.histories[task].contents[f"{hasher.name}:{hasher.hexdigest()}"] = content
+        write = self.begin_write(task)
+        write.content = content
+        return write
 
-    def acknowledge_import(self, task: TaskKey) -> None:
-        """Record that an import succeeded."""
-        self.model.acknowledged[task] = None
+    def begin_write(self, task: TaskKey, source: TaskKey | None = None) -> Mutation:
+        """Record the start of a publish, which allows a deleted name to reappear."""
         self.model.deleted.pop(task, None)
+        history = self.model.histories[task]
+        if source is not None and self.model.histories[source] not in history.sources:
+            history.sources.append(self.model.histories[source])
+        return self._begin_mutation(task, is_delete=False)
 
-    def record_tree_import(self, task: TaskKey, tree: Tree, tar: bytes, stored: bytes) -> None:
-        """Record a directory import and check that the importer's `tar` matches `tree`."""
-        if _tar_to_tree(tar) != tree:
-            self._report(f"directory {task[0]!r} differs from what was imported")
-        self.model.trees[task] = tree
-        self.model.contents[task] = tar
-        self.model.stored[derive_task_id(*task).hex()] = stored
-
-    def begin_delete(self, task: TaskKey) -> None:
+    def begin_delete(self, task: TaskKey) -> Mutation:
         """Record the start of a deletion. The task's state is indeterminate until it returns."""
         self.model.acknowledged.pop(task, None)
-        self._rolled_back[task] = set()
+        self._rolled_back.setdefault(task, set())
+        return self._begin_mutation(task, is_delete=True)
 
-    def acknowledge_delete(self, task: TaskKey, confirmed: set[str]) -> None:
+    def _begin_mutation(self, task: TaskKey, *, is_delete: bool) -> Mutation:
+        history = self.model.histories[task]
+        history.mutations.append(Mutation(is_delete, self._get_time(), history.floor))
+        return history.mutations[-1]
+
+    @contextmanager
+    def track_mutation(self, mutation: Mutation) -> Iterator[Mutation]:
+        """Record when an attempt ends, whether or not the block acknowledges it."""
+        try:
+            yield mutation
+        finally:
+            # A deletion applies only to the version that it has read, so it cannot undo later ones.
+            in_doubt_s = 0.0 if mutation.is_delete else IN_DOUBT_S
+            mutation.ends_at = min(mutation.ends_at, self._get_time() + in_doubt_s)
+
+    def acknowledge_write(self, write: Mutation, result: ImportResult) -> None:
+        """Record that an import, a copy or a rollback succeeded."""
+        task, write.ends_at = (result.cid, result.tag), self._get_time()
+        if write.content is not None:
+            contents = self.model.histories[task].contents
+            if contents.setdefault(result.digest, write.content) != write.content:
+                self._report(f"an import of {result.cid!r} reported the digest of other content")
+        self.check_version(task, "a write", result.version, result.digest, write.floor)
+        if not self.model.histories[task].may_be_undone(write):
+            self.model.acknowledged[task] = None
+
+    def record_tree_import(
+        self, result: ImportResult, tree: Tree, tar: bytes, stored: bytes
+    ) -> None:
+        """Record a directory import and check that the importer's `tar` matches `tree`."""
+        task = result.cid, result.tag
+        if _tar_to_tree(tar) != tree:
+            self._report(f"directory {result.cid!r} differs from what was imported")
+        self.model.trees[task] = tree
+        self.model.contents[task] = self.model.histories[task].contents[result.digest] = tar
+        self._imported[len(stored)][stored] = None
+        self.acknowledge_write(self.begin_write(task), result)
+
+    def acknowledge_delete(self, task: TaskKey, delete: Mutation, confirmed: set[str]) -> None:
         """Record that a deletion succeeded and which machines confirmed it."""
-        self.model.deleted[task] = confirmed - self._rolled_back.pop(task, set())
+        history, delete.ends_at = self.model.histories[task], self._get_time()
+        history.raise_floor(delete.floor + 1, delete.ends_at)
+        rolled_back = self._rolled_back.pop(task, set())
+        if not history.may_be_undone(delete):
+            self.model.deleted[task] = confirmed - rolled_back
 
     def record_disk_rollback(self, name: str) -> None:
         """Record a disk rollback, which may temporarily resurrect deleted tasks on the machine."""
@@ -112,23 +177,49 @@ class Oracle:
 
     # Checks
 
+    def check_version(
+        self, task: TaskKey, subject: str, version: int, digest: str, floor: int
+    ) -> bytes | None:
+        """Check a version that an operation has reported, and return its content if it is known.
+
+        `floor` is the lowest version that the operation was allowed to return.
+        """
+        history, subject = self.model.histories[task], f"{subject} of {task[0]!r}"
+        content = history.collect_contents().get(digest)
+        if content is None:
+            self._report(f"{subject} returned content that was never written to that name")
+        if self.is_linearizable and version < floor:
+            self._report(f"{subject} returned a version that was no longer current")
+        if history.digests.setdefault(version, digest) != digest and self.is_linearizable:
+            self._report(f"{subject} reported a version that has other content")
+        history.raise_floor(version, self._get_time())
+        return content
+
+    def find_blob_content(self, info: BlobInfo) -> bytes | None:
+        """Return the bytes of a blob, or None if they were not imported through the oracle."""
+        blob_id = info.blob_id
+        if blob_id not in self.model.stored:
+            for content in self._imported[info.size]:
+                if match_content(info, content) is not None:
+                    self.model.stored[blob_id] = content
+        return self.model.stored.get(blob_id)
+
     def check_served_bytes(
         self, name: str, store: Store, file: DiskFile, offset: int, data: bytes
     ) -> None:
         """Check that bytes served directly from a file match the imported content."""
-        start = 0
+        start, base = 0, file.base if isinstance(file, SegmentedFile) else file
         if isinstance(file, PackedContent):
-            start, file = file.start, file.file
-        assert isinstance(file, SimFile)
+            start, base = file.start, file.file
+        assert isinstance(base, SimFile)
         stored = None
-        for task in store.tasks(unpublished=True):
-            if (store.files.path(task.place.file), task.start) == (file.path, start):
-                stored = self.model.stored.get(task.task_id.hex())
-                if stored is not None and len(stored) != task.size:
-                    stored = None  # The node serves the old version until the new import commits.
+        for blob in store.index.list_blobs():
+            path = store.files.get_path(blob.location.file_number)
+            if (path, blob.location.pack_offset or 0) == (base.path, start):
+                stored = self.find_blob_content(blob.info)
         matches = stored is None or data == stored[offset : offset + len(data)]
-        if not matches and not file.is_corrupt(start + offset, len(data)):
-            self._report(f"{name} served corrupt data at offset {offset} of {file.path}")
+        if not matches and not has_injected_corruption(file, offset, len(data)):
+            self._report(f"{name} served corrupt data at offset {offset} of {base.path}")
 
     def check_outputs(self, name: str, disk: SimDisk) -> None:
         """Check that no partial export is visible after a disk mutation."""
@@ -176,14 +267,28 @@ class Oracle:
         output.has_appeared = True
         with disk.suspend_faults():
             found: Content = read_content(disk, output.path)
-        expected = self.model.trees.get(output.task, self.model.contents.get(output.task))
+        expected = self._list_expected_outputs(output)
         may_be_wrong = not is_new and disk.has_corruption(output.path)
-        if found != expected and not output.is_reported and not may_be_wrong:
+        if found not in expected and not output.is_reported and not may_be_wrong:
             output.is_reported = True
             self._report(
                 f"export of {output.task[0]!r} on {output.machine} is corrupt or incomplete"
             )
         return True
+
+    def _list_expected_outputs(self, output: ExportOutput) -> list[Content]:
+        if output.task in self.model.trees:
+            return [self.model.trees[output.task]]
+        contents = self.model.histories[output.task].collect_contents()
+        return [content for digest, content in contents.items() if output.digest in (None, digest)]
+
+
+def has_injected_corruption(file: DiskFile, offset: int, size: int) -> bool:
+    """Return whether a fault has damaged a range of a stored blob."""
+    if isinstance(file, PackedContent):
+        offset, file = file.start + offset, file.file
+    parts = split_range(file, offset, size)
+    return any(isinstance(part, SimFile) and part.is_corrupt(at, n) for part, at, n in parts)
 
 
 def write_tree(disk: SimDisk, path: PurePath, tree: Tree) -> None:

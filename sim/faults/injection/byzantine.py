@@ -21,7 +21,7 @@ from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message
 from gossipcache.protocol.messages.transfer import (
     InlineContentRequest,
     InlineContentResponse,
-    OpenTaskResponse,
+    OpenBlobResponse,
     PieceQueued,
     PieceRefused,
     PieceRequest,
@@ -373,8 +373,8 @@ class _FalseHaveChannel(_ByzantineChannel):
     """A channel that advertises every piece and refuses every second request."""
 
     async def send(self, message: Message) -> None:
-        if isinstance(message, OpenTaskResponse) and not message.complete:
-            message = OpenTaskResponse(complete=True)
+        if isinstance(message, OpenBlobResponse) and not message.complete:
+            message = OpenBlobResponse(complete=True)
         await self.inner.send(message)
 
     async def send_piece(

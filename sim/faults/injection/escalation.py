@@ -18,7 +18,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
+from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
 from gossipcache.protocol.policy import MAX_POLICY_NUMBER, create_initial_policy, sign_policy
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from sim.cluster.client import SimNode
@@ -72,6 +72,7 @@ async def _inject_rival_manifest(injection: Injection, fault: RivalManifest) -> 
         other = replace(
             genuine.manifest,
             generation=genuine.manifest.generation + generation_offset,
+            root=bytes(32),
             digest="blake3:" + "0" * 64,
         )
         signed = sign_manifest(other, attacker.identity).signed
@@ -100,9 +101,8 @@ async def _inject_forged_deletion(injection: Injection, fault: ForgedDeletion) -
             change = RecordChange(
                 task_id=manifest.task_id, write_id=b"deleted!", tombstone=tombstone.signed
             )
-            drop = DeleteCopyRequest(tombstone=tombstone.signed, manifest=manifest.signed)
             requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
-            requests.append((drop, DeleteCopyResponse))
+    requests.append((ReconcileRequest(task_ids=(genuine.task_id,)), ReconcileResponse))
     return await _send_requests_to_all(injection, attacker, requests)
 
 

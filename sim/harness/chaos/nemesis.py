@@ -6,16 +6,21 @@ from collections.abc import Sequence
 
 import trio
 
+from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
-from sim.cluster.cluster import SimCluster
+from sim.cluster.cluster import PIECE_BYTES, SimCluster
+from sim.cluster.invariants import final_checks
 from sim.faults import Fault
 from sim.harness.chaos.generators import generate_fault
 from sim.harness.chaos.picker import FaultPicker
+from sim.harness.chaos.replace_workload import ReplaceWorkload
 from sim.harness.chaos.workload import Workload
 from sim.harness.scenario import ScenarioContext
 
 CONVERGENCE_TIMEOUT_S = 60.0
 REPLICATION_TIMEOUT_S = 60.0
+SMALL_STORE = StoreConfig(quota_bytes=48 * PIECE_BYTES, gc_interval_s=10.0)
+"""Half of the runs use this, so that nodes have to evict."""
 
 
 async def run_chaos(
@@ -35,11 +40,16 @@ async def run_chaos(
     cluster = ctx.cluster
     rng = cluster.streams.get("chaos")
     picker = FaultPicker(cluster, rng, repeat_probability)
-    await cluster.start_cluster(ctx.nodes)
+    cluster.oracle.is_linearizable = False
+    has_quota = cluster.streams.get("chaos/quota").random() < 0.5
+    await cluster.start_cluster(ctx.nodes, store=SMALL_STORE if has_quota else StoreConfig())
+    replaces = ReplaceWorkload(cluster, cluster.streams.get("workload/replaces"), 6.0)
+    await replaces.import_initial_names()
     workload = Workload(cluster, cluster.streams.get("workload"))
     await workload.import_initial_tasks(cluster.running_names()[:3])
     async with trio.open_nursery() as work:
         work.start_soon(workload.run)
+        work.start_soon(replaces.run)
         async with trio.open_nursery() as injections:
             for kind in kinds:
                 await trio.sleep(max(0.1, rng.expovariate(1 / mean_interval_s)))
@@ -49,13 +59,16 @@ async def run_chaos(
             await workload.run_burst()
         await trio.sleep(cooldown_s)
         workload.stop()
+        replaces.stop()
         await heal_cluster(ctx)
+    cluster.metrics.update(replaces.counts)
     cluster.metrics["operations succeeded"] = workload.succeeded
     cluster.metrics["operations failed"] = workload.failed
     cluster.metrics["max concurrent faults per node"] = _max_concurrent_faults(
         ctx.faults.recorded_schedule()
     )
     await check_liveness(cluster)
+    await final_checks.check_settled(cluster)
 
 
 def _max_concurrent_faults(schedule: Sequence[Fault | None]) -> int:

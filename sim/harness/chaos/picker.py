@@ -110,9 +110,8 @@ class FaultPicker:
     def pick_data_file(self, name: str) -> str:
         """Pick a data file from the named node's store."""
         store = self._cluster.node(name).services.store
-        paths = [
-            str(store.data_path(task.task_id)) for task in store.tasks() if task.linked is None
-        ]
+        blobs = [blob for blob in store.index.list_blobs() if blob.link is None]
+        paths = [str(store.files.get_path(blob.location.file_number)) for blob in blobs]
         return self._choose(paths)
 
     def random_file_offset(self) -> int:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import PurePath
+from typing import Any
 
 import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.dht.records.client import PublishResult, RecordClient
+from gossipcache.dht.records.client import ManifestWrite, PublishResult, RecordClient
 from gossipcache.dht.records.server import RecordDependencies
 from gossipcache.dht.ring import Ring
+from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.pool import LoopbackTransport
@@ -25,6 +27,11 @@ from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import manifest_for
 
 
+def make_write(signed: SignedManifest) -> ManifestWrite:
+    """Create a write whose version is expected to be fresh."""
+    return ManifestWrite(signed, lambda _version: signed)
+
+
 class Node:
     """A node whose disk persists across restarts."""
 
@@ -34,8 +41,8 @@ class Node:
         self.disk = SimDisk()
         self.clock_ahead_s = 0.0
         self.metrics = Metrics()
-        self.superseded: list[TaskId] = []
-        """The tasks that this scheduler reported as deleted or replaced."""
+        self.changed: list[TaskId] = []
+        """The tasks that this scheduler reported as changed."""
         self.start()
 
     @property
@@ -66,8 +73,8 @@ class Node:
             on_invalid_signatures=lambda node, count: cluster.invalid_signatures.update(
                 {node: count}
             ),
-            get_holders=lambda _task_id, _manifest_name: (),
-            on_superseded=lambda task_id: self.superseded.append(task_id),
+            get_holders=lambda _task_id, _blob_id: (),
+            on_changed=lambda task_id: self.changed.append(task_id),
         )
         self.service = RecordClient(
             env, RecordConfig(), self.node_id, LOOPBACK_CLUSTER.cluster_id,
@@ -88,16 +95,33 @@ class Node:
         self.scope.cancel()
         self.cluster.set_live([node for node in self.cluster.live if node != self.node_id])
 
-    async def publish(self, cid: str, content: str = "content", **options: object) -> PublishResult:
-        """Publish a manifest signed by this node."""
+    async def publish(
+        self, cid: str, content: str = "content", condition: str = "", **fields: Any
+    ) -> SignedManifest:
+        """Publish a manifest signed by this node, and return the one that is now current."""
 
         def sign(version: int) -> SignedManifest:
             return manifest_for(
-                content.encode(), cid=cid, generation=version, publisher=self.identity
+                content.encode(), cid=cid, generation=version, publisher=self.identity, **fields
             )
 
-        first = sign(self.service.next_version())
-        return await self.service.publish(first, sign, timeout_s=10.0, **options)  # type: ignore[arg-type]
+        write = ManifestWrite(sign(self.service.next_version()), sign, condition)
+        (outcome,) = await self.service.publish([write], timeout_s=10.0)
+        if isinstance(outcome, GossipcacheError):
+            raise outcome
+        assert outcome.record.manifest is not None
+        return outcome.record.manifest
+
+    async def publish_many(
+        self, manifests: Sequence[SignedManifest]
+    ) -> dict[TaskId, SignedManifest]:
+        """Publish new tasks in one call, and return the manifests that were written."""
+        outcomes = await self.service.publish(list(map(make_write, manifests)), timeout_s=10.0)
+        return {
+            signed.task_id: signed
+            for signed, outcome in zip(manifests, outcomes, strict=True)
+            if isinstance(outcome, PublishResult) and outcome.is_written
+        }
 
     async def delete(self, cid: str, *, policy_number: int = 0) -> int:
         """Delete a task with a tombstone that this node signs under `policy_number`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.dht.records import acceptor as replica_module
-from gossipcache.dht.records.acceptor import Acceptor, pick_newest_register
+from gossipcache.dht.records.acceptor import Acceptor, hash_rows, pick_newest_register
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
@@ -144,3 +144,31 @@ def test_state_transfer_copies_all_records_in_pages(
     assert len(pages) > 1
     assert new.registers.keys() == old.registers.keys()
     assert new.state.is_ready
+
+
+def test_state_transfer_does_not_rewrite_unchanged_record() -> None:
+    replica = make_sole_acceptor()
+    accept(replica, 1, b"value")
+    replica.adopt_ring(VersionedRing(3, b"lineage", (ME,), (replica.ring.as_previous,)))
+    assert not replica.can_vote_on(KEY)
+    page = replica.handle_request(StateTransferRequest(ring=replica.ring), ME)
+    assert isinstance(page, StateTransferResponse)
+    assert len(page.rows) == 1
+    replica.pop_pending_writes()
+    replica.install_transferred_records([page])
+    assert KEY not in {write.key for write in replica.pop_pending_writes()}
+    assert replica.get_register(KEY).value == b"value"
+
+
+def test_state_transfer_omits_rows_only_when_digest_matches() -> None:
+    replica = make_sole_acceptor()
+    accept(replica, 1, b"old")
+    stale = hash_rows(replica.list_compared_rows(b"")[0])
+    accept(replica, 2, b"new")
+    current = hash_rows(replica.list_compared_rows(b"")[0])
+    ring = VersionedRing(2, b"lineage", (ME, OTHER), (replica.ring.as_previous,))
+    for digest, values in ((stale, [b"new"]), (current, [])):
+        page = replica.handle_request(StateTransferRequest(ring=ring, digest=digest), OTHER)
+        assert isinstance(page, StateTransferResponse)
+        assert [row.value for row in page.rows] == values
+        assert page.is_match == (digest == current)

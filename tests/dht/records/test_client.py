@@ -13,7 +13,7 @@ from msgspec.structs import replace as replace_struct
 from trio.testing import MockClock
 
 from gossipcache.dht.records.acceptor import get_replicas
-from gossipcache.dht.records.client import MAX_WATCHES
+from gossipcache.dht.records.client import MAX_WATCHES, PublishResult
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.dht.records.reconfiguration import RING_FORK_TIMEOUT_S
 from gossipcache.dht.records.server import estimate_clock_offset_s
@@ -33,7 +33,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
 )
 from sim.storage.disk import SimDisk
-from tests.dht.records.harness import Node, open_cluster
+from tests.dht.records.harness import Node, make_write, open_cluster
 from tests.dht.records.test_wal import Scheduler
 from tests.fakes.env import START_S
 from tests.fakes.manifests import make_signed_manifest, manifest_for
@@ -45,10 +45,8 @@ async def test_published_record_is_readable_from_every_node(
     async with open_cluster(4) as cluster:
         peer = cluster.add(is_scheduler=False)
         written = await peer.publish("model")
-        assert written.record_replicas == 2
-        assert {await node.read("model") for node in cluster.nodes} == {
-            written.manifest.manifest.digest
-        }
+        assert peer.service.write_quorum == 2
+        assert {await node.read("model") for node in cluster.nodes} == {written.manifest.digest}
         assert await peer.read("other") is None
 
 
@@ -100,12 +98,12 @@ async def test_publish_adopts_same_content_and_rejects_different_content(
         one, two, _ = cluster.nodes
         first = await one.publish("model")
         again = await two.publish("model")
-        assert again.adopted
-        assert again.manifest.hash == first.manifest.hash
+        assert again.publisher == one.node_id
+        assert again.hash == first.hash
         with pytest.raises(Conflict, match="already exists"):
             await two.publish("model", "other")
         replaced = await two.publish("model", "other", condition="any")
-        assert await one.read("model") == replaced.manifest.manifest.digest
+        assert await one.read("model") == replaced.manifest.digest
 
 
 async def test_deleted_task_stays_deleted_until_republished(
@@ -118,11 +116,11 @@ async def test_deleted_task_stays_deleted_until_republished(
         record = await three.service.read(derive_task_id("model", ""), timeout_s=1.0)
         assert record is not None
         assert record.tombstone is not None
-        assert record.generation == old.manifest.manifest.generation
-        assert not await one.service.restore(old.manifest)
+        assert record.generation == old.manifest.generation
+        assert not await one.service.restore(old)
         new = await one.publish("model")
-        assert new.manifest.manifest.generation > record.version
-        assert await three.read("model") == new.manifest.manifest.digest
+        assert new.manifest.generation > record.version
+        assert await three.read("model") == new.manifest.digest
 
 
 async def test_publisher_policy_rejects_writes_from_other_nodes(
@@ -144,7 +142,7 @@ async def test_invited_peer_cannot_disprove_manifest_of_another_node(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster(3) as cluster:
-        honest = (await cluster.nodes[0].publish("model")).manifest
+        honest = await cluster.nodes[0].publish("model")
         attacker, scheduler = cluster.add(is_scheduler=False), cluster.nodes[1]
         cluster.invites[attacker.node_id] = b"invite"
         for node, is_taken in ((attacker, False), (scheduler, True)):
@@ -170,7 +168,7 @@ async def test_delete_is_authorized_by_policy_named_in_tombstone(
         assert await one.read("model") is None
 
 
-async def test_replace_and_delete_notify_every_replica(
+async def test_each_change_notifies_every_replica(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster(3) as cluster:
@@ -179,13 +177,15 @@ async def test_replace_and_delete_notify_every_replica(
         await one.publish("model")
         await two.publish("model")
         await trio.sleep(1.0)
-        assert [node.superseded for node in cluster.nodes] == [[]] * 3, "the same content goes on"
+        assert [node.changed for node in cluster.nodes] == [[task_id]] * 3, (
+            "a no-op is not reported"
+        )
         await two.publish("model", "other", condition="any")
         await trio.sleep(1.0)
-        assert [node.superseded for node in cluster.nodes] == [[task_id]] * 3
+        assert [node.changed for node in cluster.nodes] == [[task_id] * 2] * 3
         await one.delete("model")
         await trio.sleep(1.0)
-        assert [node.superseded for node in cluster.nodes] == [[task_id] * 2] * 3
+        assert [node.changed for node in cluster.nodes] == [[task_id] * 3] * 3
 
 
 async def test_concurrent_watches_are_limited(
@@ -215,7 +215,7 @@ async def test_forged_manifests_are_rejected_and_attributed_to_sender(
         forged = [
             replace(one, signed=replace_struct(one.signed, signature=bytes(64))) for one in others
         ]
-        assert (await attacker.service.publish_many([true, *forged])).keys() == {true.task_id}
+        assert (await attacker.publish_many([true, *forged])).keys() == {true.task_id}
         assert cluster.invalid_signatures == {attacker.node_id: 2}
 
 
@@ -226,7 +226,7 @@ async def test_replica_catches_up_after_brief_outage(
         one, _, silent = cluster.nodes
         await trio.sleep(5.0)
         cluster.board.silence(silent.node_id)
-        missed = [(await one.publish(f"task {number}")).manifest.task_id for number in range(5)]
+        missed = [(await one.publish(f"task {number}")).task_id for number in range(5)]
         await trio.sleep(1.0)
         assert not any(silent.service.get_local(task_id) for task_id in missed)
         cluster.board.revive(silent.node_id)
@@ -254,7 +254,7 @@ async def test_replica_is_repaired_after_rejecting_write(
         assert len(cluster.board.sent) == sent, "and it is repeated once"
 
 
-async def test_publish_many_retries_records_rejected_by_higher_ballot(
+async def test_publish_retries_records_rejected_by_higher_ballot(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster(3) as cluster:
@@ -268,7 +268,7 @@ async def test_publish_many_retries_records_rejected_by_higher_ballot(
         promise = PaxosPrepareRequest(ring=ring, keys=(refused.task_id,), ballot=ballot)
         for other in others:
             await one.links.request(other.node_id, promise, PaxosResponse, 1.0)
-        assert len(await one.service.publish_many([refused, taken])) == 2
+        assert len(await one.publish_many([refused, taken])) == 2
 
 
 async def test_unresponsive_replica_does_not_block_repair_of_others(
@@ -284,18 +284,18 @@ async def test_unresponsive_replica_does_not_block_repair_of_others(
         missed = [one for one in others if away.node_id in get_replicas(ring, one.task_id)][:2]
         cluster.board.silence(stuck.node_id)
         assert (
-            len(await writer.service.publish_many(of_stuck[: MAX_TASKS_PER_MESSAGE + 1]))
+            len(await writer.publish_many(of_stuck[: MAX_TASKS_PER_MESSAGE + 1]))
             > MAX_TASKS_PER_MESSAGE
         )
         cluster.board.silence(away.node_id)
-        await writer.service.publish_many(missed)
+        await writer.publish_many(missed)
         await trio.sleep(2.0)
         cluster.board.revive(away.node_id)
         await trio.sleep(10.0)
         assert all(away.service.get_local(one.task_id) for one in missed)
 
 
-async def test_publish_many_batches_messages(
+async def test_publish_batches_messages(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster(3) as cluster:
@@ -305,15 +305,36 @@ async def test_publish_many_batches_messages(
             make_signed_manifest(f"task {number}", generation=version) for number in range(40)
         ]
         before = len(cluster.board.sent)
-        published = await peer.service.publish_many(manifests)
+        published = await peer.publish_many(manifests)
         assert len(published) == 40
-        assert not any(one.adopted for one in published.values())
         sent = [message for _, _, message in cluster.board.sent[before:]]
         assert sum(isinstance(one, WriteRecordsRequest) for one in sent) == 1
         assert sum(isinstance(one, PaxosPrepareRequest | PaxosAcceptRequest) for one in sent) == 4
         found = await peer.service.read_many([one.task_id for one in manifests])
         assert all(one is not None and one.manifest is not None for one in found.values())
         assert len(found) == 40
+
+
+async def test_publish_reports_outcome_of_each_write(autojump_clock: MockClock) -> None:
+    async with open_cluster(1) as cluster:
+        (node,) = cluster.nodes
+        existing = await node.publish("same")
+        await node.publish("taken", "other")
+        version = node.service.next_version(existing.manifest.generation + 1000)
+        manifests = [
+            manifest_for(b"content", cid=cid, generation=version)
+            for cid in ("new", "same", "taken")
+        ]
+        new, same, taken = await node.service.publish(list(map(make_write, manifests)), 10.0)
+        assert isinstance(new, PublishResult)
+        assert (new.is_written, new.record.manifest, new.record.version) == (
+            True,
+            manifests[0],
+            version,
+        )
+        assert isinstance(same, PublishResult)
+        assert (same.is_written, same.record.manifest) == (False, existing)
+        assert isinstance(taken, Conflict)
 
 
 async def test_batch_is_completed_when_response_exceeds_size_limit(
@@ -325,7 +346,7 @@ async def test_batch_is_completed_when_response_exceeds_size_limit(
         tasks = [
             make_signed_manifest(f"{long_name}{number}") for number in range(MAX_TASKS_PER_MESSAGE)
         ]
-        assert len(await service.publish_many(tasks)) == MAX_TASKS_PER_MESSAGE
+        assert len(await cluster.nodes[0].publish_many(tasks)) == MAX_TASKS_PER_MESSAGE
         assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS_PER_MESSAGE
 
 
@@ -338,7 +359,7 @@ async def test_overlapping_batches_do_not_deadlock(
         with trio.fail_after(1.0):
             async with trio.open_nursery() as nursery:
                 for peer in peers:
-                    nursery.start_soon(peer.service.publish_many, tasks)
+                    nursery.start_soon(peer.publish_many, tasks)
                     tasks = tasks[::-1]
 
 
@@ -346,7 +367,7 @@ async def test_expired_record_is_dropped_from_cache(autojump_clock: MockClock) -
     async with open_cluster(1) as cluster:
         service = cluster.nodes[0].service
         short = make_signed_manifest("short", expires_at=int(START_S) + 60)
-        await service.publish_many([short])
+        await cluster.nodes[0].publish_many([short])
         for is_there in (True, False):
             assert (await service.read(short.task_id, timeout_s=1.0) is not None) == is_there
             assert (service.get_cached(short.task_id) is not None) == is_there
@@ -378,12 +399,12 @@ async def test_records_survive_sequential_scheduler_crashes(
         for node in cluster.nodes[1:4]:
             node.crash()
             for cid, published in tasks.items():
-                assert await cluster.nodes[0].read(cid) == published.manifest.manifest.digest
+                assert await cluster.nodes[0].read(cid) == published.manifest.digest
             await cluster.wait_stable()
         new_node = cluster.add()
         await cluster.wait_stable()
         for cid, published in tasks.items():
-            assert await new_node.read(cid) == published.manifest.manifest.digest
+            assert await new_node.read(cid) == published.manifest.digest
 
 
 async def test_new_scheduler_copies_records_in_few_messages(
@@ -392,7 +413,7 @@ async def test_new_scheduler_copies_records_in_few_messages(
     async with open_cluster(3) as cluster:
         node = cluster.nodes[0]
         version = node.service.next_version()
-        await node.service.publish_many(
+        await node.publish_many(
             [make_signed_manifest(f"task {number}", generation=version) for number in range(300)]
         )
         new_node = cluster.add()
@@ -417,7 +438,7 @@ async def test_scheduler_restores_records_from_disk(
         node.start()
         cluster.board.revive(node.node_id)
         cluster.set_live([node.node_id])
-        assert await node.read("model") == written.manifest.manifest.digest
+        assert await node.read("model") == written.manifest.digest
 
 
 async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
@@ -425,7 +446,7 @@ async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
 ) -> None:
     async with open_cluster(3) as cluster:
         node, other, _ = cluster.nodes
-        tasks = [(await other.publish(f"task {number}")).manifest for number in range(20)]
+        tasks = [await other.publish(f"task {number}") for number in range(20)]
         await trio.sleep(1.0)
         node.scope.cancel()
         await trio.sleep(0.1)
@@ -445,7 +466,7 @@ async def test_expiry_follows_majority_of_scheduler_clocks(
         version = others[0].service.next_version()
         ends_at = int(START_S + trio.current_time()) + 60
         short = make_signed_manifest("short", generation=version, expires_at=ends_at)
-        await others[0].service.publish_many([short])
+        await others[0].publish_many([short])
         assert await wrong.read("short") is not None
         await trio.sleep(61.0)
         assert await wrong.read("short") is None
@@ -458,7 +479,7 @@ async def test_deletion_version_exceeds_earlier_version_of_another_task(
         (node, *_) = cluster.nodes
         await node.publish("name")
         await trio.sleep(0.9)
-        content = (await node.publish("content")).manifest.manifest.generation
+        content = (await node.publish("content")).manifest.generation
         await trio.sleep(0.01)
         await node.delete("name")
         record = await node.service.read(derive_task_id("name", ""), timeout_s=10.0)
@@ -500,7 +521,7 @@ async def test_cluster_recovers_when_majority_loses_disks(
         with trio.fail_after(30.0):
             await cluster.wait_stable()
             written = await nodes[0].publish("model")
-        assert await nodes[4].read("model") == written.manifest.manifest.digest
+        assert await nodes[4].read("model") == written.manifest.digest
 
 
 async def test_minority_waits_for_fork_timeout_before_forming_ring(
@@ -535,8 +556,8 @@ async def test_holder_restores_record_lost_by_all_replicas(
             await restart_on(SimDisk(), node)
         await cluster.wait_stable()
         assert await other.read(cid) is None
-        assert await one.service.restore(written.manifest)
-        assert await other.read(cid) == written.manifest.manifest.digest
+        assert await one.service.restore(written)
+        assert await other.read(cid) == written.manifest.digest
 
 
 async def test_restore_accepts_only_newer_generation(
@@ -544,7 +565,7 @@ async def test_restore_accepts_only_newer_generation(
 ) -> None:
     async with open_cluster(3) as cluster:
         one = cluster.nodes[0]
-        earlier = (await one.publish("model", "earlier")).manifest
+        earlier = await one.publish("model", "earlier")
         version = earlier.manifest.generation + 1
         later = manifest_for(b"later", cid="model", generation=version, publisher=one.identity)
         for _ in range(2):
@@ -571,7 +592,7 @@ async def test_wiped_scheduler_rejoins_after_bootstrapping_own_ring(
             while last.service.ring.ring_id != other.service.ring.ring_id:  # noqa: ASYNC110
                 await trio.sleep(0.1)
             await cluster.wait_stable()
-        assert await last.read("model") == written.manifest.manifest.digest
+        assert await last.read("model") == written.manifest.digest
 
 
 async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
@@ -594,7 +615,7 @@ async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
         written = await one.publish("model")
         await trio.sleep(10.0)
         assert last.service.ring.ring_id == one.service.ring.ring_id
-        assert last.service.get_local(written.manifest.task_id) is not None
+        assert last.service.get_local(written.task_id) is not None
 
 
 async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
@@ -609,10 +630,10 @@ async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
         cluster.board.silence(two.node_id)
         await restart_on(SimDisk(medium=image), last)
         await trio.sleep(3.0)
-        assert last.service.get_local(written.manifest.task_id) is None
+        assert last.service.get_local(written.task_id) is None
         cluster.board.revive(two.node_id)
         await trio.sleep(5.0)
-        assert last.service.get_local(written.manifest.task_id) is not None
+        assert last.service.get_local(written.task_id) is not None
 
 
 async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
@@ -628,10 +649,10 @@ async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
         cluster.board.silence(two.node_id)
         await restart_on(SimDisk(medium=image), last)
         await one.publish("later")
-        assert last.service.get_local(missed.manifest.task_id) is None
+        assert last.service.get_local(missed.task_id) is None
         cluster.board.revive(two.node_id)
         await trio.sleep(5.0)
-        assert last.service.get_local(missed.manifest.task_id) is not None
+        assert last.service.get_local(missed.task_id) is not None
 
 
 async def test_merging_clusters_keeps_all_records(
@@ -648,8 +669,8 @@ async def test_merging_clusters_keeps_all_records(
         cluster.set_live(others)
         await cluster.wait_stable()
         for node in cluster.nodes:
-            assert await node.read("theirs") == published.manifest.manifest.digest
-            assert await node.read("mine") == mine.manifest.manifest.digest
+            assert await node.read("theirs") == published.manifest.digest
+            assert await node.read("mine") == mine.manifest.digest
 
 
 async def test_partition_merge_keeps_later_version_and_both_revisions(
@@ -676,8 +697,8 @@ async def test_partition_merge_keeps_later_version_and_both_revisions(
             assert record is not None
             digests = [line.digest for line in record.history]
             assert digests[-2:] == [
-                one.manifest.manifest.digest,
-                two.manifest.manifest.digest,
+                one.manifest.digest,
+                two.manifest.digest,
             ]
 
 
@@ -687,7 +708,7 @@ async def test_publish_succeeds_after_transient_journal_failure(autojump_clock: 
         node.disk.fail_next("sync")
         written = await node.publish("model")
         assert node.metrics.value("record_journal_failures") == 1
-        assert await node.read("model") == written.manifest.manifest.digest
+        assert await node.read("model") == written.manifest.digest
 
 
 async def test_message_rate_stays_low_without_majority(autojump_clock: MockClock) -> None:

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from gossipcache.dht.records import name_index as names_module
+from gossipcache.dht.records.server import REPAIR_INTERVAL_S
+from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.errors import NotPermitted, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.net.interface import Peer
@@ -40,7 +42,7 @@ async def list_cids(node: Node, prefix: str = "") -> list[str]:
 async def publish(cluster: Cluster, *cids: str) -> None:
     node = cluster.nodes[0]
     version = node.service.next_version()
-    published = await node.service.publish_many(
+    published = await node.publish_many(
         [make_signed_manifest(cid, generation=version) for cid in cids]
     )
     assert len(published) == len(cids)
@@ -93,7 +95,7 @@ async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock
         tagged = [
             make_signed_manifest("kept", generation=version, tag=tag) for tag in ("v10", "v2")
         ]
-        await node.service.publish_many([short, *tagged])
+        await node.publish_many([short, *tagged])
         assert await list_cids(node) == ["deleted", "kept", "kept", "kept", "short"]
         assert node.service.list_local_tags("kept") == ("", "v10", "v2")
         await node.delete("deleted")
@@ -107,6 +109,15 @@ async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock
             ("kept", "v10"),
             ("kept", "v2"),
         ]
+
+
+async def test_names_are_indexed_before_first_listing(autojump_clock: MockClock) -> None:
+    async with open_cluster(1) as cluster:
+        server = cluster.nodes[0].service._server
+        assert server is not None
+        await publish(cluster, "a", "b")
+        await trio.sleep(2 * REPAIR_INTERVAL_S)
+        assert not server.acceptor.unindexed_keys
 
 
 async def test_name_index_drops_deleted_tasks(autojump_clock: MockClock) -> None:
@@ -130,7 +141,7 @@ async def test_listing_shows_latest_version(autojump_clock: MockClock) -> None:
         (task,) = (await one.service.list_tasks("", None)).tasks
         assert task.size == len("longer content")
         assert task.publisher == two.node_id
-        assert task.version == replaced.manifest.manifest.generation
+        assert task.version == replaced.manifest.generation
 
 
 async def test_one_unresponsive_scheduler_does_not_delay_listing(autojump_clock: MockClock) -> None:
@@ -183,6 +194,26 @@ async def test_listing_waits_for_starting_scheduler(autojump_clock: MockClock) -
         await trio.sleep(0.1)
         scheduler.start(delay_s=1.0)
         assert await list_cids(peer) == ["a", "b"]
+
+
+async def test_listing_waits_for_slow_journal_load(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_log = WriteAheadLog.open
+
+    async def open_slowly(log: WriteAheadLog) -> None:
+        await trio.sleep(60)
+        await open_log(log)
+
+    async with open_cluster(1) as cluster:
+        (node,) = cluster.nodes
+        await publish(cluster, "a")
+        node.crash()
+        monkeypatch.setattr(WriteAheadLog, "open", open_slowly)
+        node.start()
+        cluster.board.revive(node.node_id)
+        cluster.set_live([node.node_id])
+        assert await list_cids(node) == ["a"]
 
 
 async def test_listing_times_out_without_schedulers(autojump_clock: MockClock) -> None:
@@ -280,6 +311,6 @@ async def test_listing_is_incomplete_when_several_schedulers_fail(
                 assert node.service._server is not None
                 replica = node.service._server.acceptor
                 replica.state = replace(replica.state, is_ready=False)
-                monkeypatch.setattr(replica, "install_transferred_records", lambda _pages: None)
+                monkeypatch.setattr(replica, "install_transferred_records", lambda _pages: [])
         page = await cluster.nodes[0].service.list_tasks("", None)
         assert set(page.unresponsive) == {node.node_id for node in missing}

@@ -21,7 +21,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.ids import derive_task_id
-from gossipcache.protocol.manifest import SignedManifest, renew_manifest, sign_tombstone
+from gossipcache.protocol.manifest import renew_manifest, sign_tombstone
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     MAX_TASKS_PER_MESSAGE,
@@ -29,7 +29,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from tests.dht.records.harness import Node, open_cluster
+from tests.dht.records.harness import Node, make_write, open_cluster
 from tests.fakes.env import START_S
 from tests.fakes.manifests import make_signed_manifest, manifest_for
 
@@ -104,14 +104,16 @@ async def test_huge_version_cannot_block_name(autojump_clock: MockClock) -> None
             mine = manifest_for(
                 b"junk", cid="nightly", generation=version, publisher=attacker.identity
             )
-            await attacker.service.publish(mine, lambda _last: mine, timeout_s=5.0)
+            (outcome,) = await attacker.service.publish([make_write(mine)], timeout_s=5.0)
+            if isinstance(outcome, Exception):
+                raise outcome
 
         with pytest.raises(ClockSkew):
             await occupy(2**62)
         await occupy(int(START_S * 1000) + MAX_CLOCK_SKEW_MS)
         await attacker.delete("nightly")
         published = await honest.publish("nightly")
-        assert await attacker.read("nightly") == published.manifest.manifest.digest
+        assert await attacker.read("nightly") == published.manifest.digest
 
 
 async def test_one_node_cannot_exhaust_record_capacity(
@@ -177,7 +179,7 @@ async def test_only_publisher_can_request_more_than_three_copies(
     async with open_cluster(3) as cluster:
         cluster.anyone_may_write = False
         publisher, attacker = cluster.nodes[0], cluster.add(is_scheduler=False)
-        current = (await publisher.publish("model")).manifest
+        current = await publisher.publish("model")
         with pytest.raises(NotPermitted, match="more than 3 copies"):
             await attacker.service.renew(renew_manifest(current, None, 4, attacker.identity), 5.0)
         await attacker.service.renew(renew_manifest(current, None, 3, attacker.identity), 5.0)
@@ -189,13 +191,13 @@ async def test_publish_enforces_condition(autojump_clock: MockClock) -> None:
         one, two, _ = cluster.nodes
         with pytest.raises(Conflict, match="does not exist"):
             await one.publish("model", condition=f"blake3:{'0' * 64}")
-        first = (await one.publish("model", condition="none")).manifest
+        first = await one.publish("model", condition="none")
         with pytest.raises(Conflict, match="already exists"):
             await two.publish("model", condition="none")
         with pytest.raises(Conflict, match="already exists"):
             await two.publish("model", "second", condition=f"blake3:{'0' * 64}")
         second = await two.publish("model", "second", condition=first.manifest.digest)
-        assert await one.read("model") == second.manifest.manifest.digest
+        assert await one.read("model") == second.manifest.digest
 
 
 async def test_renew_extends_ttl_only_before_expiry(
@@ -208,7 +210,7 @@ async def test_renew_extends_ttl_only_before_expiry(
         short = manifest_for(
             b"short", cid="model", generation=version, expires_at=now_s + 60, publisher=one.identity
         )
-        current = (await one.service.publish_many([short]))[short.task_id].manifest
+        current = (await one.publish_many([short]))[short.task_id]
         longer = renew_manifest(current, now_s + 120, 1, two.identity)
         await two.service.renew(longer, 5.0)
         await trio.sleep(100.0)
@@ -219,37 +221,48 @@ async def test_renew_extends_ttl_only_before_expiry(
             await two.service.renew(renew_manifest(longer, now_s + 600, 1, two.identity), 5.0)
 
 
-async def test_renew_never_drops_referrers(autojump_clock: MockClock) -> None:
+async def test_renew_never_weakens_retention(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
-        version = one.service.next_version()
-        layer = manifest_for(
-            b"layer",
-            cid="layer",
-            generation=version,
-            needed_by=(b"a" * 32,),
-            publisher=one.identity,
-        )
+        current = await one.publish("layer", retention="cache")
+        assert renew_manifest(current, None, 1, one.identity, "cache") is current
+        await one.service.renew(renew_manifest(current, None, 1, one.identity, "keep"), 5.0)
+        with pytest.raises(Conflict):
+            await two.service.renew(renew_manifest(current, None, 1, two.identity, "indexed"), 5.0)
+        assert (await two.publish("layer")).manifest.retention == "keep"
 
-        async def known() -> SignedManifest:
-            record = await one.service.read(layer.task_id, timeout_s=5.0)
-            assert record is not None
-            assert record.manifest is not None
-            return record.manifest
 
-        current = (await one.service.publish_many([layer]))[layer.task_id].manifest
-        assert renew_manifest(current, None, 1, one.identity, (b"a" * 32,)) is current
-        await one.service.renew(renew_manifest(current, None, 1, one.identity, (b"b" * 32,)), 5.0)
-        with pytest.raises(Conflict, match="referrers"):
-            await two.service.renew(
-                renew_manifest(current, None, 1, two.identity, (b"c" * 32,)), 5.0
-            )
-        found = await known()
-        await two.service.renew(renew_manifest(found, None, 1, two.identity, (b"c" * 32,)), 5.0)
-        found = await known()
-        assert found.manifest.needed_by == (b"a" * 32, b"b" * 32, b"c" * 32)
-        await one.service.renew(renew_manifest(found, None, 1, one.identity, None), 5.0)
-        assert (await known()).manifest.needed_by is None, "it is there for its own sake too"
+async def test_record_keeps_previous_manifest_until_deleted(autojump_clock: MockClock) -> None:
+    async with open_cluster(1) as cluster:
+        (node,) = cluster.nodes
+        *_, previous, current = [await node.publish("model", text, "any") for text in "abc"]
+        record = await node.service.read(current.task_id, timeout_s=5.0)
+        assert record is not None
+        assert (record.manifest, record.previous) == (current, previous)
+        await node.delete("model")
+        await node.publish("model")
+        record = await node.service.read(current.task_id, timeout_s=5.0)
+        assert record is not None
+        assert record.previous is None
+
+
+async def test_publish_is_noop_only_when_blob_and_metadata_match(autojump_clock: MockClock) -> None:
+    async with open_cluster(1) as cluster:
+        (node,) = cluster.nodes
+        first = await node.publish("model")
+        assert await node.publish("model", condition="any") == first
+        metadata = (("content-type", "text/plain"),)
+        second = await node.publish("model", condition="any", metadata=metadata)
+        assert second.manifest.metadata == metadata
+
+
+async def test_publish_enforces_version_condition(autojump_clock: MockClock) -> None:
+    async with open_cluster(1) as cluster:
+        (node,) = cluster.nodes
+        version = str((await node.publish("model")).manifest.generation)
+        await node.publish("model", "second", condition=version)
+        with pytest.raises(Conflict):
+            await node.publish("model", "third", condition=version)
 
 
 async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock: MockClock) -> None:
@@ -258,7 +271,7 @@ async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock:
         one, two, _ = cluster.nodes
         seen = one.service.next_version()
         layer = manifest_for(b"layer", cid="layer", generation=seen, publisher=one.identity)
-        current = (await one.service.publish_many([layer]))[layer.task_id].manifest
+        current = (await one.publish_many([layer]))[layer.task_id]
         again = renew_manifest(current, None, 1, two.identity, force=True)
         await two.service.renew(again, 5.0)
         tombstone = sign_tombstone(current, one.identity, policy_number=0, deleted_at=0)
@@ -282,7 +295,7 @@ async def test_expired_record_is_purged_after_retention_period(
             make_signed_manifest(f"short {number}", generation=version, expires_at=ends_at)
             for number in range(MAX_TASKS_PER_MESSAGE + 1)
         ]
-        await one.service.publish_many([*short, make_signed_manifest("kept", generation=version)])
+        await one.publish_many([*short, make_signed_manifest("kept", generation=version)])
         await trio.sleep(650.0)
         assert one.service.record_count == len(short) + 1
         await trio.sleep(200.0)
@@ -298,7 +311,7 @@ async def test_purged_tombstone_does_not_allow_restore(
     async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         await trio.sleep(700.0)
-        old = (await one.publish("model")).manifest
+        old = await one.publish("model")
         await two.delete("model")
         await trio.sleep(500.0)
         assert [node.service.record_count for node in cluster.nodes] == [1, 1, 1]
@@ -319,7 +332,7 @@ async def test_fast_clock_does_not_purge_live_records(
             make_signed_manifest(f"task {number}", generation=version, expires_at=ends_at)
             for number in range(20)
         ]
-        await one.service.publish_many(tasks)
+        await one.publish_many(tasks)
         wrong.clock_ahead_s = 365 * 24 * 3600.0
         await trio.sleep(300.0)
         assert [node.service.record_count for node in cluster.nodes] == [20, 20, 20]
@@ -330,8 +343,8 @@ async def test_renew_and_delete_raise_conflict_after_replacement(
 ) -> None:
     async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
-        old = (await one.publish("model")).manifest
-        new = (await two.publish("model", "other", condition="any")).manifest
+        old = await one.publish("model")
+        new = await two.publish("model", "other", condition="any")
         stone = sign_tombstone(old, one.identity, policy_number=0, deleted_at=0)
         with pytest.raises(Conflict, match="replaced"):
             await one.service.delete(stone, 5.0)

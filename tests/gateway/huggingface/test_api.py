@@ -159,7 +159,6 @@ def test_branches_and_tags_track_immutable_commits(gateways: Gateways) -> None:
 def test_concurrent_commits_are_all_kept_and_stored_once(gateways: Gateways) -> None:
     one, two = gateways
     create_repository(one, "many")
-    before = len(one.node.tasks("hub/models/me/many"))
 
     def add(path: str) -> str:
         return commit_id(commit(one, "models/me/many", regular_file(path, b"")))
@@ -168,7 +167,7 @@ def test_concurrent_commits_are_all_kept_and_stored_once(gateways: Gateways) -> 
         assert len(set(pool.map(add, "abcd"))) == 4
     tree = request_json(two, "GET", "/api/models/me/many/tree/main")
     assert [entry["path"] for entry in tree] == ["a", "b", "c", "d"]
-    assert len(one.node.tasks("hub/models/me/many")) == before + 4
+    assert len(request_json(two, "GET", "/api/models/me/many/commits/main")) == 1 + 4
 
 
 def test_tree_and_paths_info_list_directory_entries(gateways: Gateways) -> None:
@@ -225,8 +224,8 @@ def test_repository_deletion_removes_main_last_so_it_can_be_retried(gateways: Ga
     create_repository(one, "rest")
     request_json(one, "POST", "/api/models/me/rest/tag/main", {"tag": "v1"})
     request_json(one, "DELETE", "/api/repos/delete", {"name": "rest", "organization": "me"})
-    last = one.node.client.call("GET", "/v1/changes")["changes"][0]
-    assert (last["cid"], last["tag"]) == ("hub/models/me/rest", "main")
+    changes = one.node.client.call("GET", "/v1/changes")["changes"]
+    assert [item["tag"] for item in changes if item["cid"] == "me/rest"][:2] == ["", "v1"]
 
 
 def test_repository_without_owner_gets_default_namespace(gateways: Gateways) -> None:

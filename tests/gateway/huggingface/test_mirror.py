@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import cast
+from typing import Any, cast
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -25,22 +25,30 @@ from gossipcache.gateway.huggingface.commits import (
     Repository,
     compute_git_blob_id,
 )
-from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE, _build_claimant_metadata
-from gossipcache.gateway.objects.gc import BUILD_CONTENT
+from gossipcache.gateway.huggingface.mirror import MIRROR_PREFIX
+from gossipcache.gateway.huggingface.single_flight import (
+    CLAIM_PREFIX,
+    PROCESS_KEY,
+    format_process_id,
+)
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
 from gossipcache.model.ids import Address
+from gossipcache.protocol.index import COMMIT_MEDIA_TYPE
+from gossipcache.requests import ImportRequest, Metadata
+from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
-from tests.node.content.test_forged_manifests import hold, lie_of, publish
+from tests.node.content.test_forged_manifests import forge_manifest, store_on_attacker, write_record
 from tests.security.scenario import AttackScenario, run_scenario
 
 SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"
 ORIGIN_AGE_S = 5.0
 DAY_S = 24 * 3600.0
 COMMIT = "c0" * 20
-CID = "hub/models/lab/model"
+CID = "lab/model"
+CLIENT_TIMEOUT_S = 10.0
 FILES = {"model.bin": b"true weights" * 20_000, "model.py": b"print('true code')"}
 FORGED = b"print('evil code')"
 
@@ -55,7 +63,7 @@ def describe(path: str) -> RepoFile:
     data = FILES[path]
     if path.endswith(".bin"):
         return RepoFile(len(data), sha256(data), source=COMMIT)
-    return RepoFile(len(data), "", compute_git_blob_id(data), COMMIT)
+    return RepoFile(len(data), "", COMMIT, compute_git_blob_id(data))
 
 
 class FakeOrigin:
@@ -65,6 +73,7 @@ class FakeOrigin:
 
     def __init__(self) -> None:
         self.is_up = True
+        self.delay_s = 0.0
         self.head = COMMIT
         self.requests: Counter[str] = Counter()
 
@@ -78,10 +87,12 @@ class FakeOrigin:
     async def fetch_commit(self, repository: Repository, revision: str) -> Commit:
         if not await self.has_repository(repository):
             raise HubNotFound("RepoNotFound", "no such repository")
+        await trio.sleep(self.delay_s)
         if revision not in ("main", COMMIT):
             raise HubNotFound("RevisionNotFound", "no such revision")
         files = {path: describe(path) for path in FILES}
-        return Commit(files, id=self.head if revision == "main" else COMMIT)
+        about = {"downloads": self.requests.total()}
+        return Commit(files, id=self.head if revision == "main" else COMMIT, about=about)
 
     async def stream_file(
         self, _repository: Repository, path: str, _file: RepoFile
@@ -143,11 +154,12 @@ class MirrorScenario:
         target: str,
         headers: Mapping[str, str] | None = None,
         post: object = None,
+        method: str = "GET",
     ) -> Recorder:
         """Send a request to a new gateway, which knows only what the cluster stores."""
         path, _, query = target.partition("?")
         request = HttpRequest(
-            "GET" if post is None else "POST",
+            method if post is None else "POST",
             tuple(path.split("/")[1:]),
             tuple(parse_qsl(query)),
             {"host": "localhost", **(headers or {})},
@@ -174,25 +186,26 @@ class MirrorScenario:
         assert response.status == 200, response.data
         return response.data
 
-    async def put(self, node: str, data: bytes, cid: str = "", tag: str = "") -> None:
-        await self.cluster.world.import_content(node, cid or sha256(data), 0, tag=tag, content=data)
+    async def put(
+        self, node: str, data: bytes, cid: str | None = None, tag: str = "", **options: Any
+    ) -> None:
+        request = ImportRequest(None, cid, tag, **options)
+        await self.cluster.world.run_on_node(
+            node, lambda target: target.import_file(request, BytesFile(data))
+        )
 
-    async def put_ref(self, node: str, cid: str, tag: str = "", **fields: object) -> None:
-        # A time in the far future keeps the value from going stale.
-        value = {"digest": "", "size": 0, "modified_at": 2**36, **fields}
-        await self.put(node, json.dumps(value).encode(), cid, tag)
+    async def put_commit(self, node: str, commit: Commit, cid: str, revision: str) -> None:
+        tag = "" if (revision, cid.startswith(MIRROR_PREFIX)) == ("main", False) else revision
+        metadata: Metadata = (("content-type", COMMIT_MEDIA_TYPE),)
+        document = msgspec.json.encode(commit)
+        await self.put(node, document, cid, tag, metadata=metadata, indexed_size=1)
 
     async def upload(self, node: str, cid: str, *revisions: str) -> None:
         """Publish a commit with the origin's id, whose `model.py` is `FORGED`."""
-        files = {"model.py": RepoFile(len(FORGED), sha256(FORGED), describe("model.py").blob)}
-        listing = msgspec.json.encode(Commit(files, id=COMMIT))
+        files = {"model.py": RepoFile(len(FORGED), sha256(FORGED), blob=describe("model.py").blob)}
         await self.put(node, FORGED)
-        await self.put(node, listing)
         for revision in revisions:
-            metadata = {"commit": "ee" * 20, "kind": "heads"}
-            await self.put_ref(
-                node, cid, revision, digest=sha256(listing), size=len(listing), metadata=metadata
-            )
+            await self.put_commit(node, Commit(files, id=COMMIT), cid, revision)
 
 
 ScenarioRunner = Callable[[Callable[[MirrorScenario], Awaitable[None]]], None]
@@ -235,9 +248,7 @@ def test_mirror_serves_origin_when_peer_maps_hash_to_other_content(
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         forged = bytes(len(FILES[path]))
-        await scenario.put(ATTACKER, forged)
-        metadata = {"sha256": hashlib.sha256(forged).hexdigest()}
-        await scenario.put_ref(ATTACKER, f"hub/files/{describe(path).etag}", metadata=metadata)
+        await scenario.put(ATTACKER, forged, f"{MIRROR_PREFIX}blobs/{describe(path).etag}")
         assert await scenario.download(gateway, path) == FILES[path]
 
     run_mirror(test)
@@ -250,9 +261,9 @@ def test_mirror_serves_origin_when_peer_publishes_false_manifest(
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(FILES["model.bin"])
-        lie = lie_of(attacker, bytes(size), cid=cid, digest=cid)
-        await publish(scenario.cluster, attacker, lie)
-        await hold(scenario.cluster, attacker, lie, bytes(size))
+        lie = forge_manifest(attacker, bytes(size), cid=cid, digest=cid)
+        await write_record(scenario.cluster, attacker, lie)
+        await store_on_attacker(scenario.cluster, attacker, lie, bytes(size))
         target = f"/lab/model/resolve/{COMMIT}/model.bin"
         response = await scenario.request(PEER, target, {"range": f"bytes=0-{stop - 1}"})
         assert (response.status, response.data) == (206, FILES["model.bin"][:stop])
@@ -287,8 +298,9 @@ def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: s
 def test_mirror_serves_origin_when_peer_takes_name_of_gateway(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         node_id = scenario.cluster.node_id(PEER).hex()
-        await scenario.upload(ATTACKER, f"hub/nodes/{node_id}/revisions/models/lab/model", "main")
-        await scenario.put_ref(ATTACKER, f"hub/nodes/{node_id}/absent/models/lab/model")
+        await scenario.upload(ATTACKER, f"{MIRROR_PREFIX}nodes/{node_id}/revisions/{CID}", "main")
+        await scenario.upload(ATTACKER, f"{MIRROR_PREFIX}revisions/{CID}", "main")
+        await scenario.put(ATTACKER, b"", f"{MIRROR_PREFIX}nodes/{node_id}/absent/{CID}")
         await scenario.upload(ATTACKER, CID, "main")
         assert await scenario.download(PEER, "model.py", "main") == FILES["model.py"]
 
@@ -300,16 +312,17 @@ def test_mirror_serves_origin_when_peer_occupies_names(
     run_mirror: ScenarioRunner, obstacle: str
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        attacker_id = scenario.cluster.node_id(ATTACKER).hex()
-        members = scenario.cluster.world.node(ATTACKER).members()
-        (signs,) = [
-            _build_claimant_metadata(member) for member in members if member.id == attacker_id
-        ]
-        for cid, tag in ((CID, COMMIT), (f"hub/files/{describe('model.py').etag}", "")):
-            if obstacle == "claim":
-                await scenario.put_ref(ATTACKER, cid, tag, type=CLAIM_MEDIA_TYPE, metadata=signs)
-            else:
-                await scenario.put(ATTACKER, b"garbage", cid, tag)
+        services = scenario.cluster.world.node(ATTACKER).services
+        claim = (
+            (PROCESS_KEY, format_process_id(services.membership.get_member(services.node_id))),
+        )
+        blob = describe("model.py").etag
+        if obstacle == "claim":
+            for key, tag in ((f"revisions/{CID}", COMMIT), (f"files/{blob}", "")):
+                await scenario.put(ATTACKER, b"", CLAIM_PREFIX + key, tag, metadata=claim)
+        else:
+            for key, tag in ((f"revisions/{CID}", COMMIT), (f"blobs/{blob}", "")):
+                await scenario.put(ATTACKER, b"garbage", MIRROR_PREFIX + key, tag)
         assert await scenario.download(SCHEDULER, "model.py") == FILES["model.py"]
 
     run_mirror(test)
@@ -334,11 +347,9 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
         world, size = scenario.cluster.world, len(FILES["model.bin"])
         await scenario.download(SCHEDULER, "model.bin")
         result = bytes(size)
-        await world.import_content(
-            PEER, sha256(result), 0, content=result, needed_by=(BUILD_CONTENT,)
-        )
+        await scenario.put(PEER, result, retention="cache")
         store = world.node(PEER).services.store
-        store.quota_bytes = store.used_bytes + size // 2
+        store.set_quota(store.index.used_bytes + size // 2)
         response = await scenario.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
         assert sha256(result) in [task.cid for task in world.node(PEER).list_tasks()]
         assert response.status == 507
@@ -375,6 +386,30 @@ def test_mirror_follows_branch_on_every_gateway(run_mirror: ScenarioRunner, gate
     run_mirror(test)
 
 
+def test_mirror_stores_nothing_new_when_branch_is_unchanged(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        index = scenario.cluster.world.node(SCHEDULER).services.store.index
+        await scenario.request(SCHEDULER, "/api/models/lab/model")
+        before = {blob.blob_id for blob in index.list_blobs() if blob.size}
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        await scenario.request(SCHEDULER, "/api/models/lab/model")
+        assert scenario.origin.requests["lab/model"] == 2
+        assert {blob.blob_id for blob in index.list_blobs() if blob.size} == before
+
+    run_mirror(test)
+
+
+def test_mirror_serves_stale_branch_promptly_when_origin_hangs(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.request(SCHEDULER, "/api/models/lab/model")
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        scenario.origin.delay_s = DAY_S
+        with trio.fail_after(CLIENT_TIMEOUT_S):
+            assert (await scenario.request(SCHEDULER, "/api/models/lab/model")).status == 200
+
+    run_mirror(test)
+
+
 def test_upload_of_scheduler_wins_over_origin(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await scenario.upload(OTHER_SCHEDULER, CID, "main")
@@ -390,12 +425,11 @@ def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
     async def test(scenario: MirrorScenario) -> None:
         data = FILES["model.bin"] * 8
         attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(data)
-        lie = lie_of(attacker, data[::-1], cid=cid, digest=cid)
-        await publish(scenario.cluster, attacker, lie)
-        await hold(scenario.cluster, attacker, lie, data[::-1])
-        listing = msgspec.json.encode(Commit({"model.bin": RepoFile(len(data), cid)}, id=COMMIT))
-        await scenario.put(SCHEDULER, listing)
-        await scenario.put_ref(SCHEDULER, CID, "main", digest=sha256(listing), size=len(listing))
+        lie = forge_manifest(attacker, data[::-1], cid=cid, digest=cid)
+        await write_record(scenario.cluster, attacker, lie)
+        await store_on_attacker(scenario.cluster, attacker, lie, data[::-1])
+        commit = Commit({"model.bin": RepoFile(len(data), cid)}, id=COMMIT)
+        await scenario.put_commit(SCHEDULER, commit, CID, "main")
         response = await scenario.request(PEER, "/lab/model/resolve/main/model.bin", headers)
         assert response.status == 422
 
@@ -418,11 +452,42 @@ def test_modification_time_ignores_clock_of_gateway(run_mirror: ScenarioRunner) 
 
 def test_upload_of_peer_is_served_when_origin_lacks_repository(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        await scenario.upload(ATTACKER, "hub/models/team/own", "main")
+        await scenario.upload(ATTACKER, "team/own", "main")
         for scenario.origin.is_up in (True, False):
             response = await scenario.request(PEER, "/team/own/resolve/main/model.py")
             assert response.data == FORGED
             await trio.sleep(ORIGIN_AGE_S + 1)
+
+    run_mirror(test)
+
+
+@pytest.mark.parametrize("path", ["../../secret", "a/" * 10_000 + "a"], ids=["parent", "deep"])
+def test_forged_commit_with_unsafe_path_is_rejected(run_mirror: ScenarioRunner, path: str) -> None:
+    """Such paths could address other resources at the origin or exhaust memory."""
+
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.put_commit(ATTACKER, Commit({path: RepoFile(1, "")}), "team/own", "main")
+        target = "/api/models/team/own/tree/main?recursive=true"
+        assert (await scenario.request(PEER, target)).status == 400
+
+    run_mirror(test)
+
+
+@pytest.mark.parametrize("size", [0, len(FILES["model.bin"])])
+def test_upload_is_not_skipped_when_peer_publishes_false_manifest(
+    run_mirror: ScenarioRunner, size: int
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(FILES["model.bin"])
+        lie = forge_manifest(attacker, bytes(size), cid=cid, digest=cid)
+        await write_record(scenario.cluster, attacker, lie)
+        await store_on_attacker(scenario.cluster, attacker, lie, bytes(size))
+        batch = {"objects": [{"oid": cid.partition(":")[2], "size": size}]}
+        response = await scenario.request(PEER, "/team/own.git/info/lfs/objects/batch", post=batch)
+        assert "actions" in json.loads(response.data)["objects"][0]
+        mount = await scenario.request(PEER, f"/v2/app/blobs/uploads?mount={cid}", post={})
+        assert mount.status == 202
+        assert (await scenario.request(PEER, f"/v2/app/blobs/{cid}", method="HEAD")).status == 404
 
     run_mirror(test)
 
@@ -447,8 +512,7 @@ def test_registry_mirror_resolves_only_tags_of_schedulers(
     run_mirror: ScenarioRunner, publisher: str, status: int
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        await scenario.put(publisher, b"{}")
-        await scenario.put_ref(publisher, "oci/docker.io/app", "v1", digest=sha256(b"{}"), size=2)
+        await scenario.put(publisher, b"{}", "oci/docker.io/app", "v1")
         assert (await scenario.request(PEER, "/v2/app/manifests/v1?ns=docker.io")).status == status
         assert (await scenario.request(PEER, "/v2/docker.io/app/manifests/v1")).status == 200
 

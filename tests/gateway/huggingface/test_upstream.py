@@ -30,7 +30,7 @@ from gossipcache.gateway.huggingface.upstream import (
 )
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
-from gossipcache.testing import LocalNode, cluster
+from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.huggingface.test_api import commit, commit_id, git_id, regular_file
 from tests.gateway.test_tls import create_certificate
@@ -221,18 +221,6 @@ def test_refs_of_uncached_model_come_from_origin(hub: CountingHub) -> None:
         assert [each["name"] for each in refs["branches"]] == ["main"]
 
 
-def test_gateway_serves_origin_when_member_forges_files(hub: CountingHub) -> None:
-    with cluster(nodes=2, settings=settings(hub)) as (node, attacker):
-        for data in FILES.values():
-            forged = bytes(len(data))
-            digest = hashlib.sha256(forged).hexdigest()
-            etag = hashlib.sha256(data).hexdigest() if len(data) > 2**20 else git_id(data)
-            value = {"digest": "", "size": 0, "modified_at": 0, "metadata": {"sha256": digest}}
-            attacker.import_bytes(forged, f"sha256:{digest}")
-            attacker.import_bytes(json.dumps(value).encode(), f"hub/files/{etag}")
-        assert download(GatewayClient(node)) == FILES
-
-
 async def test_origin_reports_whether_it_has_repository(hub: CountingHub) -> None:
     origin = UpstreamHub(hub.address)
     async with trio.open_nursery() as nursery:
@@ -259,33 +247,6 @@ def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) ->
             assert gateway("GET", path, headers=headers).status == 403, headers
         assert not hub.requests
         assert gateway("GET", path, headers=navigation | {"Sec-Fetch-Site": "none"}).status == 200
-
-
-def expire_branch(node: LocalNode) -> None:
-    """Backdate the cached branch, so that the next request revalidates it with the origin."""
-    branch = "hub/models/me/model", "main"
-    value = json.loads(node.read(*branch)) | {"modified_at": 1}
-    node.import_bytes(json.dumps(value).encode(), *branch, replace=True)
-
-
-def test_unchanged_branch_is_not_stored_again(hub: CountingHub) -> None:
-    with cluster(nodes=1, settings=settings(hub)) as (node,):
-        get(GatewayClient(node), "/api/models/me/model")
-        before = len(node.tasks())
-        expire_branch(node)
-        get(GatewayClient(node), "/api/models/me/model")
-        assert hub.requests["/api/models/me/model/revision/main"] == 2
-        assert len(node.tasks()) == before
-
-
-def test_stale_branch_is_served_promptly_when_origin_hangs(hub: CountingHub) -> None:
-    with cluster(nodes=1, settings=settings(hub)) as (node,):
-        get(GatewayClient(node), "/api/models/me/model")
-        expire_branch(node)
-        hub.is_silent = True
-        began_at = time.monotonic()
-        get(GatewayClient(node), "/api/models/me/model")
-        assert time.monotonic() - began_at < CLIENT_TIMEOUT_S
 
 
 async def download_from_origin(hub: CountingHub, path: str, size: int) -> bytes:

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 from urllib.parse import parse_qsl, quote, urlencode
 from xml.etree import ElementTree
 from zlib import crc32
@@ -40,6 +41,12 @@ def xml_texts(response: GatewayResponse, name: str) -> list[str]:
     """Return the text of every XML element called `name` in a response."""
     found = ElementTree.fromstring(response.body).iter()
     return [one.text or "" for one in found if one.tag.rpartition("}")[2] == name]
+
+
+def create_upload(gateway: GatewayClient, path: str) -> str:
+    """Start a multipart upload and return its URL."""
+    (upload_id,) = xml_texts(gateway("POST", f"{path}?uploads"), "UploadId")
+    return f"{path}?uploadId={upload_id}"
 
 
 def aws_example_request(
@@ -246,6 +253,19 @@ def test_gateway_token_is_used_as_secret_key(token_gateway: GatewayClient) -> No
     assert token_gateway("GET", "/s3/bucket/x", headers=malformed).status == 400
 
 
+def test_sigv4_accepts_endpoint_path_as_part_of_host(token_gateway: GatewayClient) -> None:
+    """This is how s3cmd signs."""
+
+    def gateway(method: str, target: str, body: bytes, headers: dict[str, str]) -> GatewayResponse:
+        return token_gateway(
+            method, f"/s3{target}", body, headers | {"host": token_gateway.address}
+        )
+
+    client = Mock(side_effect=gateway, address=f"{token_gateway.address}/s3")
+    for token, status in ((WRITE_TOKEN, 200), (READ_TOKEN, 403)):
+        assert send_signed(client, "PUT", "/bucket/s3cmd", b"", token, time.time()).status == status
+
+
 def test_sigv2_presigned_url_is_verified() -> None:
     """This is the format that boto3's `generate_presigned_url` returns by default."""
     target = (
@@ -268,7 +288,7 @@ def test_unusual_keys_round_trip(gateways: Gateways, key: str) -> None:
     got = two("GET", f"/s3/{bucket}/{quote(key, safe='')}")
     assert (got.body, got.headers["x-amz-meta-a"]) == (key.encode(), "b")
     assert got.headers["etag"] == put.headers["etag"]
-    assert len(put.headers["etag"].strip('"')) != 32, "no MD5"
+    assert put.headers["etag"] == f'"{hashlib.md5(key.encode()).hexdigest()}"'
     for coding in ("", "&encoding-type=url"):
         listed = two("GET", f"/s3/{bucket}?prefix={quote(key, safe='')}{coding}")
         assert xml_texts(listed, "Key") == [quote(key) if coding else key]
@@ -408,7 +428,7 @@ def test_multipart_upload_accepts_parts_in_any_order_on_any_node(gateways: Gatew
     across = one("GET", path, headers={"Range": f"bytes={2**20}-"})
     assert across.body == parts[0][-5:] + b"end"
     assert xml_texts(two("POST", f"{path}?uploadId=none", b"<a/>"), "Code") == ["NoSuchUpload"]
-    assert two("DELETE", f"{path}?uploadId={upload_id}").status == 204
+    assert xml_texts(two("DELETE", f"{path}?uploadId={upload_id}"), "Code") == ["NoSuchUpload"]
 
 
 def test_copy_object_and_upload_part_copy(gateways: Gateways) -> None:
@@ -422,14 +442,36 @@ def test_copy_object_and_upload_part_copy(gateways: Gateways) -> None:
     got = one("GET", "/s3/copies/fresh")
     assert (got.body, got.headers["x-amz-meta-c"]) == (b"0123456789", "d")
     assert "x-amz-meta-a" not in got.headers
+    assert got.headers["etag"] == f'"{hashlib.md5(got.body).hexdigest()}"'
+    upload = create_upload(one, "/s3/copies/part")
     part = source | {"x-amz-copy-source-range": "bytes=2-4"}
-    copied = two("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=part)
-    assert hashlib.sha256(b"234").hexdigest() in copied.body.decode()
+    copied = two("PUT", f"{upload}&partNumber=1", headers=part)
+    assert hashlib.md5(b"234").hexdigest() in copied.body.decode()
     beyond = source | {"x-amz-copy-source-range": "bytes=8-10"}
-    cut = two("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=beyond)
+    cut = two("PUT", f"{upload}&partNumber=1", headers=beyond)
     assert (cut.status, xml_texts(cut, "Code")) == (416, ["InvalidRange"])
     missing = {"x-amz-copy-source": "/copies/none"}
     assert xml_texts(two("PUT", "/s3/copies/x", headers=missing), "Code") == ["NoSuchKey"]
+
+
+def test_copy_object_replaces_metadata_when_source_is_destination(gateways: Gateways) -> None:
+    """rclone updates a modification time this way."""
+    one, two = gateways
+    etag = one("PUT", "/s3/copies/self", b"data", {"x-amz-meta-mtime": "1"}).headers["etag"]
+    headers = {
+        "x-amz-copy-source": "copies/self",
+        "x-amz-metadata-directive": "REPLACE",
+        "x-amz-meta-mtime": "2",
+    }
+    assert xml_texts(two("PUT", "/s3/copies/self", headers=headers), "ETag") == [etag]
+    got = one("GET", "/s3/copies/self")
+    assert (got.body, got.headers["x-amz-meta-mtime"], got.headers["etag"]) == (b"data", "2", etag)
+
+
+def test_put_is_refused_when_metadata_is_too_large(gateways: Gateways) -> None:
+    one, _ = gateways
+    assert one("PUT", "/s3/metadata/key", b"", {"x-amz-meta-a": "a" * 4000}).status == 200
+    assert one("PUT", "/s3/metadata/key", b"", {"x-amz-meta-a": "a" * 4096}).status == 400
 
 
 def test_upload_part_copy_succeeds_when_range_spans_pieces(gateways: Gateways) -> None:
@@ -440,8 +482,9 @@ def test_upload_part_copy_succeeds_when_range_spans_pieces(gateways: Gateways) -
         "x-amz-copy-source": "copies/large",
         "x-amz-copy-source-range": f"bytes=1-{len(data) - 1}",
     }
-    copied = one("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=source)
-    assert xml_texts(copied, "ETag") == [f'"{hashlib.sha256(data[1:]).hexdigest()}"']
+    upload = create_upload(one, "/s3/copies/part")
+    copied = one("PUT", f"{upload}&partNumber=1", headers=source)
+    assert xml_texts(copied, "ETag") == [f'"{hashlib.md5(data[1:]).hexdigest()}"']
 
 
 def test_delete_objects_removes_multiple_keys(gateways: Gateways) -> None:
@@ -501,7 +544,7 @@ def test_concurrent_puts_of_identical_content_succeed(gateways: Gateways) -> Non
 def test_put_skips_body_when_content_is_already_stored(gateways: Gateways) -> None:
     one, _ = gateways
     data = os.urandom(2**20 + 1)
-    assert one("PUT", "/s3/here/one", data).status == 200
+    assert one("PUT", f"/cache/cas/{hashlib.sha256(data).hexdigest()}", data).status == 201
     connection = http.client.HTTPConnection(one.address, timeout=LIMIT_S)
     connection.putrequest("PUT", "/s3/here/two")
     connection.putheader("Content-Length", str(len(data)))

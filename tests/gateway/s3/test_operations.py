@@ -80,7 +80,6 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
     ("POST", "restore", {}),
     ("GET", "versionId=older", {}),
     ("GET", "partNumber=2", {}),
-    ("GET", "uploadId=x", {}),
 ]
 
 
@@ -191,7 +190,7 @@ def test_put_is_refused_when_chunks_contradict_headers(gateway: GatewayClient, e
 
 def test_put_verifies_checksum_when_content_is_already_stored(gateway: GatewayClient) -> None:
     data = os.urandom(2**20 + 1)
-    assert gateway("PUT", "/s3/strict/large", data).status == 200
+    assert gateway("PUT", f"/cache/cas/{hashlib.sha256(data).hexdigest()}", data).status == 201
     for checksum, status in ((encode_crc32(b"other"), 400), (encode_crc32(data), 200)):
         headers = {
             "content-length": str(len(data)),

@@ -1,4 +1,4 @@
-"""Many small imports and exports at once, on real nodes in virtual time."""
+"""Tests for importing and exporting batches of small files."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ import trio
 
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TimedOut, UsageError
 from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult
+from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.requests import ExportRequest, ImportRequest
 from sim.cluster.client import SimNode
+from tests.node.content.helpers import get_content_path
 from tests.node.harness import (
     SimCluster,
+    list_references,
     make_delete_request,
     make_export_request,
     make_import_request,
@@ -27,7 +30,6 @@ FILES = 300
 async def import_all(
     world: SimCluster, machine: str, requests: list[ImportRequest]
 ) -> list[BatchItemResult]:
-    """What came of each, in order."""
     found: dict[int, BatchItemResult] = {}
     await world.run_on_node(machine, lambda node: node.import_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
@@ -36,33 +38,35 @@ async def import_all(
 async def export_all(
     world: SimCluster, machine: str, requests: list[ExportRequest]
 ) -> list[BatchItemResult]:
-    """What came of each, in order."""
     found: dict[int, BatchItemResult] = {}
     await world.run_on_node(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
 
 
-def put(world: SimCluster, machine: str, number: int) -> PurePath:
+def write_source(world: SimCluster, machine: str, number: int) -> PurePath:
     return world.machines[machine].write_user_file(f"file {number}", b"content %d" % number)
 
 
 def test_batch_import_creates_one_task_per_file() -> None:
     async def test(world: SimCluster) -> None:
         requests = [
-            make_import_request(put(world, "n0", one), f"task {one}") for one in range(FILES)
+            make_import_request(write_source(world, "n0", number), f"task {number}")
+            for number in range(FILES)
         ]
-        for one, outcome in enumerate(await import_all(world, "n0", requests)):
+        for number, outcome in enumerate(await import_all(world, "n0", requests)):
             assert isinstance(outcome, ImportResult), outcome
-            assert (outcome.cid, outcome.record_copies) == (f"task {one}", 2)
+            assert (outcome.cid, outcome.record_copies) == (f"task {number}", 2)
             assert not outcome.already_present
         found = await world.stat("n1", f"task {FILES - 1}")
         assert [holder.name for holder in found.holders] == ["n0"]
 
-        exports = [make_export_request(f"task {one}", f"out {one}") for one in range(FILES)]
+        exports = [
+            make_export_request(f"task {number}", f"out {number}") for number in range(FILES)
+        ]
         for outcome in await export_all(world, "n0", exports):
             assert isinstance(outcome, ExportResult), outcome
         assert read(world, "n0", "out 7") == b"content 7"
-        put(world, "n1", 0)  # makes the folder
+        write_source(world, "n1", 0)  # Creates the output directory.
         for outcome in await export_all(world, "n1", exports[:3]):
             assert isinstance(outcome, ExportResult), outcome
         assert read(world, "n1", "out 2") == b"content 2"
@@ -73,7 +77,7 @@ def test_batch_import_creates_one_task_per_file() -> None:
 def test_failed_item_does_not_affect_rest_of_batch() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "taken", 100)
-        paths = [put(world, "n0", one) for one in range(4)]
+        paths = [write_source(world, "n0", number) for number in range(4)]
         outcomes = await import_all(
             world,
             "n0",
@@ -92,9 +96,9 @@ def test_failed_item_does_not_affect_rest_of_batch() -> None:
         assert isinstance(outcomes[4], ImportResult)
         assert outcomes[4].already_present
         assert kinds[5:] == [Conflict, ImportResult]
-        tasks = {task.signed.manifest.cid: task for task in world.node("n0").services.store.tasks()}
+        tasks = {task.signed.manifest.cid: task for task in list_references(world, "n0")}
         assert sorted(tasks) == ["first", "last"]
-        assert tasks["last"].pinned
+        assert tasks["last"].is_pinned
 
         exported = await export_all(
             world,
@@ -106,7 +110,7 @@ def test_failed_item_does_not_affect_rest_of_batch() -> None:
             ],
         )
         assert isinstance(exported[0], ExportResult)
-        assert all(isinstance(one, GossipcacheError) for one in exported[1:])
+        assert all(isinstance(item, GossipcacheError) for item in exported[1:])
         assert read(world, "n0", "a") == b"content 0"
 
     run_in_cluster(test)
@@ -118,7 +122,7 @@ def test_batch_import_replaces_existing_content() -> None:
         await world.import_content("n0", "here", 100)
         names = ["free", "elsewhere", "here", "here"]
         requests = [
-            make_import_request(put(world, "n0", number), name, replace=True)
+            make_import_request(write_source(world, "n0", number), name, replace=True)
             for number, name in enumerate(names)
         ]
         outcomes = await import_all(world, "n0", requests)
@@ -131,7 +135,7 @@ def test_batch_import_replaces_existing_content() -> None:
 
 def test_batch_import_recreates_deleted_task() -> None:
     async def test(world: SimCluster) -> None:
-        path = put(world, "n0", 0)
+        path = write_source(world, "n0", 0)
         await import_all(world, "n0", [make_import_request(path, "report")])
         await world.run_on_node("n0", lambda node: node.delete(make_delete_request("report")))
         (outcome,) = await import_all(world, "n0", [make_import_request(path, "report")])
@@ -145,17 +149,9 @@ def test_batch_export_refetches_corrupt_piece() -> None:
     async def test(world: SimCluster) -> None:
         for machine in ("n0", "n1"):
             await import_all(
-                world, machine, [make_import_request(put(world, machine, 0), "report")]
+                world, machine, [make_import_request(write_source(world, machine, 0), "report")]
             )
-        store = world.node("n0").services.store
-        (task,) = store.tasks()
-        file = store.open_data(task.signed)
-        data_path = store.data_path(task.task_id)
-        file.close()
-        disk = world.node("n0").services.env.disk
-        writing = disk.open(data_path, "write")
-        writing.write_at(0, b"C")
-        writing.close()
+        world.machines["n0"].disk.flip_bit(get_content_path(world, "n0", "report"), 0)
         (outcome,) = await export_all(world, "n0", [make_export_request("report", "out")])
         assert isinstance(outcome, ExportResult), outcome
         assert read(world, "n0", "out") == b"content 0"
@@ -165,21 +161,28 @@ def test_batch_export_refetches_corrupt_piece() -> None:
 
 def test_each_item_gets_one_result_when_whole_batch_fails() -> None:
     async def test(world: SimCluster) -> None:
-        node, told = world.node("n0"), list[tuple[int, str]]()
+        node, outcomes = world.node("n0"), list[tuple[int, str]]()
         cids = (f"sha256:{'0' * 64}", "one", "two")
-        requests = [make_import_request(put(world, "n0", one), cid) for one, cid in enumerate(cids)]
-        with patch.object(node.services.records, "publish_many", side_effect=TimedOut("no answer")):
+        requests = [
+            make_import_request(write_source(world, "n0", number), cid)
+            for number, cid in enumerate(cids)
+        ]
+        with patch.object(node.services.records, "publish", side_effect=TimedOut("no response")):
             await node.import_files(
-                requests, lambda one, outcome: told.append((one, getattr(outcome, "code", "")))
+                requests,
+                lambda number, outcome: outcomes.append((number, getattr(outcome, "code", ""))),
             )
-        assert sorted(told) == [(0, "integrity"), (1, "timeout"), (2, "timeout")]
+        assert sorted(outcomes) == [(0, "integrity"), (1, "timeout"), (2, "timeout")]
 
     run_in_cluster(test)
 
 
 def test_batch_export_updates_last_use() -> None:
     async def test(world: SimCluster) -> None:
-        requests = [make_import_request(put(world, "n0", one), f"task {one}") for one in range(2)]
+        requests = [
+            make_import_request(write_source(world, "n0", number), f"task {number}")
+            for number in range(2)
+        ]
         await import_all(world, "n0", requests)
         await trio.sleep(100.0)
         await export_all(world, "n0", [make_export_request("task 1", "out")])
@@ -194,20 +197,18 @@ def test_cancelled_batch_import_is_recovered() -> None:
         found: dict[int, BatchItemResult] = {}
         for step in range(1, 16):
             requests = [
-                make_import_request(put(world, "n0", one), f"task {step}-{one}")
-                for one in range(20)
+                make_import_request(write_source(world, "n0", number), f"task {step}-{number}")
+                for number in range(20)
             ]
             with trio.move_on_after(step / 1000):
                 await world.run_on_node(
                     "n0",
                     partial(SimNode.import_files, requests=requests, on_outcome=found.__setitem__),
                 )
-        services = world.node("n0").services
-        await trio.sleep(30)
-        assert not services.interrupted_imports
-        assert services.store.tasks(unpublished=True) == services.store.tasks()
-        for task in services.store.tasks():
-            assert (await world.stat("n1", task.signed.manifest.cid)).holders
+        await trio.sleep(PENDING_TTL_S + 5)
+        for item in list_references(world, "n0"):
+            assert (item.state, item.is_pending) == ("current", False)
+            assert (await world.stat("n1", item.signed.manifest.cid)).holders
 
     run_in_cluster(test)
 
@@ -218,7 +219,7 @@ def test_batch_import_honors_if_digest() -> None:
             cid: (await world.import_content("n1", cid, 100)).digest
             for cid in ("current", "stale", "taken")
         }
-        path = put(world, "n0", 0)
+        path = write_source(world, "n0", 0)
         current, *refused = await import_all(
             world,
             "n0",

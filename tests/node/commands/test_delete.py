@@ -4,21 +4,20 @@ from __future__ import annotations
 
 from contextlib import closing
 
-import msgspec
 import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, NotPermitted, TaskNotFound
 from gossipcache.model.config import WritePolicy
 from gossipcache.model.ids import derive_task_id
-from gossipcache.protocol.manifest import sign_manifest, sign_tombstone
-from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
+from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
 from sim.cluster.machine import DATA_DIR
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.process import OldSnapshot, Pause
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
+    list_references,
     make_delete_request,
     make_export_request,
     make_import_request,
@@ -129,14 +128,14 @@ def test_offline_holder_removes_old_generation_after_reimport() -> None:
         await world.kill("n3")
         await world.wait_converged(3)
         await world.delete("n1", "report")
-        await world.import_content("n1", "report", SIZE)
-        (later,) = world.node("n1").services.store.tasks()
+        await world.import_content("n1", "report", SIZE + 1)
+        (later,) = list_references(world, "n1")
         await world.start("n3")
         await world.expect_eventually(
-            "the copy is dropped", lambda: not world.node("n3").list_tasks(), within_s=20
+            "the copy is dropped", lambda: not list_references(world, "n3"), within_s=20
         )
         await world.export("n3", "report")
-        (task,) = world.node("n3").services.store.tasks()
+        (task,) = list_references(world, "n3")
         assert task.generation == later.generation
 
     run_in_cluster(test, nodes=4)
@@ -191,7 +190,7 @@ def test_reimported_task_survives_replica_restored_from_old_snapshot(image: str)
         await world.wait_converged(5)
         await trio.sleep(10)
         await world.export(owner, "report", timeout_s=30)
-        (task,) = world.node(holder).services.store.tasks()
+        (task,) = list_references(world, holder)
         assert (await world.stat(former, "report")).publisher == node_id(world, holder), task
 
     run_in_cluster(test, nodes=5)
@@ -266,28 +265,17 @@ def test_local_delete_of_last_copy_requires_force() -> None:
     run_in_cluster(test)
 
 
-@pytest.mark.parametrize("policy", ["anyone", "publisher"])
-def test_tombstone_is_ignored_unless_record_confirms_it(policy: WritePolicy) -> None:
-    """A malicious member signs both a fabricated manifest and a tombstone for it."""
-
+def test_holder_keeps_copy_when_record_does_not_confirm_reported_change() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        (before,) = world.node("n0").list_tasks()
-        liar, genuine = world.node("n1").services, world.node("n0").services.store.tasks()[0].signed
-        made_up = sign_manifest(
-            msgspec.structs.replace(genuine.manifest, generation=2**50), liar.identity
-        )
-        stone = sign_tombstone(made_up, liar.identity, policy_number=0, deleted_at=0)
-        message = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
-        with pytest.raises(NotPermitted, match="tombstone rejected"):
-            await liar.transport.request(world.node("n0").node_id, message, DeleteCopyResponse, 5.0)
-        assert world.node("n0").list_tasks() == (before,)
-        # A node without a copy must not record the tombstone either.
-        await liar.transport.request(world.node("n2").node_id, message, DeleteCopyResponse, 5.0)
-        assert world.node("n2").services.store.dead_generation(genuine.task_id) == 0
+        before = list_references(world, "n0")
+        request = ReconcileRequest(task_ids=(before[0].task_id,), ends_publish=True)
+        transport = world.node("n1").services.transport
+        await transport.request(world.node("n0").node_id, request, ReconcileResponse, 5.0)
+        assert list_references(world, "n0") == before
         await world.export("n2", "report")
 
-    run_in_cluster(test, write=policy)
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("write", ["anyone", "publisher"])
@@ -322,12 +310,15 @@ def test_user_can_delete_only_own_tasks() -> None:
         request = make_import_request(path, "k", replace=True)._replace(user=by)
         await world.run_on_node("n0", lambda node: node.import_file(request))
 
+    async def evict(world: SimCluster) -> None:
+        reconciler = world.node("n0").services.reconciler
+        await reconciler.update([derive_task_id("k", "")], lambda _reference: "spare")
+
     async def test(world: SimCluster) -> None:
-        store, task_id = world.node("n0").services.store, derive_task_id("k", "")
         await put(world, b"of the user", user)
-        store.remove(task_id, "deleted")  # Simulate garbage collection.
+        await evict(world)
         await put(world, b"of the administrator", None)
-        store.remove(task_id, "deleted")
+        await evict(world)
         await put(world, b"of the administrator", user)
         with pytest.raises(NotPermitted, match="administrator"):
             await world.run_on_node(
@@ -335,7 +326,7 @@ def test_user_can_delete_only_own_tasks() -> None:
             )
         await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k")))
         await put(world, b"of the user", user)
-        store.remove(task_id, "deleted")
+        await evict(world)
         await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k", user=user)))
 
     run_in_cluster(test, nodes=1)

@@ -13,11 +13,17 @@ from gossipcache.model.results import DrainResult, Progress
 from gossipcache.net.interface import Peer
 from gossipcache.schedule.server import SchedulerServer
 from sim.cluster.client import SimNode
-from tests.node.harness import PIECE_BYTES, SimCluster, make_delete_request, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    list_references,
+    make_delete_request,
+    run_in_cluster,
+)
 
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
-SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
+SLOW = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """Limits the upload rate so that copying `LONG` bytes takes eight seconds."""
 
 
@@ -350,10 +356,10 @@ def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.M
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         services = world.node("n0").services
-        (task,) = services.store.tasks()
+        (task,) = list_references(world, "n0")
 
         def count_replicas() -> int:
-            copies = (one.list_copies(task.task_id, task.manifest_name) for one in set(schedulers))
+            copies = (one.list_copies(task.task_id, task.blob_id) for one in set(schedulers))
             return sum(services.node_id in holders for holders in copies)
 
         await trio.sleep(1)

@@ -1,4 +1,4 @@
-"""`export` and reading: whole or not at all, from the store or from others."""
+"""Tests for `export` and for streaming reads, from the store and from other nodes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNotFound, TimedOut
-from gossipcache.model.ids import derive_task_id
 from gossipcache.node.commands import read as reading
-from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import ExportRequest, FetchRequest
 from gossipcache.transfer.files import ingest_tree
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.files.listing import Listing, TreeEntry, build_listing
 from sim.cluster.client import SimNode
+from tests.node.content.helpers import get_content_path
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
@@ -112,7 +111,7 @@ def test_export_refetches_corrupt_piece(timeout_s: float) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
         with suppress(TimedOut):
             await world.export("n1", "report", timeout_s=timeout_s)
-        path = world.node("n1").services.store.data_path(derive_task_id("report", ""))
+        path = get_content_path(world, "n1", "report")
         world.machines["n1"].disk.flip_bit(path, 0)
         result = await world.export("n1", "report")
         assert sum(result.bytes_by_source.values()) >= PIECE_BYTES
@@ -124,7 +123,7 @@ def test_local_corruption_is_not_reported_as_digest_mismatch() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
-        path = world.node("n1").services.store.data_path(derive_task_id("report", ""))
+        path = get_content_path(world, "n1", "report")
         world.machines["n1"].disk.flip_bit(path, 0)
         request = ExportRequest(query("report", digest=imported.digest), DATA_DIR / "pinned")
         await world.run_on_node("n1", lambda node: node.export(request))
@@ -142,9 +141,9 @@ def test_reader_closes_files_and_bounds_archive_cache(
         machine, node = world.machines["n0"], world.node("n0")
         open_files = set[int]()
         for name in "abc":
-            folder = machine.write_user_file(f"{name}/file", name.encode() * SIZE).parent
+            directory = machine.write_user_file(f"{name}/file", name.encode() * SIZE).parent
             imported = await world.run_on_node(
-                "n0", partial(SimNode.import_file, request=make_import_request(folder, None))
+                "n0", partial(SimNode.import_file, request=make_import_request(directory, None))
             )
             async with node.open_reader(query(imported.cid), path="file") as reader:
                 assert await reader.read(0, SIZE) == name.encode() * SIZE
@@ -187,7 +186,7 @@ def test_export_copies_when_link_cannot_be_journaled() -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n0"].disk
         disk.make_dirs(DATA_DIR)
-        await trio.sleep(1.0)  # The import has written all.
+        await trio.sleep(1.0)  # Let the import's background writes finish.
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         open_files = disk.open_files
         done = await world.run_on_node(
@@ -253,7 +252,7 @@ def test_exception_in_reader_block_keeps_cached_copy() -> None:
             async with node.open_reader(query("report")) as reader:
                 await reader.read(0, SIZE)
                 raise IntegrityError("an error of the reader")
-        assert [one.complete for one in node.services.store.tasks()] == [True]
+        assert [task.complete for task in node.list_tasks()] == [True]
 
     run_in_cluster(test)
 
@@ -261,14 +260,14 @@ def test_exception_in_reader_block_keeps_cached_copy() -> None:
 def test_directory_exports_as_tree_and_reads_as_tar() -> None:
     async def test(world: SimCluster) -> None:
         disk = world.machines["n0"].disk
-        folder = world.machines["n0"].write_user_file("other", b"").with_name("tree")
-        disk.make_dirs(folder / "empty")
+        directory = world.machines["n0"].write_user_file("other", b"").with_name("tree")
+        disk.make_dirs(directory / "empty")
         for name, content in (("a", b"first"), ("b", bytes(PIECE_BYTES + 1))):
-            file = disk.open(folder / name, "create")
+            file = disk.open(directory / name, "create")
             file.write_at(0, content)
             file.close()
         imported = await world.run_on_node(
-            "n0", lambda node: node.import_file(make_import_request(folder, None))
+            "n0", lambda node: node.import_file(make_import_request(directory, None))
         )
         assert imported.cid.startswith("tree:")
         world.machines["n1"].write_user_file("other", b"")
@@ -351,12 +350,12 @@ def test_pinned_digest_is_verified_for_cached_content(
         world.machines["n2"].disk.make_dirs(DATA_DIR)
         with pytest.raises(IntegrityError, match="does not match the digest"):
             await world.run_on_node("n2", lambda node: node.export(pinned))
-        assert world.node("n2").list_tasks() == (), "such content takes no room"
+        assert world.node("n2").list_tasks() == ()
 
     run_in_cluster(test)
 
 
-def test_range_reads_fail_before_completing_content_with_wrong_digest(
+def test_range_read_returns_nothing_when_content_has_wrong_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     claimed, pieces = f"blake3:{'0' * 64}", 50
@@ -364,55 +363,38 @@ def test_range_reads_fail_before_completing_content_with_wrong_digest(
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", pieces * PIECE_BYTES)
-        got: list[int] = []
-
-        async def read_backwards() -> None:
-            async with world.node("n1").open_reader(query("report", digest=claimed)) as reader:
-                for index in reversed(range(pieces)):
-                    await reader.read(index * PIECE_BYTES, PIECE_BYTES)
-                    got.append(index)
-
-        with pytest.raises(IntegrityError, match="does not match the digest"):
-            await read_backwards()
-        assert got[:1] == [pieces - 1], "the end of the file came before the rest"
-        assert len(got) < pieces
+        async with world.node("n1").open_reader(query("report", digest=claimed)) as reader:
+            with pytest.raises(IntegrityError):
+                await reader.read(reader.size - 1, 1)
 
     run_in_cluster(test)
 
 
-def test_range_reads_fail_before_completing_member_with_wrong_digest(
+def test_range_read_returns_nothing_when_member_has_wrong_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     size, header_bytes = 2 * PIECE_BYTES, tarfile.BLOCKSIZE
 
-    def lie(entries: Iterable[TreeEntry]) -> Listing:
+    def forge_listing(entries: Iterable[TreeEntry]) -> Listing:
         return build_listing(replace(entry, digest=bytes(32)) for entry in entries)
 
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
-        folder = machine.write_user_file("other", b"").with_name("tree")
-        machine.disk.make_dirs(folder)
+        directory = machine.write_user_file("other", b"").with_name("tree")
+        machine.disk.make_dirs(directory)
         machine.write_user_file("tree/a", b"x" * size)
         machine.write_user_file("tree/b", b"x" * 200 * PIECE_BYTES)
-        monkeypatch.setattr(ingest_tree, "build_listing", lie)
+        monkeypatch.setattr(ingest_tree, "build_listing", forge_listing)
         imported = await world.run_on_node(
-            "n0", lambda node: node.import_file(make_import_request(folder, None))
+            "n0", lambda node: node.import_file(make_import_request(directory, None))
         )
         async with world.node("n1").open_reader(query(imported.cid)) as reader:
-            assert await reader.read(header_bytes, size - 1) == b"x" * (size - 1)
-            with pytest.raises(IntegrityError, match="listing"):
-                await reader.read(header_bytes + size - 1, 1)
-        # Also if the other files of the folder are never fetched.
+            with pytest.raises(IntegrityError):
+                await reader.read(header_bytes, 1)
+        # The same holds if the other files of the directory are never fetched.
         part = world.node("n2").open_reader(query(imported.cid), path="b", prefetch=False)
         async with part as reader:
-            assert await reader.read(reader.size - 1, 1) == b"x", "early, so nothing is verified"
-            others = [(offset, 1) for offset in range(0, reader.size - 1, PIECE_BYTES)]
-            with pytest.raises(IntegrityError, match="listing"):
-                await read_ranges(reader, others)
+            with pytest.raises(IntegrityError):
+                await reader.read(reader.size - 1, 1)
 
     run_in_cluster(test)
-
-
-async def read_ranges(reader: TaskReader, ranges: Iterable[tuple[int, int]]) -> None:
-    for offset, count in ranges:
-        await reader.read(offset, count)

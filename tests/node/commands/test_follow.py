@@ -10,10 +10,12 @@ import trio
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import FollowedTask
-from tests.node.commands.test_replace import SIZE, content, move, seen_by
+from tests.node.commands.test_replace import SIZE
+from tests.node.content.helpers import export_content, import_latest, list_states, make_content
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
+    list_references,
     make_export_request,
     query,
     read,
@@ -21,7 +23,7 @@ from tests.node.harness import (
 )
 
 LONG = 64 * PIECE_BYTES
-SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
+SLOW = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """Limits the upload rate so that copying `LONG` bytes takes eight seconds."""
 
 
@@ -38,9 +40,12 @@ def get_follow_state(world: SimCluster, name: str) -> FollowedTask:
 def has_content(world: SimCluster, name: str, digest: str) -> bool:
     """Return whether the node both stores this content and reports it as complete."""
     one = get_follow_state(world, name)
-    stored = world.node(name).services.store.tasks()
-    is_here = any(task.complete and task.signed.manifest.digest == digest for task in stored)
-    return is_here and (one.state, one.digest) == ("complete", digest)
+    index = world.node(name).services.store.index
+    is_cached = any(
+        item.signed.manifest.digest == digest and index.has_complete_blob(item.blob_id)
+        for item in index.list_current()
+    )
+    return is_cached and (one.state, one.digest) == ("complete", digest)
 
 
 async def wait_for(world: SimCluster, digest: str, *names: str, within_s: float = 5.0) -> None:
@@ -57,7 +62,7 @@ def test_followers_download_each_new_version(size: int) -> None:
         await follow(world, "n1", "n2", "n3")
         assert get_follow_state(world, "n1").state == "waiting"
         for number in range(5):
-            moved = await move(world, f"n{number % 2}", content(number, size))
+            moved = await import_latest(world, f"n{number % 2}", make_content(number, size))
             await wait_for(world, moved.digest, "n1", "n2", "n3", within_s=1.0)
         assert not world.node("n4").list_tasks()
 
@@ -67,11 +72,11 @@ def test_followers_download_each_new_version(size: int) -> None:
 def test_restarted_and_late_followers_catch_up() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
-        first = await move(world, "n0", content(0))
+        first = await import_latest(world, "n0", make_content(0))
         await wait_for(world, first.digest, "n1")
         await world.kill("n1")
-        await move(world, "n0", content(1))
-        newest = await move(world, "n0", content(2))
+        await import_latest(world, "n0", make_content(1))
+        newest = await import_latest(world, "n0", make_content(2))
         await world.start("n1")
         late = world.add_machine().name
         await world.start(late)
@@ -85,7 +90,7 @@ def test_follower_waits_for_reimport_after_deletion() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         for _ in range(2):
-            moved = await move(world, "n0", content(0))
+            moved = await import_latest(world, "n0", make_content(0))
             await wait_for(world, moved.digest, "n1")
             await world.delete("n0", "latest")
             assert get_follow_state(world, "n1") == FollowedTask("latest", "", "waiting", "")
@@ -104,7 +109,7 @@ def test_follower_reports_full_store_and_retries() -> None:
         await world.wait_converged(4)
         await world.import_content(small, "own", SIZE)
         await follow(world, small)
-        moved = await move(world, "n0", content(0))
+        moved = await import_latest(world, "n0", make_content(0))
         await world.expect_eventually(
             "it fails", lambda: get_follow_state(world, small).cause != "", within_s=5
         )
@@ -118,7 +123,7 @@ def test_follower_reports_full_store_and_retries() -> None:
 def test_followed_task_is_not_evicted() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
-        moved = await move(world, "n0", content(0))
+        moved = await import_latest(world, "n0", make_content(0))
         await wait_for(world, moved.digest, "n1")
         with pytest.raises(NoSpace):
             await world.import_content("n1", "other", SIZE)
@@ -143,22 +148,22 @@ async def export_cached(world: SimCluster, name: str, **pins: str) -> bytes | No
 def test_old_version_is_served_until_new_one_is_complete() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
-        old = await move(world, "n0", content(0, LONG))
+        old = await import_latest(world, "n0", make_content(0, LONG))
         await wait_for(world, old.digest, "n1", within_s=20.0)
-        new = await move(world, "n0", content(1, LONG))
+        new = await import_latest(world, "n0", make_content(1, LONG))
         await trio.sleep(2)
         await world.kill("n0")
-        assert await export_cached(world, "n1") == content(0, LONG)
-        assert await export_cached(world, "n1", digest=old.digest) == content(0, LONG)
+        assert await export_cached(world, "n1") == make_content(0, LONG)
+        assert await export_cached(world, "n1", digest=old.digest) == make_content(0, LONG)
         await world.kill("n1")
         await world.start("n1")
-        assert await export_cached(world, "n1") == content(0, LONG)
+        assert await export_cached(world, "n1") == make_content(0, LONG)
         found = await world.run_on_node("n1", lambda node: node.stat(query("latest"), local=True))
         assert (found.cid, found.digest) == ("latest", old.digest)
         await world.start("n0")
         await wait_for(world, new.digest, "n1", within_s=90.0)
-        assert await export_cached(world, "n1") == content(1, LONG)
-        assert len(world.node("n1").services.store.tasks(unpublished=True)) == 1
+        assert await export_cached(world, "n1") == make_content(1, LONG)
+        assert list_states(world, "n1") == ["current", "previous"]
 
     run_in_cluster(test, transfer=SLOW)
 
@@ -166,33 +171,36 @@ def test_old_version_is_served_until_new_one_is_complete() -> None:
 def test_local_delete_also_removes_superseded_version() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
-        old = await move(world, "n0", content(0, LONG))
+        old = await import_latest(world, "n0", make_content(0, LONG))
         await wait_for(world, old.digest, "n1", within_s=20.0)
-        await move(world, "n0", content(1, LONG))
+        await import_latest(world, "n0", make_content(1, LONG))
         await trio.sleep(2)
-        assert world.node("n1").services.store.earlier()
+        assert list_states(world, "n1") == ["current", "previous"]
         await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
         await world.delete("n1", "latest", local=True, force=True)
-        assert world.node("n1").services.store.tasks(unpublished=True) == []
+        assert list_references(world, "n1") == []
 
     run_in_cluster(test, transfer=SLOW)
 
 
-@patch("gossipcache.node.content.eviction.KEPT_S", 5)
+@patch("gossipcache.node.content.reconciler.SUPERSEDED_IDLE_TTL_S", 5)
 def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
-        old = await move(world, "n0", content(0, LONG))
+        old = await import_latest(world, "n0", make_content(0, LONG))
         await wait_for(world, old.digest, "n1", within_s=20.0)
-        await move(world, "n0", content(1, LONG))
+        for number in (1, 2):
+            await import_latest(world, "n0", make_content(number, LONG))
         await trio.sleep(2)
         await world.kill("n0")
         await trio.sleep(10)
         await world.run_on_node("n1", lambda node: node.gc(dry_run=False))
-        assert await export_cached(world, "n1") == content(0, LONG)
+        assert "superseded" in list_states(world, "n1")
+        assert await export_cached(world, "n1") == make_content(0, LONG)
         await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
+        await trio.sleep(10)
         await world.run_on_node("n1", lambda node: node.gc(dry_run=False))
-        assert world.node("n1").services.store.earlier() == {}
+        assert "superseded" not in list_states(world, "n1")
 
     run_in_cluster(test, transfer=SLOW)
 
@@ -201,7 +209,7 @@ def test_old_version_is_evicted_when_both_do_not_fit() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         for number in range(3):
-            moved = await move(world, "n0", content(number))
+            moved = await import_latest(world, "n0", make_content(number))
             await wait_for(world, moved.digest, "n1")
 
     run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
@@ -214,7 +222,7 @@ def test_follower_finishes_current_download_before_starting_next() -> None:
         await follow(world, "n1", "n2")
         seen: dict[str, set[bytes | None]] = {"n1": set(), "n2": set()}
         for number in range(20):
-            moved = await move(world, "n0", content(number, LONG))
+            moved = await import_latest(world, "n0", make_content(number, LONG))
             await trio.sleep(2)
             if number >= 5:
                 for name in seen:
@@ -228,10 +236,10 @@ def test_follower_finishes_current_download_before_starting_next() -> None:
 def test_export_returns_latest_version_while_older_one_is_downloading() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
-        await move(world, "n0", content(0, LONG))
+        await import_latest(world, "n0", make_content(0, LONG))
         await trio.sleep(2)
-        await move(world, "n0", content(1, LONG))
-        assert await seen_by(world, "n1") == content(1, LONG)
-        assert await export_cached(world, "n1") == content(1, LONG)
+        await import_latest(world, "n0", make_content(1, LONG))
+        assert await export_content(world, "n1") == make_content(1, LONG)
+        assert await export_cached(world, "n1") == make_content(1, LONG)
 
     run_in_cluster(test, transfer=SLOW)

@@ -11,17 +11,16 @@ from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import PushResult
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.replication import SILENT_S, bring
-from gossipcache.node.content.replication_queue import FETCHES_AT_ONCE, MAX_WAITING
+from gossipcache.node.content.replication import UNRESPONSIVE_TIMEOUT_S, request_copies
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
-from tests.node.commands.test_replace import content, move
-from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
+from tests.node.content.helpers import import_latest, make_content
+from tests.node.harness import PIECE_BYTES, SimCluster, list_references, query, run_in_cluster
 
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
-SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
+SLOW = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """Limits the upload rate so that copying `LONG` bytes takes eight seconds."""
 
 
@@ -97,7 +96,7 @@ def test_push_reports_cause_for_full_and_dead_targets() -> None:
         assert get_copy_states(result) == {"n1": "complete", "n2": "missing", full.name: "missing"}
         causes = {copy.name: copy.cause for copy in result.copies}
         assert causes["n2"].endswith(": Connection refused")
-        assert causes[full.name] == "the cache is full"
+        assert "quota" in causes[full.name]
 
     run_in_cluster(test)
 
@@ -110,27 +109,27 @@ def test_target_serves_pushing_nodes_fairly() -> None:
             await push(world, "n0", "n2", cid=cid, no_wait=True)
         await world.import_content("n1", "urgent", LONG // 4)
         assert get_copy_states(await push(world, "n1", "n2", cid="urgent")) == {"n2": "complete"}
-        assert len(world.node("n2").services.store.tasks()) < len(many)
+        assert len(list_references(world, "n2")) < len(many)
 
     run_in_cluster(test, transfer=SLOW)
 
 
 def test_long_push_survives_lost_response() -> None:
     async def test(world: SimCluster) -> None:
-        links: Any = world.node("n1").services.transport
-        handlers = links._transport._handlers._handlers
-        honest, lost = handlers[ReplicateRequest], list[float]()
+        transport: Any = world.node("n1").services.transport
+        handlers = transport._transport._handlers._handlers
+        handler, lost = handlers[ReplicateRequest], list[float]()
 
-        async def answer(peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
-            if trio.current_time() > began_at + SILENT_S and not lost:
+        async def respond(peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
+            if trio.current_time() > started_at + UNRESPONSIVE_TIMEOUT_S and not lost:
                 lost.append(trio.current_time())
                 await trio.sleep_forever()
-            state: ReplicateResponse = await honest(peer, message)
+            state: ReplicateResponse = await handler(peer, message)
             return state
 
-        handlers[ReplicateRequest] = answer
+        handlers[ReplicateRequest] = respond
         await world.import_content("n0", "report", 2 * LONG)
-        began_at = trio.current_time()
+        started_at = trio.current_time()
         assert get_copy_states(await push(world, "n0", "n1")) == {"n1": "complete"}
         assert lost
 
@@ -139,18 +138,11 @@ def test_long_push_survives_lost_response() -> None:
 
 def test_push_can_be_retried_after_disk_error_on_target() -> None:
     async def test(world: SimCluster) -> None:
-        small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
-        await world.start(small.name)
-        await world.wait_converged(4)
-        await world.import_content("n0", "old", SIZE)
-        assert get_copy_states(await push(world, "n0", small.name, cid="old")) == {
-            small.name: "complete"
-        }
         await world.import_content("n0", "report", SIZE)
-        small.disk.fail_next("remove")  # Fail the eviction of the old copy.
-        assert get_copy_states(await push(world, "n0", small.name)) == {small.name: "missing"}
-        await trio.sleep(2.0)
-        assert get_copy_states(await push(world, "n0", small.name)) == {small.name: "complete"}
+        await trio.sleep(1)  # Let the target write its replica of the record first.
+        world.machines["n1"].disk.fail_next("write")
+        assert get_copy_states(await push(world, "n0", "n1")) == {"n1": "missing"}
+        assert get_copy_states(await push(world, "n0", "n1")) == {"n1": "complete"}
 
     run_in_cluster(test)
 
@@ -172,7 +164,7 @@ def test_push_honors_timeout_and_no_wait() -> None:
 
 def test_push_delivers_new_version_when_replaced_midway() -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0, LONG))
+        await import_latest(world, "n0", make_content(0, LONG))
         results = list[PushResult]()
 
         async def run() -> None:
@@ -181,7 +173,7 @@ def test_push_delivers_new_version_when_replaced_midway() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run)
             await trio.sleep(3)
-            new = await move(world, "n1", content(1, LONG))
+            new = await import_latest(world, "n1", make_content(1, LONG))
         assert results[0].digest == new.digest
         assert set(get_copy_states(results[0]).values()) == {"complete"}
 
@@ -196,16 +188,16 @@ async def request_copies_then_crash(world: SimCluster, count: int) -> int:
     await world.import_many("n0", [f"{number}" for number in range(count)], 100)
     target, refused = world.node("n1").services.node_id, 0
 
-    async def ask_and_drop(node: SimNode) -> None:
+    async def drop_and_request(node: SimNode) -> None:
         nonlocal refused
-        tasks = node.services.store.tasks()
-        for one in tasks:
-            node.services.store.remove(one.task_id, "deleted")
-            node.services.announcer.withdraw(one.task_id)
-        for one in tasks:
-            refused += len(await bring(node.services, one.signed, [target], wait=False))
+        references = list_references(world, "n0")
+        await node.services.reconciler.update(
+            [item.task_id for item in references], lambda _: "deleted"
+        )
+        manifests = [item.signed for item in references]
+        refused = len(await request_copies(node.services, target, manifests, "push", wait=False))
 
-    await world.run_on_node("n0", ask_and_drop)
+    await world.run_on_node("n0", drop_and_request)
     await world.kill("n0")
     return refused
 
@@ -215,15 +207,19 @@ def test_queued_copies_fail_quickly_when_holder_dies() -> None:
         assert await request_copies_then_crash(world, 200) == 0
         metrics = world.node("n1").metrics
         await world.expect_eventually(
-            "n1 has given up", lambda: metrics.value("replication_failures") == 200, within_s=80
+            "every copy has failed",
+            lambda: metrics.value("replication_failures") == 200,
+            within_s=80,
         )
 
     run_in_cluster(test)
 
 
-def test_replication_queue_limit_applies_per_requester() -> None:
+def test_replication_queue_limit_applies_per_requester(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossipcache.node.content.replication_queue.MAX_JOBS_PER_NODE", 20)
+
     async def test(world: SimCluster) -> None:
-        assert await request_copies_then_crash(world, MAX_WAITING + FETCHES_AT_ONCE + 3) == 3
+        assert await request_copies_then_crash(world, 23) == 3
         await world.import_content("n2", "report", SIZE)
         assert get_copy_states(await push(world, "n2", "n1")) == {"n1": "complete"}
 

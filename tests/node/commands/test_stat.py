@@ -16,7 +16,7 @@ from gossipcache.protocol.messages.records import ListTasksRequest
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
 from tests.node.commands.test_push import LONG, SLOW
-from tests.node.commands.test_replace import content, move
+from tests.node.content.helpers import import_latest, make_content
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -51,9 +51,9 @@ def test_list_transfers_shows_active_download_on_every_node() -> None:
 
 def test_list_changes_shows_action_and_node() -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0, PIECE_BYTES))
-        await move(world, "n1", content(1, PIECE_BYTES))
-        await move(world, "n1", content(1, PIECE_BYTES))
+        await import_latest(world, "n0", make_content(0, PIECE_BYTES))
+        await import_latest(world, "n1", make_content(1, PIECE_BYTES))
+        await import_latest(world, "n1", make_content(1, PIECE_BYTES))
         await trio.sleep(1)
         await world.import_content("n3", "report", PIECE_BYTES)
         await trio.sleep(1)

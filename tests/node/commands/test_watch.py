@@ -10,7 +10,7 @@ import trio
 from gossipcache.model.results import TaskVersion
 from sim.cluster.cluster import SimCluster
 from sim.storage.inodes import DiskTiming
-from tests.node.commands.test_replace import content, move
+from tests.node.content.helpers import import_latest, make_content
 from tests.node.harness import query, run_in_cluster
 
 MAX_NOTIFY_DELAY_S = 0.1
@@ -48,7 +48,7 @@ def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
                 nursery.start_soon(record_versions, world, name, seen[name])
             await trio.sleep(1)
             for number in range(3):
-                written = await move(world, f"n{number}", content(number, 100))
+                written = await import_latest(world, f"n{number}", make_content(number, 100))
                 at = trio.current_time()
                 await trio.sleep(1)
                 for told in seen.values():
@@ -63,14 +63,14 @@ def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
 def test_watchers_on_one_node_share_record_read() -> None:
     async def test(world: SimCluster) -> None:
         seen: list[tuple[float, TaskVersion]] = []
-        await move(world, "n0", content(0, 100))
+        await import_latest(world, "n0", make_content(0, 100))
         async with trio.open_nursery() as nursery:
             for _ in range(20):
                 nursery.start_soon(record_versions, world, "n1", seen)
             await trio.sleep(1)
             records = world.node("n1").services.records
             with patch.object(records, "read", wraps=records.read) as asked:
-                await move(world, "n0", content(1, 100))
+                await import_latest(world, "n0", make_content(1, 100))
                 await trio.sleep(1)
             assert len(seen) == 40
             assert asked.call_count == 1
@@ -81,7 +81,7 @@ def test_watchers_on_one_node_share_record_read() -> None:
 
 def test_remaining_watcher_takes_over_when_polling_watcher_exits() -> None:
     async def test(world: SimCluster) -> None:
-        first = await move(world, "n0", content(0, 100))
+        first = await import_latest(world, "n0", make_content(0, 100))
         known = await wait_for_version(world, "n1", 0)
         assert known is not None
         assert known.digest == first.digest
@@ -90,7 +90,7 @@ def test_remaining_watcher_takes_over_when_polling_watcher_exits() -> None:
             await trio.sleep(0.5)
             nursery.start_soon(wait_for_version, world, "n1", known.version)
             await trio.sleep(0.8)
-            await move(world, "n0", content(1, 100))
+            await import_latest(world, "n0", make_content(1, 100))
             at = trio.current_time()
         assert trio.current_time() <= at + MAX_NOTIFY_DELAY_S
 
@@ -99,7 +99,7 @@ def test_remaining_watcher_takes_over_when_polling_watcher_exits() -> None:
 
 def test_watch_ignores_expired_version() -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0, 100), ttl_s=5.0)
+        await import_latest(world, "n0", make_content(0, 100), ttl_s=5.0)
         assert await wait_for_version(world, "n1", 0) is not None
         await trio.sleep(6)
         assert await wait_for_version(world, "n1", 0, timeout_s=1.0) is None
@@ -109,12 +109,12 @@ def test_watch_ignores_expired_version() -> None:
 
 def test_slow_watcher_skips_to_latest_version() -> None:
     async def test(world: SimCluster) -> None:
-        first = await move(world, "n0", content(0, 100))
+        first = await import_latest(world, "n0", make_content(0, 100))
         known = await wait_for_version(world, "n1", 0)
         assert known is not None
         assert known.digest == first.digest
         for number in (1, 2):
-            last = await move(world, "n0", content(number, 100))
+            last = await import_latest(world, "n0", make_content(number, 100))
         newest = await wait_for_version(world, "n1", known.version)
         assert newest is not None
         assert newest.digest == last.digest
@@ -125,16 +125,16 @@ def test_slow_watcher_skips_to_latest_version() -> None:
 
 def test_watch_ignores_renewal_and_deletion() -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0, 100), replace=False, ttl_s=1000.0)
+        await import_latest(world, "n0", make_content(0, 100), replace=False, ttl_s=1000.0)
         known = await wait_for_version(world, "n1", 0)
         assert known is not None
-        await move(world, "n1", content(0, 100), replace=False)
+        await import_latest(world, "n1", make_content(0, 100), replace=False)
         assert await wait_for_version(world, "n2", known.version, timeout_s=1.0) is None
         found = await world.run_on_node("n2", lambda node: node.history(query("latest")))
         assert [one.digest for one in found.versions] == 2 * [known.digest]
         await world.delete("n0", "latest")
         assert await wait_for_version(world, "n2", known.version, timeout_s=1.0) is None
-        again = await move(world, "n0", content(1, 100))
+        again = await import_latest(world, "n0", make_content(1, 100))
         newest = await wait_for_version(world, "n2", known.version)
         assert newest is not None
         assert newest.digest == again.digest
@@ -145,7 +145,7 @@ def test_watch_ignores_renewal_and_deletion() -> None:
 @pytest.mark.parametrize("dies", [0, 1, 2])
 def test_watch_survives_scheduler_crash(dies: int) -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0, 100))
+        await import_latest(world, "n0", make_content(0, 100))
         owner, replicas, (watcher, writer) = await world.find_record_replicas("n0", "latest")
         replicas = [owner, *replicas]
         seen: list[tuple[float, TaskVersion]] = []
@@ -153,7 +153,7 @@ def test_watch_survives_scheduler_crash(dies: int) -> None:
             nursery.start_soon(record_versions, world, watcher, seen)
             await trio.sleep(1)
             await world.kill(replicas[dies])
-            written = await move(world, writer, content(1, 100))
+            written = await import_latest(world, writer, make_content(1, 100))
             await trio.sleep(2)
             assert seen[-1][1].digest == written.digest
             nursery.cancel_scope.cancel()
@@ -168,7 +168,7 @@ def test_stat_finds_holder_immediately_after_watch_fires(
     """The record is updated some time before the new holder is announced."""
 
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0, 100))
+        await import_latest(world, "n0", make_content(0, 100))
         if old_holder_dies:
             await world.kill("n0")
         watchers, looked = world.running_names(), list[str]()
@@ -188,7 +188,7 @@ def test_stat_finds_holder_immediately_after_watch_fires(
                 nursery.start_soon(look, name)
             await trio.sleep(10)  # Wait until a missing copy counts as lost.
             world.machines["n1"].disk.medium.timing = SLOW
-            await move(world, "n1", content(1, 100))
+            await import_latest(world, "n1", make_content(1, 100))
         assert sorted(looked) == sorted(watchers)
 
     run_in_cluster(test, nodes=5)

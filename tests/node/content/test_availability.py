@@ -1,9 +1,8 @@
-"""Errors name the real cause: an export without a giving holder ends in time and names each one,
-and a task that does not exist is told from one that expired, was deleted, or has a tag."""
+"""Tests that errors arrive in time, and explain why a name is missing or unavailable."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
@@ -13,9 +12,8 @@ from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
 from gossipcache.node.cluster.health_checks import measure_clock_skew
-from gossipcache.node.commands import stat as inspecting
+from gossipcache.node.commands import stat as stat_command
 from gossipcache.node.content import availability
-from gossipcache.node.content.fetch import announce
 from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo
@@ -25,6 +23,10 @@ from sim.faults.disk import ReadError
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.network import Isolation, StreamsBlocked
 from sim.faults.process import Kill, Pause
+from tests.node.content.helpers import (
+    flip_bit,
+    get_current,
+)
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -36,28 +38,28 @@ from tests.node.harness import (
 )
 
 SIZE = 4 * PIECE_BYTES
-FOR_EVER_S = 500.0
+FOREVER_S = 500.0
 
 
 class Failure:
-    """The error of a verb, and after how long it came."""
+    """The error of a command, and how long the command took."""
 
     def __init__(self, error: GossipcacheError, after_s: float) -> None:
         self.code, self.text, self.after_s = error.exit_code, error.message, after_s
 
 
-async def failure(work: Callable[[], object]) -> Failure:
+async def capture_failure(work: Callable[[], Awaitable[object]]) -> Failure:
     started = trio.current_time()
     try:
-        await work()  # type: ignore[misc]
+        await work()
     except GossipcacheError as error:
         return Failure(error, trio.current_time() - started)
     raise AssertionError("it succeeded")
 
 
-async def failed_export(world: SimCluster, name: str) -> Failure:
+async def capture_export_failure(world: SimCluster, name: str) -> Failure:
     world.machines[name].write_user_file("other", b"")
-    failed = await failure(
+    failed = await capture_failure(
         lambda: world.run_on_node(
             name, lambda node: node.export(make_export_request("report", "out"))
         )
@@ -69,18 +71,18 @@ async def failed_export(world: SimCluster, name: str) -> Failure:
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
-        (StreamsBlocked(node="n0", for_s=FOR_EVER_S), "n0 10.0.0.1:7100 is unreachable"),
-        (Pause(node="n0", for_s=FOR_EVER_S), "n0 10.0.0.1:7100"),
+        (StreamsBlocked(node="n0", for_s=FOREVER_S), "n0 10.0.0.1:7100 is unreachable"),
+        (Pause(node="n0", for_s=FOREVER_S), "n0 10.0.0.1:7100"),
         (Kill(node="n0"), "its only copy is on n0 10.0.0.1:7100, offline since"),
-        (ReadError(node="n0", count=10**6, for_s=FOR_EVER_S), "cannot read its disk"),
+        (ReadError(node="n0", count=10**6, for_s=FOREVER_S), "cannot read its disk"),
     ],
-    ids=["a firewall", "a frozen holder", "a dead holder", "a bad disk"],
+    ids=["firewall", "frozen holder", "dead holder", "bad disk"],
 )
 def test_export_error_names_unavailable_holder(fault: AnyFault, cause: str) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await FaultInjector(world).inject(fault)
-        failed = await failed_export(world, "n1")
+        failed = await capture_export_failure(world, "n1")
         assert cause in failed.text
         assert failed.code == 4
         assert failed.after_s <= 60.0
@@ -91,13 +93,12 @@ def test_export_error_names_unavailable_holder(fault: AnyFault, cause: str) -> N
 def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        store = world.node("n0").services.store
-        world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
+        flip_bit(world, "n0", "report", 5)
         for name in ("n1", "n0"):
-            failed = await failed_export(world, name)
+            failed = await capture_export_failure(world, name)
             assert "corrupt" in failed.text
             assert (failed.code, failed.after_s < 10.0) == (6, True)
-        stat = await failure(
+        stat = await capture_failure(
             lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
         )
         assert stat.code == 6
@@ -118,19 +119,18 @@ def test_export_timeout_names_offline_holder() -> None:
 
 def test_export_succeeds_when_holder_clock_is_wrong() -> None:
     async def test(world: SimCluster) -> None:
-        await FaultInjector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOR_EVER_S))
+        await FaultInjector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOREVER_S))
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
 
     run_in_cluster(test)
 
 
-def test_standalone_export_fails_fast_when_copy_is_corrupt() -> None:
+def test_standfailed_export_fails_fast_when_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        store = world.node("n0").services.store
-        world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
-        failed = await failed_export(world, "n0")
+        flip_bit(world, "n0", "report", 5)
+        failed = await capture_export_failure(world, "n0")
         assert "this node" in failed.text
         assert (failed.code, failed.after_s < 3.0) == (6, True)
 
@@ -168,13 +168,13 @@ def test_export_waits_for_late_announcement() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         publisher = world.node("n0").services
-        (stored,) = publisher.store.tasks()
+        stored = get_current(world, "n0", "report")
         publisher.announcer.withdraw(stored.task_id)
         await trio.sleep(10.0)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.export, "n1", "report")
             await trio.sleep(4.0)
-            announce(publisher, stored.task_id)
+            publisher.reconciler.announce([stored.task_id])
 
     run_in_cluster(test)
 
@@ -189,10 +189,10 @@ def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
         await world.kill("n3")
         await world.wait_converged(3)
         await trio.sleep(60.0)
-        failed = await failed_export(world, "n1")
+        failed = await capture_export_failure(world, "n1")
         assert "its only copy is on n3 10.0.0.4:7100, offline since" in failed.text
         assert (failed.code, failed.after_s < 10.0) == (4, True)
-        stat = await failure(
+        stat = await capture_failure(
             lambda: world.run_on_node("n2", lambda node: node.stat(query("report")))
         )
         assert (stat.code, stat.text) == (failed.code, failed.text)
@@ -203,32 +203,32 @@ def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
 def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One member can make many keys, and announce the task with each of them."""
+    """One member can create many keys, and announce the task with each of them."""
 
     async def be_silent(*_args: object, **_options: object) -> None:
         await trio.sleep(3.0)
-        raise TimedOut("no answer")
+        raise TimedOut("no response")
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         services = world.node("n0").services
-        (stored,) = services.store.tasks()
+        stored = get_current(world, "n0", "report")
         holders = [HolderInfo(NodeId(bytes([n] * 16)), 4, complete=True) for n in range(1, 100)]
         monkeypatch.setattr(availability, "measure_clock_skew", be_silent)
         monkeypatch.setattr(services.membership, "is_alive", lambda _node: True)
         started = trio.current_time()
-        lost = await availability.lost_copies(services, stored.signed, holders)
+        lost = await availability.list_unavailable_copies(services, stored.signed, holders)
         assert trio.current_time() - started < 3.1
-        assert [copy.why for copy in lost[:16]] == ["is not responding"] * 16
-        assert [copy.where for copy in lost[16:]] == ["83 more"]
+        assert [copy.cause for copy in lost[:16]] == ["is not responding"] * 16
+        assert [copy.holder for copy in lost[16:]] == ["83 more"]
 
     run_in_cluster(test)
 
 
 def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
     async def test(world: SimCluster) -> None:
-        async def why(cid: str, tag: str = "") -> str:
-            failed = await failure(
+        async def get_stat_error(cid: str, tag: str = "") -> str:
+            failed = await capture_failure(
                 lambda: world.run_on_node("n1", lambda node: node.stat(TaskQuery(cid, tag)))
             )
             assert failed.code == 3
@@ -239,13 +239,14 @@ def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
         await world.import_content("n0", "gone", SIZE)
         await world.delete("n2", "gone")
         await trio.sleep(31.0)
-        assert await why("model") == "cannot find 'model': model has tag v1"
+        assert await get_stat_error("model") == "cannot find 'model': model has tag v1"
         assert (
-            await why("short", "v1") == "cannot find 'short' (tag v1): no such file in the cluster"
+            await get_stat_error("short", "v1")
+            == "cannot find 'short' (tag v1): no such file in the cluster"
         )
-        assert "it expired at 08:" in await why("short")
-        assert "it was deleted by n2 at 08:" in await why("gone")
-        assert await why("other") == "cannot find 'other': no such file in the cluster"
+        assert "it expired at 08:" in await get_stat_error("short")
+        assert "it was deleted by n2 at 08:" in await get_stat_error("gone")
+        assert await get_stat_error("other") == "cannot find 'other': no such file in the cluster"
 
     run_in_cluster(test)
 
@@ -254,7 +255,7 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
         absent = await world.run_on_node(
-            "n0", lambda node: availability.why_absent(node.services, query("model"))
+            "n0", lambda node: availability.explain_not_found(node.services, query("model"), None)
         )
         assert "no such file in the cluster" in str(absent)
 
@@ -273,7 +274,7 @@ def test_not_found_hint_shell_quotes_tag() -> None:
 
 def test_one_fast_clock_does_not_expire_task() -> None:
     async def test(world: SimCluster) -> None:
-        await FaultInjector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOR_EVER_S))
+        await FaultInjector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOREVER_S))
         await world.import_content("n0", "short", SIZE, ttl_s=300.0)
         await world.stat("n1", "short")
 
@@ -282,9 +283,9 @@ def test_one_fast_clock_does_not_expire_task() -> None:
 
 def test_stat_reports_isolation() -> None:
     async def test(world: SimCluster) -> None:
-        await FaultInjector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
+        await FaultInjector(world).inject(Isolation(node="n1", for_s=FOREVER_S))
         await trio.sleep(60.0)
-        stat = await failure(
+        stat = await capture_failure(
             lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
         )
         assert "no other member" in stat.text
@@ -295,19 +296,19 @@ def test_stat_reports_isolation() -> None:
 
 @pytest.mark.parametrize(
     "fault",
-    [StreamsBlocked(node="n0", for_s=FOR_EVER_S), Pause(node="n0", for_s=FOR_EVER_S)],
-    ids=["a firewall", "a frozen holder"],
+    [StreamsBlocked(node="n0", for_s=FOREVER_S), Pause(node="n0", for_s=FOREVER_S)],
+    ids=["firewall", "frozen holder"],
 )
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_stat_fails_fast_when_only_holder_is_unresponsive(fault: AnyFault, nodes: int) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await FaultInjector(world).inject(fault)
-        alone = await failure(
+        failed = await capture_failure(
             lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
         )
-        assert "n0 10.0.0.1:7100" in alone.text
-        assert (alone.code, alone.after_s < 2.0) == (4, True)
+        assert "n0 10.0.0.1:7100" in failed.text
+        assert (failed.code, failed.after_s < 2.0) == (4, True)
 
     run_in_cluster(test, nodes=nodes)
 
@@ -324,20 +325,22 @@ def test_stat_marks_crashed_holder_unreachable() -> None:
 
 
 def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[NodeId] = []
+    probed: list[NodeId] = []
 
-    async def count(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockOffset:
-        asked.append(node)
-        return await measure_clock_skew(services, node, force_dial=dials)
+    async def count(
+        services: NodeContext, node: NodeId, *, force_dial: bool = False
+    ) -> ClockOffset:
+        probed.append(node)
+        return await measure_clock_skew(services, node, force_dial=force_dial)
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        monkeypatch.setattr(inspecting, "measure_clock_skew", count)
+        monkeypatch.setattr(stat_command, "measure_clock_skew", count)
         await world.stat("n1", "report")
-        asked.clear()
+        probed.clear()
         for _ in range(5):
             assert (await world.stat("n1", "report")).holders[0].reachable
-        assert not asked
+        assert not probed
 
     run_in_cluster(test)
 

@@ -1,8 +1,9 @@
-"""A full store gives up what was used the longest ago, and never what must stay."""
+"""Tests that a full store evicts the least recently used blobs, and never one that must stay."""
 
 from __future__ import annotations
 
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -10,22 +11,29 @@ import trio
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult
-from gossipcache.node.commands.export import NOT_KEPT
+from gossipcache.node.commands.export import NOT_CACHED_WARNING
+from gossipcache.node.content import eviction
+from gossipcache.node.content.storage_proofs import release_copies
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
-from tests.node.commands.test_replace import content, move, seen_by
+from tests.node.content.helpers import (
+    copy_name,
+    export_content,
+    get_content_path,
+    get_current,
+    import_latest,
+    list_complete,
+    list_states,
+    make_content,
+)
 from tests.node.harness import PIECE_BYTES, SimCluster, make_import_request, query, run_in_cluster
 
 SIZE = 4 * PIECE_BYTES
-ROOM_FOR_FOUR = StoreConfig(quota_bytes=4 * SIZE + PIECE_BYTES)
+FOUR_FILE_STORE = StoreConfig(quota_bytes=4 * SIZE + PIECE_BYTES)
 
 
-def held(world: SimCluster, machine: str) -> list[str]:
-    return [task.cid for task in world.node(machine).list_tasks() if task.complete]
-
-
-async def fill(world: SimCluster) -> None:
-    """n0 publishes `a`, `b`, `c`, `d`; n1 fetches them in this order, and is full."""
+async def fill_store(world: SimCluster) -> None:
+    """Fill n1 with spare copies of `a`, `b`, `c` and `d`, used in that order."""
     for cid in "abcd":
         await world.import_content("n0", cid, SIZE)
         await world.export("n1", cid)
@@ -34,47 +42,50 @@ async def fill(world: SimCluster) -> None:
 
 def test_export_evicts_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
-        await fill(world)
-        await world.export("n1", "a")  # used again: b is the oldest now
+        await fill_store(world)
+        await world.export("n1", "a")  # This makes `b` the least recently used.
         await world.import_content("n2", "e", 2 * SIZE)
         await world.export("n1", "e")
-        assert held(world, "n1") == ["a", "d", "e"]
+        assert list_complete(world, "n1") == ["a", "d", "e"]
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
 def test_file_and_stream_imports_evict_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
-        await fill(world)
+        await fill_store(world)
         await world.import_content("n1", "e", SIZE)
-        assert held(world, "n1") == ["b", "c", "d", "e"]
+        assert list_complete(world, "n1") == ["b", "c", "d", "e"]
         await world.import_stream("n1", "f", SIZE, chunk_bytes=PIECE_BYTES, interval_s=0.01)
-        assert held(world, "n1") == ["c", "d", "e", "f"]
+        assert list_complete(world, "n1") == ["c", "d", "e", "f"]
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
-def test_eviction_skips_file_that_cannot_be_removed() -> None:
+def test_evicted_file_is_removed_later_when_first_attempt_fails() -> None:
     async def test(world: SimCluster) -> None:
-        await fill(world)
-        world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
+        await fill_store(world)
+        disk, path = world.machines["n1"].disk, get_content_path(world, "n1", "a")
+        disk.medium.defects.append(Defect(failing_operation="remove", count=1))
         await world.import_content("n1", "e", SIZE)
-        assert held(world, "n1") == ["a", "c", "d", "e"]
+        assert list_complete(world, "n1") == ["b", "c", "d", "e"]
+        await trio.sleep(5.0)
+        assert disk.stat(path) is None
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
 def test_batch_import_evicts_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
-        await fill(world)
+        await fill_store(world)
         machine, found = world.machines["n1"], dict[int, BatchItemResult]()
         paths = [machine.write_user_file(cid, cid.encode() * SIZE) for cid in "ef"]
         requests = [make_import_request(path, path.name) for path in paths]
         await world.run_on_node("n1", lambda node: node.import_files(requests, found.__setitem__))
         assert [type(found[number]) for number in range(2)] == [ImportResult, ImportResult]
-        assert held(world, "n1") == ["c", "d", "e", "f"]
+        assert list_complete(world, "n1") == ["c", "d", "e", "f"]
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
 def test_eviction_keeps_pinned_open_and_last_copies() -> None:
@@ -90,45 +101,120 @@ def test_eviction_keeps_pinned_open_and_last_copies() -> None:
         async with world.node("n1").open_reader(query("busy")):
             await world.import_content("n2", "new", SIZE)
             await world.export("n1", "new")
-            assert held(world, "n1") == ["busy", "last", "new", "pinned"]
+            assert list_complete(world, "n1") == ["busy", "last", "new", "pinned"]
             await world.import_content("n2", "large", 3 * SIZE)
-            assert (await world.export("n1", "large")).warnings == (NOT_KEPT,)
-        assert held(world, "n1") == ["busy", "last", "pinned"]
+            assert (await world.export("n1", "large")).warnings == (NOT_CACHED_WARNING,)
+        assert list_complete(world, "n1") == ["busy", "last", "pinned"]
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
 def test_import_evicts_nothing_when_content_exceeds_quota() -> None:
     async def test(world: SimCluster) -> None:
-        await fill(world)
+        await fill_store(world)
         with pytest.raises(NoSpace):
             await world.import_content("n1", "huge", 5 * SIZE)
-        assert held(world, "n1") == ["a", "b", "c", "d"]
+        assert list_complete(world, "n1") == ["a", "b", "c", "d"]
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
 def test_content_replaced_by_another_node_is_evictable_immediately() -> None:
     async def test(world: SimCluster) -> None:
-        for mover in ("n0", "n1"):
+        for publisher in ("n0", "n1"):
             for cid in "abcd":
-                path = world.machines[mover].write_user_file(
-                    cid, mover.encode() + cid.encode() * SIZE
+                path = world.machines[publisher].write_user_file(
+                    cid, publisher.encode() + cid.encode() * SIZE
                 )
                 request = make_import_request(path, cid, replace=True)
-                await world.run_on_node(mover, partial(SimNode.import_file, request=request))
+                await world.run_on_node(publisher, partial(SimNode.import_file, request=request))
         for cid in "efgh":
             await world.import_content("n0", cid, SIZE)
-        assert held(world, "n0") == ["e", "f", "g", "h"]
-        assert held(world, "n1") == ["a", "b", "c", "d"]
+        assert list_complete(world, "n0") == ["e", "f", "g", "h"]
+        assert list_complete(world, "n1") == ["a", "b", "c", "d"]
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
 def test_repeated_replacement_does_not_exhaust_quota() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(40):
-            await move(world, f"n{number // 4 % 3}", content(number, SIZE))
-        assert await seen_by(world, "n1") == content(39, SIZE)
+            await import_latest(world, f"n{number // 4 % 3}", make_content(number, SIZE))
+        assert await export_content(world, "n1") == make_content(39, SIZE)
 
-    run_in_cluster(test, store=ROOM_FOR_FOUR)
+    run_in_cluster(test, store=FOUR_FILE_STORE)
+
+
+@pytest.mark.parametrize("is_alias_spare", [False, True])
+def test_shared_blob_is_evicted_only_when_every_name_is_spare(is_alias_spare: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await fill_store(world)
+        await copy_name(world, "n1", "a", "alias")
+        if is_alias_spare:
+            await export_content(world, "n2", "alias")
+        await trio.sleep(2.0)
+        for cid in "bcd":
+            await world.export("n1", cid)
+        await world.import_content("n1", "e", SIZE)
+        kept = ["b"] if is_alias_spare else ["a", "alias"]
+        assert list_complete(world, "n1") == [*kept, "c", "d", "e"]
+
+    run_in_cluster(test, store=FOUR_FILE_STORE)
+
+
+def test_holder_that_missed_rollback_is_not_counted() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0))
+        await export_content(world, "n1")
+        stale = world.node("n1").services.reconciler
+        task_id = get_current(world, "n1", "latest").task_id
+
+        async def can_release() -> bool:
+            required = {task_id: 1}
+            released = await world.run_on_node(
+                "n0", lambda node: release_copies(node.services, required, wait=True)
+            )
+            return task_id in released
+
+        with patch.object(stale, "apply"):
+            await import_latest(world, "n0", make_content(1))
+            await world.run_on_node("n0", lambda node: node.rollback(query("latest")))
+            assert not await can_release()
+        await trio.sleep(15.0)
+        assert await can_release()
+
+    run_in_cluster(test)
+
+
+def test_last_copy_with_cache_retention_is_evicted_after_spare_copies() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "kept", SIZE)
+        await import_latest(world, "n1", make_content(0, SIZE), retention="cache", ttl_s=3600.0)
+        await world.import_content("n0", "spare", SIZE)
+        await world.export("n1", "spare", sync=True)
+        for cid in "ab":
+            await world.import_content("n1", cid, SIZE)
+        assert list_complete(world, "n1") == ["a", "b", "kept", "latest"]
+        await world.import_content("n1", "c", SIZE)
+        assert list_complete(world, "n1") == ["a", "b", "c", "kept"]
+        with pytest.raises(NoSpace):
+            await world.import_content("n1", "d", SIZE)
+
+    run_in_cluster(test, store=FOUR_FILE_STORE)
+
+
+def test_eviction_finds_expired_task_without_inspecting_others() -> None:
+    async def test(world: SimCluster) -> None:
+        for cid in "abc":
+            await world.import_content("n0", cid, SIZE, ttl_s=3600.0)
+        await import_latest(world, "n0", make_content(0, SIZE), ttl_s=5.0)
+        await trio.sleep(10.0)
+        await world.run_on_node("n0", lambda node: node.services.records.sync_clock(5.0))
+        index = world.node("n0").services.store.index
+        others = {get_current(world, "n0", cid).task_id for cid in "abc"}
+        with patch.object(index, "get_references", wraps=index.get_references) as lookup:
+            await world.run_on_node("n0", lambda node: eviction.evict_for(node.services, SIZE))
+        assert others.isdisjoint(call.args[0] for call in lookup.call_args_list)
+        assert list_states(world, "n0") == []
+
+    run_in_cluster(test, nodes=1, store=FOUR_FILE_STORE)

@@ -1,23 +1,19 @@
-"""Small content comes with the first answer, and is kept only if it fits the record. What another
-task of this node holds is copied, not fetched."""
+"""Tests for fetching small content inline, and for reusing pieces that are stored locally."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing
-from functools import partial
 from typing import Any
 
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.fetch import fetch
+from gossipcache.node.content.fetch import fetch_blob
 from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_CONTENT_BYTES,
     InlineContentEntry,
@@ -25,9 +21,14 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
 )
 from gossipcache.requests import ExportRequest, TaskQuery
-from sim.cluster.client import SimNode
 from sim.cluster.invariants.oracle import write_tree
 from sim.network.fabric import LinkProfile
+from tests.node.content.helpers import (
+    flip_bit,
+    get_current,
+    import_latest,
+    make_content,
+)
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
@@ -40,38 +41,37 @@ from tests.node.harness import (
     run_in_cluster,
 )
 
-Answer = Callable[[Peer, InlineContentRequest], Awaitable[InlineContentResponse]]
+Handler = Callable[[Peer, InlineContentRequest], Awaitable[InlineContentResponse]]
 PARTS = {f"part-{number}": random.Random(number).randbytes(20 * PIECE_BYTES) for number in range(8)}
 CHANGED = {"part-3": random.Random(99).randbytes(20 * PIECE_BYTES)}
-BORDERS = 3 * PIECE_BYTES
+OVERHEAD_BYTES = 3 * PIECE_BYTES
 """A piece with the listing, and one at each end of a changed file."""
 
 
-def content(number: int, size: int = 4096) -> bytes:
+def make_small_content(number: int, size: int = 4096) -> bytes:
     return (b"content %d " % number * size)[:size]
 
 
 async def import_small(world: SimCluster, machine: str, count: int, size: int = 4096) -> None:
     requests = [
         make_import_request(
-            world.machines[machine].write_user_file(f"file {one}", content(one, size)),
+            world.machines[machine].write_user_file(f"file {one}", make_small_content(one, size)),
             f"task {one}",
         )
         for one in range(count)
     ]
     failed: list[BatchItemResult] = []
 
-    def tell(_number: int, outcome: BatchItemResult) -> None:
+    def on_result(_number: int, outcome: BatchItemResult) -> None:
         if isinstance(outcome, GossipcacheError):
             failed.append(outcome)
 
-    await world.run_on_node(machine, lambda node: node.import_files(requests, tell))
+    await world.run_on_node(machine, lambda node: node.import_files(requests, on_result))
     assert not failed
 
 
 async def export_all(world: SimCluster, machine: str, count: int) -> list[BatchItemResult]:
-    """What came of each, in order."""
-    world.machines[machine].write_user_file("anything", b"")  # makes the folder
+    world.machines[machine].write_user_file("anything", b"")  # This creates the directory.
     requests: list[ExportRequest] = [
         make_export_request(f"task {one}", f"out {one}") for one in range(count)
     ]
@@ -84,32 +84,33 @@ async def export_one(world: SimCluster, machine: str, number: int) -> ExportResu
     world.machines[machine].write_user_file("anything", b"")
     request = make_export_request(f"task {number}", f"out {number}")
     result = await world.run_on_node(machine, lambda node: node.export(request))
-    assert read(world, machine, f"out {number}") == content(number, result.size)
+    assert read(world, machine, f"out {number}") == make_small_content(number, result.size)
     return result
 
 
-def value(world: SimCluster, machine: str, name: str) -> int:
+def get_metric(world: SimCluster, machine: str, name: str) -> int:
     return world.node(machine).metrics.value(name)
 
 
-def answering(world: SimCluster, machine: str, answer: Callable[[Answer], Answer]) -> None:
-    """Has a node answer `InlineContentRequest` of others in its own way."""
-    links: Any = world.node(machine).services.transport
-    handlers = links._transport._handlers._handlers
-    handlers[InlineContentRequest] = answer(handlers[InlineContentRequest])
+def wrap_inline_handler(
+    world: SimCluster, machine: str, wrap: Callable[[Handler], Handler]
+) -> None:
+    transport: Any = world.node(machine).services.transport
+    handlers = transport._transport._handlers._handlers
+    handlers[InlineContentRequest] = wrap(handlers[InlineContentRequest])
 
 
-def altered(honest: Answer) -> Answer:
-    async def lie(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
-        true = await honest(peer, message)
+def corrupt_data(honest: Handler) -> Handler:
+    async def respond(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
+        genuine = await honest(peer, message)
         return InlineContentResponse(
             contents=tuple(
-                InlineContentEntry(one.manifest_name, one.data[:-1] + b"!", ()) if one.data else one
-                for one in true.contents
+                InlineContentEntry(one.blob_id, one.data[:-1] + b"!", ()) if one.data else one
+                for one in genuine.contents
             )
         )
 
-    return lie
+    return respond
 
 
 def test_small_file_is_fetched_inline_and_announced() -> None:
@@ -119,8 +120,8 @@ def test_small_file_is_fetched_inline_and_announced() -> None:
         assert result.sources[0].node == node_id(world, "n0")
         assert result.bytes_by_source == {node_id(world, "n0"): 4096}
         assert result.resumed_bytes == 0
-        assert value(world, "n0", "inline_files_sent") == 1
-        assert value(world, "n0", "piece_channels") == 0
+        assert get_metric(world, "n0", "inline_files_sent") == 1
+        assert get_metric(world, "n0", "piece_channels") == 0
         found = await world.stat("n2", "task 0")
         assert {holder.name for holder in found.holders if holder.complete} == {"n0", "n1"}
 
@@ -131,13 +132,13 @@ def test_first_read_of_small_file_takes_one_round_trip() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         world.fabric.profile = LinkProfile(latency_s=0.05)
-        for number in range(2):  # Nodes that have not spoken yet connect first.
+        for number in range(2):  # The first read has to connect.
             started = trio.current_time()
             async with world.node("n1").open_reader(TaskQuery(f"task {number}")) as reader:
-                assert await reader.read(0, reader.size) == content(number)
+                assert await reader.read(0, reader.size) == make_small_content(number)
             took_s = trio.current_time() - started
         assert 0.1 <= took_s < 0.15
-        assert value(world, "n0", "piece_channels") == 0
+        assert get_metric(world, "n0", "piece_channels") == 0
 
     run_in_cluster(test, nodes=2)
 
@@ -149,9 +150,10 @@ def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
         for outcome in await export_all(world, "n1", 2):
             assert isinstance(outcome, ExportResult), outcome
             assert outcome.size == size
-        assert read(world, "n1", "out 1") == content(1, size)
-        assert value(world, "n0", "inline_files_sent") == 2
-        assert value(world, "n0", "piece_channels") == 0
+        assert read(world, "n1", "out 1") == make_small_content(1, size)
+        distinct = {make_small_content(number, size) for number in range(2)}
+        assert get_metric(world, "n0", "inline_files_sent") == len(distinct)
+        assert get_metric(world, "n0", "piece_channels") == 0
 
     run_in_cluster(test)
 
@@ -160,14 +162,14 @@ def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
         await export_one(world, "n1", 0)
-        assert value(world, "n0", "inline_files_sent") == 0
-        assert value(world, "n0", "piece_channels") > 0
+        assert get_metric(world, "n0", "inline_files_sent") == 0
+        assert get_metric(world, "n0", "piece_channels") > 0
 
     run_in_cluster(test)
 
 
 def test_batch_export_fetches_inline_from_holder() -> None:
-    """Most replicas of these tasks hold none of them: they name who does."""
+    """Most replicas lack the content, and suggest a holder instead."""
 
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 200)
@@ -175,13 +177,13 @@ def test_batch_export_fetches_inline_from_holder() -> None:
             assert isinstance(outcome, ExportResult), outcome
             assert [source.name for source in outcome.sources] == ["n0"]
         assert [read(world, "n4", f"out {one}") for one in (0, 99, 199)] == [
-            content(one) for one in (0, 99, 199)
+            make_small_content(one) for one in (0, 99, 199)
         ]
-        assert value(world, "n0", "inline_files_sent") == 200
-        assert value(world, "n0", "piece_channels") == 0
+        assert get_metric(world, "n0", "inline_files_sent") == 200
+        assert get_metric(world, "n0", "piece_channels") == 0
         announced = world.node("n4").services.announcer
         await trio.sleep(1.0)
-        tasks = world.node("n4").services.store.tasks()
+        tasks = world.node("n4").services.store.index.list_current()
         assert len(tasks) == 200
         assert all(announced.is_confirmed(task.task_id) for task in tasks)
 
@@ -191,40 +193,43 @@ def test_batch_export_fetches_inline_from_holder() -> None:
 def test_corrupt_inline_content_is_discarded() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 3)
-        answering(world, "n0", altered)
+        wrap_inline_handler(world, "n0", corrupt_data)
         await export_one(world, "n1", 0)
         for outcome in await export_all(world, "n2", 3):
             assert isinstance(outcome, ExportResult), outcome
-        assert [read(world, "n2", f"out {one}") for one in range(3)] == list(map(content, range(3)))
-        assert value(world, "n1", "inline_files_rejected") == 1
-        assert value(world, "n2", "inline_files_rejected") >= 2
+        assert [read(world, "n2", f"out {one}") for one in range(3)] == list(
+            map(make_small_content, range(3))
+        )
+        assert get_metric(world, "n1", "inline_files_rejected") == 1
+        assert get_metric(world, "n2", "inline_files_rejected") >= 2
         for machine in ("n1", "n2"):
             store = world.node(machine).services.store
-            assert not [store.verify(task.task_id) for task in store.tasks() if not task.complete]
-            assert all(store.verify(task.task_id) == () for task in store.tasks())
+            for blob in store.index.list_blobs():
+                assert blob.is_complete
+                assert store.verify(blob.blob_id) == ()
 
     run_in_cluster(test)
 
 
-def test_inline_content_for_another_manifest_is_ignored() -> None:
+def test_inline_content_for_another_blob_is_ignored() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
 
-        def of_old(honest: Answer) -> Answer:
-            async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
-                true = await honest(peer, message)
+        def change_blob_id(honest: Handler) -> Handler:
+            async def respond(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
+                genuine = await honest(peer, message)
                 return InlineContentResponse(
                     contents=tuple(
-                        InlineContentEntry(bytes(32), one.data, ()) for one in true.contents
+                        InlineContentEntry(bytes(32), one.data, ()) for one in genuine.contents
                     )
                 )
 
-            return answer
+            return respond
 
-        answering(world, "n0", of_old)
+        wrap_inline_handler(world, "n0", change_blob_id)
         await export_one(world, "n1", 0)
-        assert value(world, "n1", "inline_files_rejected") == 0
-        assert value(world, "n0", "piece_channels") > 0
+        assert get_metric(world, "n1", "inline_files_rejected") == 0
+        assert get_metric(world, "n0", "piece_channels") > 0
 
     run_in_cluster(test)
 
@@ -233,26 +238,26 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 4)
 
-        def after_the_deletion(honest: Answer) -> Answer:
-            async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
-                true = await honest(peer, message)
+        def delete_before_responding(honest: Handler) -> Handler:
+            async def respond(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
+                genuine = await honest(peer, message)
                 for one in range(4):
                     await world.run_on_node(
                         "n2",
                         lambda node, one=one: node.delete(make_delete_request(f"task {one}")),  # type: ignore[misc]
                     )
-                return true
+                return genuine
 
-            return answer
+            return respond
 
         for one in range(4):
             world.oracle.begin_delete((f"task {one}", ""))
-        answering(world, "n0", after_the_deletion)
+        wrap_inline_handler(world, "n0", delete_before_responding)
         for outcome in await export_all(world, "n1", 4):
             if isinstance(outcome, GossipcacheError):
                 assert isinstance(outcome, TaskNotFound)
         await trio.sleep(20.0)
-        assert not world.node("n1").services.store.tasks()
+        assert not world.node("n1").services.store.index.list_blobs()
         for machine in ("n0", "n1", "n2"):
             with pytest.raises(TaskNotFound):
                 await world.stat(machine, "task 0")
@@ -260,22 +265,22 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
     run_in_cluster(test)
 
 
-def never(_honest: Answer) -> Answer:
-    async def answer(_peer: Peer, _message: InlineContentRequest) -> InlineContentResponse:
+def never_respond(_honest: Handler) -> Handler:
+    async def respond(_peer: Peer, _message: InlineContentRequest) -> InlineContentResponse:
         await trio.sleep_forever()
         raise AssertionError
 
-    return answer
+    return respond
 
 
 def test_inline_fetch_falls_back_to_another_holder() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 8)
         await export_all(world, "n2", 8)
-        answering(world, "n0", never)
+        wrap_inline_handler(world, "n0", never_respond)
         for number in range(8):
             await export_one(world, "n1", number)
-        assert value(world, "n1", "inline_files_received") == 8
+        assert get_metric(world, "n1", "inline_files_received") == 8
 
     run_in_cluster(test)
 
@@ -285,26 +290,26 @@ def test_corrupt_small_copy_is_refetched() -> None:
         await import_small(world, "n0", 1)
         await export_one(world, "n1", 0)
         store = world.node("n1").services.store
-        world.machines["n1"].disk.flip_bit(store.data_path(derive_task_id("task 0", "")), 0)
+        flip_bit(world, "n1", "task 0", 0)
         await world.run_on_node(
             "n1", lambda node: node.export(make_export_request("task 0", "again"))
         )
-        assert read(world, "n1", "again") == content(0)
-        assert all(store.verify(one.task_id) == () for one in store.tasks() if one.complete)
+        assert read(world, "n1", "again") == make_small_content(0)
+        assert all(store.verify(b.blob_id) == () for b in store.index.list_blobs() if b.is_complete)
 
     run_in_cluster(test)
 
 
 def test_inline_fetch_tolerates_extra_response_entries() -> None:
-    def doubled(honest: Answer) -> Answer:
-        async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
+    def duplicate_entries(honest: Handler) -> Handler:
+        async def respond(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
             return InlineContentResponse(contents=2 * (await honest(peer, message)).contents)
 
-        return answer
+        return respond
 
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
-        answering(world, "n0", doubled)
+        wrap_inline_handler(world, "n0", duplicate_entries)
         await export_one(world, "n1", 0)
 
     run_in_cluster(test)
@@ -313,7 +318,7 @@ def test_inline_fetch_tolerates_extra_response_entries() -> None:
 def test_inline_fetch_times_out_quickly_on_unresponsive_holder() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
-        answering(world, "n0", never)
+        wrap_inline_handler(world, "n0", never_respond)
         started = trio.current_time()
         result = await export_one(world, "n1", 0)
         assert result.size == 4096
@@ -328,7 +333,7 @@ def test_inline_fetch_honors_upload_rate() -> None:
         started = trio.current_time()
         for outcome in await export_all(world, "n1", 64):
             assert isinstance(outcome, ExportResult), outcome
-        # 1 MiB at 512 KiB/s, but for what may go at once.
+        # 1 MiB at 512 KiB/s, less the initial burst.
         assert trio.current_time() - started > 1.0
 
     run_in_cluster(test, transfer=TransferConfig(upload_rate=512 * 1024))
@@ -346,15 +351,15 @@ def test_batch_export_keeps_existing_destination() -> None:
     run_in_cluster(test)
 
 
-async def publish(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> None:
+async def import_directory(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> None:
     write_tree(world.machines["n0"].disk, DATA_DIR / cid, dict(files))
     await world.run_on_node(
         "n0", lambda node: node.import_file(make_import_request(DATA_DIR / cid, cid))
     )
 
 
-async def fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> int:
-    """Exports a folder on n1. Returns how much came from other nodes."""
+async def count_fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> int:
+    """Export a directory on n1, and return how many bytes it downloaded."""
     world.machines["n1"].disk.make_dirs(DATA_DIR)
     result = await world.run_on_node(
         "n1", lambda node: node.export(make_export_request(cid, f"{cid}-copy"))
@@ -367,65 +372,66 @@ async def fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, bytes])
 
 
 @pytest.mark.parametrize(
-    ("files", "most_bytes"),
+    ("files", "max_bytes"),
     [
-        (PARTS | CHANGED, 20 * PIECE_BYTES + BORDERS),
-        ({f"renamed/{name}": content for name, content in PARTS.items()}, BORDERS),
+        (PARTS | CHANGED, 20 * PIECE_BYTES + OVERHEAD_BYTES),
+        ({f"renamed/{name}": content for name, content in PARTS.items()}, OVERHEAD_BYTES),
         (PARTS, 0),
     ],
     ids=["one file changed", "all files renamed", "nothing changed"],
 )
 def test_unchanged_files_are_copied_from_local_version(
-    files: Mapping[str, bytes], most_bytes: int
+    files: Mapping[str, bytes], max_bytes: int
 ) -> None:
     async def test(world: SimCluster) -> None:
-        await publish(world, "v1", PARTS)
-        await fetched_bytes(world, "v1", PARTS)
-        await publish(world, "v2", files)
-        assert await fetched_bytes(world, "v2", files) <= most_bytes
+        await import_directory(world, "v1", PARTS)
+        await count_fetched_bytes(world, "v1", PARTS)
+        await import_directory(world, "v2", files)
+        assert await count_fetched_bytes(world, "v2", files) <= max_bytes
 
     run_in_cluster(test, nodes=2)
 
 
 def test_dedup_works_between_files_and_directories() -> None:
     async def test(world: SimCluster) -> None:
-        await publish(world, "v1", PARTS)
-        await fetched_bytes(world, "v1", PARTS)
+        await import_directory(world, "v1", PARTS)
+        await count_fetched_bytes(world, "v1", PARTS)
         await world.import_content("n0", "single", 0, content=PARTS["part-5"])
         assert (await world.export("n1", "single")).bytes_by_source == {}
 
         await world.import_content("n0", "new", 0, content=CHANGED["part-3"])
         await world.export("n1", "new")
-        await publish(world, "v2", PARTS | CHANGED)
-        assert await fetched_bytes(world, "v2", PARTS | CHANGED) <= BORDERS
+        await import_directory(world, "v2", PARTS | CHANGED)
+        assert await count_fetched_bytes(world, "v2", PARTS | CHANGED) <= OVERHEAD_BYTES
 
     run_in_cluster(test, nodes=2)
 
 
 def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
-        await publish(world, "v1", PARTS)
-        await fetched_bytes(world, "v1", PARTS)
-        machine, store = world.machines["n1"], world.node("n1").services.store
-        with closing(machine.disk.open(store.data_path(derive_task_id("v1", "")), "write")) as file:
-            file.write_at(50 * PIECE_BYTES, bytes(1))
-        await publish(world, "v2", PARTS | CHANGED)
-        fetched = await fetched_bytes(world, "v2", PARTS | CHANGED)
-        assert fetched == pytest.approx(21 * PIECE_BYTES + BORDERS, abs=2 * PIECE_BYTES)
+        await import_directory(world, "v1", PARTS)
+        await count_fetched_bytes(world, "v1", PARTS)
+        store = world.node("n1").services.store
+        segment = store.index.get_blob(get_current(world, "n1", "v1").blob_id).segments[2]
+        world.machines["n1"].disk.flip_bit(store.files.get_path(segment.file_number), 0)
+        await import_directory(world, "v2", PARTS | CHANGED)
+        fetched = await count_fetched_bytes(world, "v2", PARTS | CHANGED)
+        assert fetched == 22 * PIECE_BYTES  # The listing, the changed file and the corrupt piece.
 
     run_in_cluster(test, nodes=2)
 
 
-def test_fetch_fails_fast_when_content_was_replaced() -> None:
+def test_fetch_fails_fast_when_replaced_content_has_no_holder() -> None:
     async def test(world: SimCluster) -> None:
-        await world.import_content("n0", "name", 3 * PIECE_BYTES)
-        (old,) = world.node("n0").services.store.tasks()
-        path = world.machines["n0"].write_user_file("new", b"new")
-        request = make_import_request(path, "name", replace=True)
-        await world.run_on_node("n0", partial(SimNode.import_file, request=request))
+        await import_latest(world, "n0", make_content(0))
+        old = get_current(world, "n0", "latest")
+        await import_latest(world, "n2", make_content(1))
+        await world.run_on_node(
+            "n0", lambda node: node.services.reconciler.update([old.task_id], lambda _: "spare")
+        )
         started = trio.current_time()
-        with pytest.raises(TaskNotFound, match="'name' was replaced"):
-            await fetch(world.node("n1").services, old.signed)
+        with pytest.raises(NodeUnreachable):
+            await world.run_on_node("n1", lambda node: fetch_blob(node.services, old))
         assert trio.current_time() - started < 3.0
 
     run_in_cluster(test)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from typing import Any
 
 import pytest
 import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable
-from gossipcache.node.content.fetch import announce
+from gossipcache.node.content.fetch import fetch_blob, store_references
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import (
     RecordChange,
@@ -18,78 +18,73 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
-from gossipcache.transfer.store.store import Store
-from sim.cluster.client import SimNode
+from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
+from gossipcache.system.filesystem import BytesFile
+from gossipcache.transfer.store.store import NewBlob
 from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
-from tests.fakes.manifests import build_digest_tree, manifest_for
-from tests.node.harness import PIECE_BYTES
+from tests.fakes.manifests import build_digest_tree, make_reference, manifest_for
+from tests.node.harness import PIECE_BYTES, read_content
 from tests.security.scenario import AttackScenario, run_scenario
 from tests.security.test_malicious_members import start_with_attacker
 
-CONTENT = b"the true content" * 20_000
-FALSE = bytes(len(CONTENT))
+CONTENT = b"genuine content!" * 20_000
+OTHER_CONTENT = bytes(len(CONTENT))
 CID = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
 PEER = "n4"
 LATER = int(1000 * START_S) + 100_000
 
 
-def with_peers(test: Callable[[AttackScenario, SimMachine], Awaitable[None]]) -> None:
-    """Runs `test` with three schedulers, the liar `n3` and another peer, `n4`."""
+def run_with_peers(test: Callable[[AttackScenario, SimMachine], Awaitable[None]]) -> None:
+    """Run `test` with three schedulers, the malicious peer `n3` and the honest peer `n4`."""
 
     async def main(cluster: AttackScenario) -> None:
-        liar = await start_with_attacker(cluster, ("peer",))
+        attacker = await start_with_attacker(cluster, ("peer",))
         await cluster.amend_policy("n0", write="publisher")
         assert cluster.add_member(("peer",)).name == PEER
         await cluster.world.start(PEER)
         await cluster.world.wait_converged(5)
-        await test(cluster, liar)
+        await test(cluster, attacker)
 
     run_scenario(main)
 
 
-def lie_of(liar: SimMachine, content: bytes = b"", **fields: object) -> SignedManifest:
-    """A manifest that the liar signs. It has the digest of the true content, and the pieces of
-    `content`."""
-    cluster_id = liar.cluster.cluster_id
-    known = {"cid": CID, "digest": CID, "publisher": liar.identity, "cluster_id": cluster_id}
+def forge_manifest(attacker: SimMachine, content: bytes = b"", **fields: object) -> SignedManifest:
+    """Sign a manifest for `content` that claims the digest of `CONTENT`."""
+    cluster_id = attacker.cluster.cluster_id
+    known = {"cid": CID, "digest": CID, "publisher": attacker.identity, "cluster_id": cluster_id}
     return manifest_for(content, **{**known, **fields})
 
 
-async def publish(
-    cluster: AttackScenario, liar: SimMachine, lie: SignedManifest, **fields: object
+async def write_record(
+    cluster: AttackScenario, attacker: SimMachine, forged: SignedManifest, **fields: Any
 ) -> None:
-    change = RecordChange(task_id=lie.task_id, write_id=lie.hash[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
+    change = RecordChange(
+        task_id=forged.task_id, write_id=forged.hash[:8], manifest=forged.signed, **fields
+    )
     await cluster.request(
-        liar.name, "n0", WriteRecordsRequest(changes=(change,)), WriteRecordsResponse
+        attacker.name, "n0", WriteRecordsRequest(changes=(change,)), WriteRecordsResponse
     )
 
 
-async def hold(
-    cluster: AttackScenario, liar: SimMachine, lie: SignedManifest, content: bytes
+async def store_on_attacker(
+    cluster: AttackScenario, attacker: SimMachine, forged: SignedManifest, content: bytes
 ) -> None:
-    """The liar serves the content of its manifest."""
-
-    def adopt(store: Store) -> None:
-        staging = store.stage()
-        with closing(liar.disk.open(staging.data, "create")) as file:
-            file.write_at(0, content)
-        store.adopt(staging, lie, build_digest_tree(content), published=True)
-
-    async def announce_it(node: SimNode) -> None:
-        adopt(node.services.store)
-        announce(node.services, lie.task_id)
-        await trio.sleep(1)
-
-    cluster.world.oracle.model.stored.pop(lie.task_id.hex(), None)  # It may send other bytes.
-    await cluster.world.run_on_node(liar.name, announce_it)
+    """Make the attacker store and announce `content` under its manifest."""
+    manifest = forged.manifest
+    blob = NewBlob(manifest.blob, build_digest_tree(content, manifest.leaf_size), content)
+    await cluster.world.run_on_node(
+        attacker.name,
+        lambda node: store_references(node.services, [make_reference(forged)], [blob]),
+    )
+    await trio.sleep(1)
 
 
-async def import_true(cluster: AttackScenario, name: str) -> None:
+async def import_genuine(cluster: AttackScenario, name: str) -> None:
     await cluster.world.import_content(name, CID, 0, content=CONTENT)
 
 
-async def publisher(cluster: AttackScenario) -> str:
+async def get_publisher(cluster: AttackScenario) -> str:
     return cluster.world.name_of((await cluster.world.stat("n0", CID)).publisher)
 
 
@@ -98,77 +93,99 @@ async def publisher(cluster: AttackScenario) -> str:
     "wrong",
     [
         {"size": len(CONTENT)},
-        {"size": 50 * 2**20, "piece_size": 2**20},
-        {"piece_size": PIECE_BYTES},
+        {"size": 50 * 2**20, "leaf_size": 2**20},
+        {"leaf_size": PIECE_BYTES},
     ],
 )
 def test_import_replaces_forged_manifest(importer: str, wrong: dict[str, int]) -> None:
-    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
-        await publish(cluster, liar, lie_of(liar, FALSE, **wrong))
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        await write_record(cluster, attacker, forge_manifest(attacker, OTHER_CONTENT, **wrong))
         with pytest.raises(NodeUnreachable):
             await cluster.world.export("n2", CID)
-        await import_true(cluster, importer)
-        await publish(cluster, liar, lie_of(liar, FALSE, **wrong, generation=LATER))
+        await import_genuine(cluster, importer)
+        await write_record(
+            cluster, attacker, forge_manifest(attacker, OTHER_CONTENT, **wrong, generation=LATER)
+        )
         await cluster.world.export("n2", CID)
-        assert await publisher(cluster) == importer
+        assert await get_publisher(cluster) == importer
 
-    with_peers(test)
+    run_with_peers(test)
 
 
 def test_export_rejects_forged_content_and_succeeds_after_import() -> None:
-    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
-        lie = lie_of(liar, FALSE)
-        await publish(cluster, liar, lie)
-        await hold(cluster, liar, lie, FALSE)
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        forged = forge_manifest(attacker, OTHER_CONTENT)
+        await write_record(cluster, attacker, forged)
+        await store_on_attacker(cluster, attacker, forged, OTHER_CONTENT)
         with pytest.raises(IntegrityError):
             await cluster.world.export("n2", CID)
-        await import_true(cluster, PEER)
+        await import_genuine(cluster, PEER)
         await cluster.world.export("n2", CID)
 
-    with_peers(test)
+    run_with_peers(test)
 
 
 def test_running_export_switches_to_genuine_manifest() -> None:
-    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
-        await publish(cluster, liar, lie_of(liar, FALSE))
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        await write_record(cluster, attacker, forge_manifest(attacker, OTHER_CONTENT))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.world.export, "n2", CID)
             await trio.sleep(0.5)
-            await import_true(cluster, PEER)
+            await import_genuine(cluster, PEER)
 
-    with_peers(test)
+    run_with_peers(test)
 
 
 def test_concurrent_imports_all_succeed_over_forged_manifest() -> None:
-    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
-        await publish(cluster, liar, lie_of(liar, FALSE))
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        await write_record(cluster, attacker, forge_manifest(attacker, OTHER_CONTENT))
         async with trio.open_nursery() as nursery:
             for name in ("n0", "n1", "n2", PEER):
-                nursery.start_soon(import_true, cluster, name)
+                nursery.start_soon(import_genuine, cluster, name)
         await cluster.world.export("n2", CID)
 
-    with_peers(test)
+    run_with_peers(test)
 
 
-@pytest.mark.parametrize("content", [FALSE, CONTENT], ids=["false", "true"])
+@pytest.mark.parametrize("content", [OTHER_CONTENT, CONTENT], ids=["forged", "genuine"])
 def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
-    """Also not by one that is true, but has other pieces."""
+    """That includes a manifest for the genuine content with another leaf size."""
 
-    async def test(cluster: AttackScenario, liar: SimMachine) -> None:
-        await import_true(cluster, PEER)
-        lie = lie_of(liar, content, generation=LATER)
-        await hold(cluster, liar, lie, content)
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        await import_genuine(cluster, PEER)
+        forged = forge_manifest(attacker, content, generation=LATER)
+        await store_on_attacker(cluster, attacker, forged, content)
         for name in cluster.honest:
-            question = ReplicateRequest(manifest=lie.signed, wait=True)
-            await cluster.request(liar.name, name, question, ReplicateResponse)
-        standing = await cluster.world.run_on_node(
-            "n0", lambda node: node.services.records.read(lie.task_id, timeout_s=5.0)
+            request = ReplicateRequest(manifests=(forged.signed,), mode="pending", wait=True)
+            await cluster.request(attacker.name, name, request, ReplicateResponse)
+        record = await cluster.world.run_on_node(
+            "n0", lambda node: node.services.records.read(forged.task_id, timeout_s=5.0)
         )
-        assert standing is not None
-        assert standing.manifest is not None
-        await publish(cluster, liar, lie, is_restore=True, disproves=standing.manifest.hash)
+        assert record is not None
+        assert record.manifest is not None
+        await write_record(
+            cluster, attacker, forged, is_restore=True, disproves=record.manifest.hash
+        )
         await trio.sleep(30)
-        assert await publisher(cluster) == PEER
+        assert await get_publisher(cluster) == PEER
         await cluster.world.export("n2", CID)
 
-    with_peers(test)
+    run_with_peers(test)
+
+
+def test_copy_does_not_replace_genuine_content_when_source_only_claims_its_digest() -> None:
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        world, request = cluster.world, ImportRequest(None, CID)
+        await world.run_on_node("n0", lambda node: node.import_file(request, BytesFile(CONTENT)))
+        forged = forge_manifest(attacker, OTHER_CONTENT, cid="bait", generation=LATER)
+        await write_record(cluster, attacker, forged)
+        await store_on_attacker(cluster, attacker, forged, OTHER_CONTENT)
+        await world.run_on_node(
+            "n0", lambda node: fetch_blob(node.services, make_reference(forged))
+        )
+        copy = CopyRequest(TaskQuery("bait"), CID, replace=True)
+        with pytest.raises(IntegrityError):
+            await world.run_on_node("n0", lambda node: node.copy(copy))
+        assert await read_content(world, PEER, CID) == CONTENT
+
+    run_with_peers(test)

@@ -1,4 +1,4 @@
-"""The local store and the view: list, pin, gc, verify, members, ring."""
+"""Tests for listing, pinning, collecting and verifying the local store."""
 
 from __future__ import annotations
 
@@ -12,9 +12,17 @@ from gossipcache.errors import TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.node.content import eviction
-from gossipcache.node.content.maintenance import repair
+from gossipcache.node.content.maintenance import _repair
+from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import NodeContext
-from tests.node.commands.test_replace import content, move, seen_by
+from tests.node.content.helpers import (
+    export_content,
+    flip_bit,
+    get_current,
+    import_latest,
+    list_complete,
+    make_content,
+)
 from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
 SIZE = 4 * PIECE_BYTES
@@ -44,7 +52,8 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
         would = await world.node("n0").gc(dry_run=True)
         assert len(world.node("n0").list_tasks()) == 3
         done = await world.node("n0").gc(dry_run=False)
-        assert (len(would.removed), len(done.removed), done.kept_last_copies) == (2, 1, 1)
+        assert would.removed == done.removed
+        assert (len(done.removed), done.kept_last_copies) == (1, 1)
         assert [task.cid for task in world.node("n0").list_tasks()] == ["only", "pinned"]
         await trio.sleep(1.0)
         assert [holder.name for holder in (await world.stat("n2", "spare")).holders] == ["n1"]
@@ -54,20 +63,21 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
 
 def test_gc_keeps_content_replaced_during_collection() -> None:
     async def test(world: SimCluster) -> None:
-        await move(world, "n0", content(0))
-        await seen_by(world, "n1")
+        await import_latest(world, "n0", make_content(0))
+        await export_content(world, "n1")
         await trio.sleep(20.0)
 
-        judge = eviction.may_drop
+        async def release_then_replace(
+            services: NodeContext, required: dict[TaskId, int]
+        ) -> set[TaskId]:
+            released = await release_copies(services, required)
+            assert released
+            await import_latest(world, "n0", make_content(1))
+            return released
 
-        async def slowly(services: NodeContext, task_id: TaskId, *, others: int = 1) -> bool:
-            is_allowed = await judge(services, task_id, others=others)
-            await move(world, "n0", content(1))
-            return is_allowed
-
-        with patch.object(eviction, "may_drop", slowly):
+        with patch.object(eviction, "release_copies", release_then_replace):
             await world.node("n0").gc(dry_run=False)
-        assert await seen_by(world, "n2") == content(1)
+        assert await export_content(world, "n2") == make_content(1)
 
     run_in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
 
@@ -89,12 +99,10 @@ def test_verify_repairs_corrupt_piece() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
-        store = world.node("n1").services.store
-        task_id = store.tasks()[0].signed.task_id
-        world.machines["n1"].disk.flip_bit(store.data_path(task_id), PIECE_BYTES + 5)
+        flip_bit(world, "n1", "report", PIECE_BYTES + 5)
         found = await world.run_on_node("n1", lambda node: node.verify(query("report")))
         assert (found.bad, found.repaired) == ({"report": (1,)}, {"report": (1,)})
-        assert store.tasks()[0].complete
+        assert list_complete(world, "n1") == ["report"]
         assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
 
     run_in_cluster(test)
@@ -102,15 +110,9 @@ def test_verify_repairs_corrupt_piece() -> None:
 
 def test_verify_reports_each_tag_separately() -> None:
     async def test(world: SimCluster) -> None:
-        node = world.node("n0")
-        for tag in ("v1", "v2"):
+        for piece, tag in enumerate(("v1", "v2")):
             await world.import_content("n0", "report", SIZE, tag=tag)
-        store = node.services.store
-        for piece, stored in enumerate(
-            sorted(store.tasks(), key=lambda stored: stored.signed.manifest.tag)
-        ):
-            path = store.data_path(stored.task_id)
-            world.machines["n0"].disk.flip_bit(path, piece * PIECE_BYTES + 5)
+            flip_bit(world, "n0", "report", piece * PIECE_BYTES + 5, tag)
         found = await world.run_on_node("n0", lambda node: node.verify(None))
         assert [(one.cid, one.tag, one.bad, one.repaired) for one in found.rotten] == [
             ("report", "v1", (0,), False),
@@ -121,21 +123,32 @@ def test_verify_reports_each_tag_separately() -> None:
     run_in_cluster(test, nodes=1)
 
 
-def test_verify_continues_when_corruption_cannot_be_recorded() -> None:
+def test_verify_repairs_when_corruption_cannot_be_recorded() -> None:
     async def test(world: SimCluster) -> None:
-        disk, store = world.machines["n1"].disk, world.node("n1").services.store
+        disk = world.machines["n1"].disk
         for cid in ("a", "b"):
             await world.import_content("n0", cid, SIZE)
             await world.export("n1", cid)
-        await trio.sleep(1.0)  # The downloads have ended.
-        for stored in store.tasks():
-            disk.flip_bit(store.data_path(stored.task_id), PIECE_BYTES + 5)
+        await trio.sleep(1.0)  # Let the downloads finish syncing.
+        for cid in ("a", "b"):
+            flip_bit(world, "n1", cid, PIECE_BYTES + 5)
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         found = await world.run_on_node("n1", lambda node: node.verify(None))
+        assert (found.checked, found.unchecked) == (2, ())
+        assert found.repaired == {"a": (1,), "b": (1,)}
+
+    run_in_cluster(test)
+
+
+def test_verify_continues_when_one_task_cannot_be_checked() -> None:
+    async def test(world: SimCluster) -> None:
+        for cid in ("a", "b"):
+            await world.import_content("n0", cid, SIZE)
+        store = world.node("n0").services.store
+        with patch.object(store, "verify", side_effect=[OSError(errno.ENOSPC, "full"), ()]):
+            found = await world.run_on_node("n0", lambda node: node.verify(None))
         assert [(one.cid, one.code) for one in found.unchecked] == [("a", "no_space")]
-        assert (found.checked, found.repaired) == (1, {"b": (1,)})
-        again = await world.run_on_node("n1", lambda node: node.verify(None))
-        assert (again.checked, again.repaired, again.unchecked) == (2, {"a": (1,)}, ())
+        assert found.checked == 1
 
     run_in_cluster(test)
 
@@ -144,15 +157,15 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
-        await trio.sleep(1.0)  # The download has ended.
+        await trio.sleep(1.0)  # Let the download finish syncing.
         node, disk = world.node("n1"), world.machines["n1"].disk
-        (stored,) = node.services.store.tasks()
-        disk.flip_bit(node.services.store.data_path(stored.task_id), PIECE_BYTES + 5)
-        assert node.services.store.verify(stored.task_id) == (1,)
+        stored = get_current(world, "n1", "report")
+        flip_bit(world, "n1", "report", PIECE_BYTES + 5)
+        assert node.services.store.verify(stored.blob_id) == (1,)
         disk.fail_next("write", errno.EIO)
-        assert await world.run_on_node("n1", lambda node: repair(node.services, stored))
+        assert await world.run_on_node("n1", lambda node: _repair(node.services, stored))
         assert not node.list_tasks()[0].complete
-        assert await world.run_on_node("n1", lambda node: repair(node.services, stored)) is None
+        assert await world.run_on_node("n1", lambda node: _repair(node.services, stored)) is None
         assert node.list_tasks()[0].complete
 
     run_in_cluster(test)

@@ -1,4 +1,4 @@
-"""A nearly full disk evicts spare copies, and nothing else."""
+"""Tests that a nearly full disk evicts spare copies, and nothing else."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ import trio
 
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
-from tests.node.content.test_eviction import held
+from tests.node.content.helpers import (
+    list_complete,
+)
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
@@ -44,7 +46,7 @@ def test_command_evicts_oldest_spare_copy_when_disk_would_fall_below_min_free(co
             await world.import_content("n0", "new", SIZE)
             fill_disk(world, "n1", MIN_FREE + SIZE // 2)
             await world.export("n1", "new")
-        assert held(world, "n1") == ["b", "last", "new"]
+        assert list_complete(world, "n1") == ["b", "last", "new"]
 
     run_in_cluster(test, store=STORE)
 
@@ -55,10 +57,10 @@ def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() 
         fill_disk(world, "n1", MIN_FREE - SIZE // 2)
         assert len((await world.run_on_node("n1", lambda node: node.gc(dry_run=True))).removed) == 1
         await trio.sleep(1.5 * STORE.gc_interval_s)
-        assert held(world, "n1") == ["b", "last"]
+        assert list_complete(world, "n1") == ["b", "last"]
         fill_disk(world, "n1", SIZE)
         await trio.sleep(1.5 * STORE.gc_interval_s)
-        assert held(world, "n1") == ["last"]
+        assert list_complete(world, "n1") == ["last"]
 
     run_in_cluster(test, store=STORE)
 
@@ -69,25 +71,25 @@ def test_store_accepts_what_fits_when_below_min_free_with_nothing_to_evict() -> 
         fill_disk(world, "n1", MIN_FREE - SIZE)
         await world.import_content("n1", "imported", SIZE)
         assert (await world.import_content("n0", "copied", SIZE, copies=2)).copies == 2
-        assert held(world, "n1") == ["copied", "imported", "last"]
+        assert list_complete(world, "n1") == ["copied", "imported", "last"]
 
     run_in_cluster(test, nodes=2, store=STORE)
 
 
-def test_imports_scan_store_once_when_below_min_free_with_nothing_to_evict() -> None:
+def test_imports_search_for_spare_copies_once_when_below_min_free_with_nothing_to_evict() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
         fill_disk(world, "n1", MIN_FREE - SIZE)
-        store = world.node("n1").services.store
-        with patch.object(store, "evictable", wraps=store.evictable) as scan:
+        announcer = world.node("n1").services.announcer
+        with patch.object(announcer, "sample_spare", wraps=announcer.sample_spare) as search:
             for cid in "abc":
                 await world.import_content("n1", cid, PIECE_BYTES)
-        assert scan.call_count == 1
+        assert search.call_count == 1
 
     run_in_cluster(test, nodes=2, store=STORE)
 
 
-def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> None:
+def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_search() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("spare", "new"):
             await world.import_content("n0", cid, SIZE)
@@ -98,7 +100,7 @@ def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> No
         request = make_export_request("new", "out", link=True)
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         await world.run_on_node("n1", lambda node: node.export(request))
-        assert held(world, "n1") == ["new"]
+        assert list_complete(world, "n1") == ["new"]
 
     run_in_cluster(test, store=STORE)
 
@@ -110,6 +112,6 @@ def test_export_evicts_nothing_when_content_exceeds_disk() -> None:
         fill_disk(world, "n1", SIZE)
         with pytest.raises(NoSpace):
             await world.export("n1", "huge")
-        assert held(world, "n1") == ["a", "b", "last"]
+        assert list_complete(world, "n1") == ["a", "b", "last"]
 
     run_in_cluster(test, store=STORE)

@@ -1,4 +1,4 @@
-"""Content leaves the store through one function, which logs the reason."""
+"""Tests that content leaves the store through one function, which logs the reason."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import ast
 import logging
 import re
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from gossipcache.node.content import reconciler
 from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 from tests.test_layers import load_modules
 
@@ -28,23 +30,24 @@ def find_callers(pattern: str) -> Iterator[str]:
 
 
 def test_only_one_function_removes_content_files() -> None:
-    callers = find_callers(r"\bfiles\.(remove|remove_or_retry|_free)$")
-    assert set(callers) == {"transfer.store.store:_free_content"}
+    callers = find_callers(r"\bfiles\.free$")
+    assert set(callers) == {"transfer.store.store:collect_garbage"}
 
 
 def test_only_known_callers_remove_tasks() -> None:
-    """Before you add a caller, show that it cannot take a last copy for any other reason than a
-    delete, a TTL, or a retention rule that the user chose."""
-    callers = find_callers(r"store\.(remove|evict|drop|remember_tombstone|_free_content)$")
+    """A new caller may remove a last copy only for a delete, a TTL or a chosen retention."""
+    callers = find_callers(r"store\.(evict|update_references)$|reconciler\.update$")
     assert set(callers) == {
-        "node.content.eviction:_remove",
-        "node.content.eviction:remove",
-        "node.content.eviction:apply_tombstone",
-        "node.content.eviction:evict",
-        "node.content.fetch:joined",
-        "node.content.import_recovery:_sign_for_cluster",
-        "node.content.import_recovery:withdraw",
-        "transfer.store.recovery:_sweep",
+        "node.commands.delete:_delete_local_copy",
+        "node.commands.follow:_fetch_or_displace",
+        "node.content.eviction:_evict_batch",
+        "node.content.fetch:verify_digest",
+        "node.content.maintenance:pin",
+        "node.content.migration:migrate_local_tasks",
+        "node.content.migration:publish_migrated",
+        "node.content.reconciler:apply",
+        "node.content.reconciler:update",
+        "node.content.reconciler:write",
     }
 
 
@@ -55,16 +58,18 @@ def test_removal_of_last_copy_is_logged_with_reason(caplog: pytest.LogCaptureFix
             await world.import_content("n0", cid, SIZE)
         await world.delete("n0", "deleted")
         await world.delete("n0", "forced", local=True, force=True)
-        await world.import_content("n0", "replaced", 3, content=b"new", replace=True)
-        await trio.sleep(6.0)
+        for content in (b"new", b"newer"):
+            await world.import_content("n0", "replaced", 0, content=content, replace=True)
+        await trio.sleep(20.0)
         await world.run_on_node("n0", lambda node: node.gc(dry_run=False))
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
-    run_in_cluster(test, nodes=1)
+    with patch.object(reconciler, "SUPERSEDED_IDLE_TTL_S", 10):
+        run_in_cluster(test, nodes=1)
     removals = [vars(record)["fields"] for record in caplog.records if record.msg == "remove"]
     assert [(fields["cid"], fields["reason"]) for fields in removals] == [
         ("deleted", "deleted"),
         ("forced", "deleted"),
-        ("replaced", "superseded"),
         ("expired", "expired"),
+        ("replaced", "superseded"),
     ]

@@ -1,25 +1,34 @@
-"""`import --copies N`: complete copies on different nodes, restored when a holder dies."""
+"""Tests that copies are created on different nodes, and replaced when a holder dies."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
+from gossipcache.node.content.replication import rank_nodes
 from gossipcache.requests import TaskQuery
+from gossipcache.schedule import holder_index
+from tests.node.content.helpers import (
+    list_complete,
+)
 from tests.node.harness import PIECE_BYTES, SimCluster, make_import_request, run_in_cluster
 
+TASK = TaskId(b"t" * 16)
+NODES = [NodeId(bytes((number,)) * 16) for number in range(9)]
 SIZE = 3 * PIECE_BYTES
 LONG = 16 * PIECE_BYTES
-SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
+SLOW = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """A copy of `LONG` bytes takes eight seconds."""
 
 
-def _who(world: SimCluster) -> list[str]:
+def list_holders(world: SimCluster) -> list[str]:
     return [
         name
         for name in world.running_names()
@@ -27,15 +36,15 @@ def _who(world: SimCluster) -> list[str]:
     ]
 
 
-def _holders(world: SimCluster) -> int:
-    return len(_who(world))
+def count_holders(world: SimCluster) -> int:
+    return len(list_holders(world))
 
 
 def test_import_waits_for_requested_copies() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", LONG, copies=3)
         assert (result.copies, result.warnings) == (3, ())
-        assert _holders(world) == 3
+        assert count_holders(world) == 3
         assert result.seconds > 7
 
     run_in_cluster(test, nodes=5, transfer=SLOW)
@@ -60,7 +69,9 @@ def test_import_with_no_wait_replicates_in_background() -> None:
         result = await world.import_content("n0", "report", LONG, copies=3, no_wait=True)
         assert (result.copies, result.warnings) == (1, ())
         assert result.seconds < 1
-        await world.expect_eventually("three hold it", lambda: _holders(world) == 3, within_s=30)
+        await world.expect_eventually(
+            "three hold it", lambda: count_holders(world) == 3, within_s=30
+        )
 
     run_in_cluster(test, nodes=5, transfer=SLOW)
 
@@ -76,7 +87,7 @@ def test_import_warns_when_cluster_has_too_few_nodes(no_wait: bool) -> None:
         )
         await world.start(world.add_machine().name)
         await world.expect_eventually(
-            "the new node holds it", lambda: _holders(world) == 3, within_s=30
+            "the new node holds it", lambda: count_holders(world) == 3, within_s=30
         )
 
     run_in_cluster(test, nodes=2)
@@ -98,7 +109,7 @@ def test_import_picks_another_target_when_first_one_dies() -> None:
                 if name != "n0" and world.node(name).list_tasks()
             ]
             await world.kill(target)
-        assert results[0].copies == _holders(world) == 2
+        assert results[0].copies == count_holders(world) == 2
         assert results[0].seconds < 30
 
     run_in_cluster(test, nodes=4, transfer=SLOW)
@@ -121,23 +132,17 @@ def test_import_skips_full_targets_and_names_them_in_warning() -> None:
     run_in_cluster(test, nodes=2)
 
 
-def test_full_target_is_offered_only_smaller_copies_during_backoff() -> None:
+def test_full_target_accepts_copy_once_it_has_space() -> None:
     async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=4 * PIECE_BYTES))
         await world.start(small.name)
         await world.wait_converged(2)
-        await world.import_content(small.name, "there", 2 * PIECE_BYTES)
-
-        async def copies(cid: str, pieces: int) -> int:
-            return (await world.import_content("n0", cid, pieces * PIECE_BYTES, copies=2)).copies
-
-        assert await copies("too large", 3) == 1
-        await world.delete("n0", "there")
-        assert await copies("as large", 3) == 1
-        assert await copies("smaller", 1) == 2
-        await world.delete("n0", "too large")
-        await trio.sleep(91)
-        assert await copies("large", 3) == 2
+        await world.import_content(small.name, "blocker", 2 * PIECE_BYTES)
+        assert (await world.import_content("n0", "report", SIZE, copies=2)).copies == 1
+        await world.delete("n0", "blocker")
+        await world.expect_eventually(
+            "it has the copy", lambda: list_complete(world, small.name) == ["report"], within_s=90
+        )
 
     run_in_cluster(test, nodes=1)
 
@@ -146,7 +151,7 @@ def test_replication_timeout_reports_that_import_succeeded() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(TimedOut, match=r"imported 'report', but .* 2 copies"):
             await world.import_content("n0", "report", LONG, copies=2, timeout_s=3)
-        await world.expect_eventually("two hold it", lambda: _holders(world) == 2, within_s=10)
+        await world.expect_eventually("two hold it", lambda: count_holders(world) == 2, within_s=10)
 
     run_in_cluster(test, transfer=SLOW)
 
@@ -167,13 +172,13 @@ def test_import_progress_counts_bytes_of_all_copies() -> None:
 
 def test_batch_import_waits_for_copies_of_each_file() -> None:
     async def test(world: SimCluster) -> None:
-        machine, ended = world.machines["n0"], dict[int, BatchItemResult]()
+        machine, results = world.machines["n0"], dict[int, BatchItemResult]()
         paths = [
             machine.write_user_file(f"file-{number}", bytes((number,)) * 9) for number in range(40)
         ]
         requests = [make_import_request(path, path.name, copies=2) for path in paths]
-        await world.run_on_node("n0", lambda node: node.import_files(requests, ended.__setitem__))
-        assert all(isinstance(one, ImportResult) and one.copies == 2 for one in ended.values())
+        await world.run_on_node("n0", lambda node: node.import_files(requests, results.__setitem__))
+        assert all(isinstance(one, ImportResult) and one.copies == 2 for one in results.values())
         assert sum(len(world.node(name).list_tasks()) for name in world.running_names()) == 80
 
     run_in_cluster(test)
@@ -183,10 +188,10 @@ def test_repair_replaces_lost_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
         await trio.sleep(120)
-        assert _holders(world) == 3, "and no more"
-        await world.kill(_who(world)[0])
+        assert count_holders(world) == 3
+        await world.kill(list_holders(world)[0])
         await world.expect_eventually(
-            "three hold it again", lambda: _holders(world) == 3, within_s=90
+            "three hold it again", lambda: count_holders(world) == 3, within_s=90
         )
 
     run_in_cluster(test, nodes=5)
@@ -202,7 +207,7 @@ def test_repair_skips_full_targets() -> None:
         await world.kill("n1")
         await world.start(world.add_machine().name)
         await world.expect_eventually(
-            "two hold it again", lambda: _holders(world) == 2, within_s=240
+            "two hold it again", lambda: count_holders(world) == 2, within_s=240
         )
 
     run_in_cluster(test, nodes=2)
@@ -214,7 +219,7 @@ def test_backlog_from_one_node_does_not_starve_others() -> None:
             await world.import_content("n0", f"{number}", LONG, copies=2, no_wait=True)
         result = await world.import_content("n1", "other", SIZE, copies=3)
         assert result.copies == 3
-        assert result.seconds < 80, "eight are fetched before it, not all 20, which take 160"
+        assert result.seconds < 80, "the whole backlog takes 160 s"
 
     run_in_cluster(test, transfer=SLOW)
 
@@ -230,10 +235,10 @@ def test_slow_uploader_does_not_block_copies_from_others() -> None:
         assert result.copies == 3
         assert result.seconds < 70
         await world.expect_eventually(
-            "all have three copies", lambda: all_are_held(world), within_s=500
+            "all have three copies", lambda: has_all_copies(world), within_s=500
         )
 
-    def all_are_held(world: SimCluster) -> bool:
+    def has_all_copies(world: SimCluster) -> bool:
         return all(
             sum(task.complete for task in world.node(name).list_tasks()) == 5
             for name in world.running_names()
@@ -258,11 +263,11 @@ def test_slow_copy_resumes_across_time_slices() -> None:
 def test_reimport_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
-        (dead,) = [name for name in _who(world) if name != "n0"]
+        (dead,) = [name for name in list_holders(world) if name != "n0"]
         await world.kill(dead, power_loss=True)
         await trio.sleep(after_s)
         result = await world.import_content("n0", "report", SIZE, copies=2)
-        assert result.copies == _holders(world) == 2
+        assert result.copies == count_holders(world) == 2
 
     run_in_cluster(test)
 
@@ -272,7 +277,7 @@ def test_import_keeps_one_copy_by_default() -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n2")
         await world.wait_converged(3)
-        assert _holders(world) == 1
+        assert count_holders(world) == 1
 
     run_in_cluster(test, nodes=4)
 
@@ -280,7 +285,7 @@ def test_import_keeps_one_copy_by_default() -> None:
 def test_eviction_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
-        (second,) = [name for name in _who(world) if name != "n0"]
+        (second,) = [name for name in list_holders(world) if name != "n0"]
         with pytest.raises(NoSpace):
             await world.import_content("n0", "new", SIZE)
         (third,) = [name for name in world.running_names() if name not in ("n0", second)]
@@ -301,7 +306,7 @@ def test_copies_are_spread_across_zones() -> None:
             await world.start(machine.name)
         await world.wait_converged(6)
         await world.import_content("n0", "report", SIZE, copies=2)
-        zones = {world.machines[name].config.zone for name in _who(world)}
+        zones = {world.machines[name].config.zone for name in list_holders(world)}
         assert zones == {"east", "west"}
 
     run_in_cluster(test, nodes=0)
@@ -313,10 +318,10 @@ def test_idle_eviction_preserves_requested_copy_count() -> None:
         for name in world.running_names():
             await world.export(name, "report")
         await world.expect_eventually(
-            "the spare ones go", lambda: _holders(world) == 3, within_s=200
+            "the spare copies are evicted", lambda: count_holders(world) == 3, within_s=200
         )
         await trio.sleep(100)
-        assert _holders(world) == 3
+        assert count_holders(world) == 3
 
     run_in_cluster(test, nodes=5, store=StoreConfig(idle_ttl_s=60.0, gc_interval_s=40.0))
 
@@ -340,3 +345,45 @@ def test_repair_restores_copies_concurrently() -> None:
         )
 
     run_in_cluster(test, nodes=6)
+
+
+def test_gauge_counts_tasks_beyond_sample_when_no_node_can_take_copies(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(world: SimCluster) -> None:
+        for number in range(10):
+            await world.import_content("n0", f"part-{number}", 100, copies=2)
+        await trio.sleep(70.0)
+        assert world.node("n0").metrics.gauges["tasks_under_replicated",] == 10
+
+    monkeypatch.setattr(holder_index, "UNDER_REPLICATED_SAMPLE_SIZE", 4)
+    run_in_cluster(test, nodes=1)
+
+
+def test_state_transfer_reports_records_to_holder_index() -> None:
+    """Otherwise the copies that were announced before their record would never be counted."""
+
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", 100)
+        with patch.object(holder_index.HolderIndex, "on_record_changed") as on_changed:
+            await world.start(world.add_machine().name)
+            await trio.sleep(10.0)
+        on_changed.assert_any_call(derive_task_id("report", ""))
+
+    run_in_cluster(test, nodes=1)
+
+
+def test_rank_nodes_spreads_tasks_over_all_nodes_without_zones() -> None:
+    zone_of = dict.fromkeys(NODES, "")
+    ranked = rank_nodes(TASK, zone_of, [""])
+    assert sorted(ranked) == NODES
+    first = {next(rank_nodes(TaskId(bytes((number,)) * 16), zone_of, [""])) for number in range(60)}
+    assert first == set(NODES)
+
+
+def test_rank_nodes_prefers_zones_with_fewest_copies() -> None:
+    zone_of = {node: "abc"[number % 3] for number, node in enumerate(NODES)}
+    zones = [zone_of[node] for node in rank_nodes(TASK, zone_of, ["a", "a", "b"])]
+    assert zones[0] == "c"
+    assert sorted(zones[:3]) == ["b", "c", "c"]
+    assert sorted(zones) == sorted(zone_of.values())

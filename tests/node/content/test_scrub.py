@@ -1,4 +1,4 @@
-"""What rotted on a disk, or may have, is found and mended before anybody asks for it."""
+"""Tests that corruption on disk is found and repaired before the content is requested."""
 
 from __future__ import annotations
 
@@ -11,13 +11,20 @@ import trio
 
 from gossipcache.errors import IntegrityError, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
-from gossipcache.model.ids import derive_task_id
+from gossipcache.requests import ExportRequest
+from tests.node.content.helpers import (
+    flip_bit,
+    get_current,
+    list_complete,
+)
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
+    get_stored_blob,
     make_export_request,
     make_import_request,
+    query,
     read,
     run_in_cluster,
 )
@@ -26,16 +33,15 @@ SIZE = 4 * PIECE_BYTES
 
 
 @pytest.mark.parametrize(
-    ("is_readable", "bad"), [(True, 1), (False, 0)], ids=["a bit", "its digests"]
+    ("is_readable", "bad"), [(True, 1), (False, 0)], ids=["flipped bit", "unreadable digests"]
 )
 def test_background_scrub_repairs_corruption(is_readable: bool, bad: int) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
         node, disk = world.node("n1"), world.machines["n1"].disk
-        store = node.services.store
         if is_readable:
-            disk.flip_bit(store.data_path(store.tasks()[0].task_id), PIECE_BYTES + 5)
+            flip_bit(world, "n1", "report", PIECE_BYTES + 5)
         else:
             disk.fail_next("read")
         await trio.sleep(150.0)
@@ -69,7 +75,7 @@ def test_verify_ignores_missing_pieces_of_partial_download() -> None:
         (task,) = world.node("n1").list_tasks()
         assert 0 < task.pieces_present < task.pieces
 
-    slow = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=SIZE)
+    slow = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=SIZE)
     run_in_cluster(test, transfer=slow)
 
 
@@ -87,8 +93,7 @@ def test_verify_reports_unrepairable_task_and_continues() -> None:
 def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        store = world.node("n0").services.store
-        world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
+        flip_bit(world, "n0", "report", 5)
         for _ in range(2):
             started = trio.current_time()
             (task,) = (await world.run_on_node("n0", lambda node: node.verify(None))).rotten
@@ -99,9 +104,37 @@ def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
     run_in_cluster(test)
 
 
-def test_linked_file_is_still_served_after_append() -> None:
-    """As a log does."""
+def corrupt_sidecar(world: SimCluster, machine: str, cid: str) -> None:
+    files = world.node(machine).services.store.files
+    path = files.get_sidecar_path(get_stored_blob(world, machine, cid).location.file_number)
+    world.machines[machine].disk.flip_bit(path, 20)
 
+
+def test_export_reports_corruption_when_only_holder_has_corrupt_sidecar_and_content() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        flip_bit(world, "n0", "report", 5)
+        corrupt_sidecar(world, "n0", "report")
+        with pytest.raises(IntegrityError):
+            await world.export("n1", "report")
+
+    run_in_cluster(test)
+
+
+def test_digest_check_keeps_last_copy_when_only_its_sidecar_is_corrupt() -> None:
+    async def test(world: SimCluster) -> None:
+        result = await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report")
+        await world.kill("n0")
+        corrupt_sidecar(world, "n1", "report")
+        request = ExportRequest(task=query("report", digest=result.digest), path=DATA_DIR / "out")
+        await world.run_on_node("n1", lambda node: node.export(request))
+        assert list_complete(world, "n1") == ["report"]
+
+    run_in_cluster(test)
+
+
+def test_linked_file_is_still_served_after_append() -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
         log = world.machines["n0"].write_user_file("log", content)
@@ -149,12 +182,12 @@ def test_failed_reverification_is_retried_with_backoff() -> None:
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, b"x")
         with pytest.raises(IntegrityError):
-            store.open_data(store.require(derive_task_id("log", "")).signed)
+            store.open(get_current(world, "n0", "log").blob_id)
         with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")) as verify:
             await trio.sleep(100.0)
         assert 3 < verify.call_count < 20
         await trio.sleep(30.0)
-        assert store.require(derive_task_id("log", "")).complete
+        assert list_complete(world, "n0") == ["log"]
 
     run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=10.0))
 

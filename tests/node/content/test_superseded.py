@@ -1,4 +1,4 @@
-"""Replaced content stays for a while, so that only what has changed travels."""
+"""Tests that replaced content stays available, so that only changed pieces are transferred."""
 
 from __future__ import annotations
 
@@ -11,11 +11,16 @@ import trio
 
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig
-from gossipcache.node.content import eviction
+from gossipcache.node.content import reconciler
 from sim.cluster.client import SimNode
 from sim.cluster.invariants.oracle import Tree, write_tree
 from sim.storage.inodes import Defect
-from tests.node.commands.test_replace import SIZE, content, move, seen_by
+from tests.node.content.helpers import (
+    export_content,
+    import_latest,
+    list_states,
+    make_content,
+)
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
@@ -26,71 +31,65 @@ from tests.node.harness import (
     run_in_cluster,
 )
 
+SIZE = 3 * PIECE_BYTES
 GC_S = 75.0
-"""Within this time each node has tidied its store."""
+"""Every node collects garbage within this time."""
 FILE_BYTES = 8 * PIECE_BYTES
-FOLDER: Tree = {f"{number}": content(number, FILE_BYTES) for number in range(8)}
+DIRECTORY: Tree = {f"{number}": make_content(number, FILE_BYTES) for number in range(8)}
 
 
-async def put(world: SimCluster, name: str, tree: Tree) -> None:
-    """n0 imports its folder `name` with these files as `latest`."""
+async def import_directory(world: SimCluster, name: str, tree: Tree) -> None:
+    """Write `tree` to the directory `name` on n0, and import it as `latest`."""
     write_tree(world.machines["n0"].disk, DATA_DIR / name, tree)
     request = make_import_request(DATA_DIR / name, "latest", replace=True)
     await world.run_on_node("n0", partial(SimNode.import_file, request=request))
 
 
-async def received(world: SimCluster, name: str) -> int:
-    """Exports `latest` to n1. Returns the number of bytes that came from other nodes."""
+async def count_received_bytes(world: SimCluster, name: str) -> int:
+    """Export `latest` on n1, and return how many bytes it downloaded."""
     result = await world.run_on_node(
         "n1", lambda node: node.export(make_export_request("latest", name))
     )
     return sum(result.bytes_by_source.values())
 
 
-def kept(world: SimCluster, name: str = "n1") -> int:
-    """How much replaced content a node still has."""
-    return len(world.node(name).services.store.earlier())
-
-
-async def replace(world: SimCluster) -> None:
-    """Gives `latest` new content. n1 keeps the old content for now."""
-    await move(world, "n0", content(0))
-    await seen_by(world, "n1")
-    await move(world, "n0", content(1))
+async def replace_after_export(world: SimCluster) -> None:
+    """Replace `latest` after n1 has cached it."""
+    await import_latest(world, "n0", make_content(0))
+    await export_content(world, "n1")
+    await import_latest(world, "n0", make_content(1))
     await trio.sleep(GC_S)
-    assert kept(world) == 1
+    assert list_states(world, "n1") == ["previous"]
 
 
-async def at_once(_: SimCluster) -> None:
-    """n1 has not heard of the new content."""
+async def continue_immediately(_: SimCluster) -> None:
+    """Leave n1 unaware of the new content."""
 
 
-async def later(world: SimCluster) -> None:
-    """n1 has heard of the new content, and has tidied its store."""
+async def wait_for_gc(world: SimCluster) -> None:
     await trio.sleep(2 * GC_S)
     assert not world.node("n1").list_tasks()
 
 
-async def after_a_restart(world: SimCluster) -> None:
-    await later(world)
+async def restart_after_gc(world: SimCluster) -> None:
+    await wait_for_gc(world)
     await world.kill("n1")
     await world.start("n1")
 
 
-@pytest.mark.parametrize("when", [at_once, later, after_a_restart])
+@pytest.mark.parametrize("when", [continue_immediately, wait_for_gc, restart_after_gc])
 def test_replaced_directory_transfers_only_changed_file(
     when: Callable[[SimCluster], Awaitable[None]],
 ) -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
-        await put(world, "old", FOLDER)
-        assert await received(world, "first") > 8 * FILE_BYTES
-        await put(world, "new", FOLDER | {"3": content(9, FILE_BYTES)})
+        await import_directory(world, "old", DIRECTORY)
+        assert await count_received_bytes(world, "first") > 8 * FILE_BYTES
+        await import_directory(world, "new", DIRECTORY | {"3": make_content(9, FILE_BYTES)})
         await when(world)
-        # The listing, and the pieces that hold the end of one file and the start of the next.
-        assert await received(world, "second") <= FILE_BYTES + 2 * PIECE_BYTES
-        await trio.sleep(GC_S)
-        assert kept(world) == 0
+        # The listing has changed too, and the file shares its end pieces with its neighbors.
+        assert await count_received_bytes(world, "second") <= FILE_BYTES + 2 * PIECE_BYTES
+        assert list_states(world, "n1") == ["current", "previous"]
 
     run_in_cluster(test)
 
@@ -98,36 +97,41 @@ def test_replaced_directory_transfers_only_changed_file(
 def test_replaced_file_transfers_only_changed_pieces() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
-        old = bytearray(b"".join(content(number, PIECE_BYTES) for number in range(20)))
-        await move(world, "n0", bytes(old))
-        await received(world, "first")
+        old = bytearray(b"".join(make_content(number, PIECE_BYTES) for number in range(20)))
+        await import_latest(world, "n0", bytes(old))
+        await count_received_bytes(world, "first")
         old[5 * PIECE_BYTES] ^= 1
-        await move(world, "n0", bytes(old) + b"more")
-        assert await received(world, "second") == PIECE_BYTES + len(b"more")
+        await import_latest(world, "n0", bytes(old) + b"more")
+        assert await count_received_bytes(world, "second") == PIECE_BYTES + len(b"more")
 
     run_in_cluster(test)
 
 
-def test_superseded_content_is_removed_after_retention_period() -> None:
+def test_superseded_content_is_removed_when_idle_and_not_previous() -> None:
     async def test(world: SimCluster) -> None:
-        await replace(world)
+        await replace_after_export(world)
         with pytest.raises(TaskNotFound):
             await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("latest", "out", local=True))
             )
+        await trio.sleep(3 * GC_S)
+        assert list_states(world, "n1") == ["previous"]
+        await import_latest(world, "n0", make_content(2))
+        await trio.sleep(GC_S)
+        assert list_states(world, "n1") == ["superseded"]
         await trio.sleep(2 * GC_S)
-        assert kept(world) == 0
+        assert list_states(world, "n1") == []
 
-    with patch.object(eviction, "KEPT_S", int(1.5 * GC_S)):
+    with patch.object(reconciler, "SUPERSEDED_IDLE_TTL_S", 1.5 * GC_S):
         run_in_cluster(test)
 
 
 def test_delete_removes_superseded_content() -> None:
     async def test(world: SimCluster) -> None:
-        await replace(world)
+        await replace_after_export(world)
         await world.delete("n0", "latest")
         await trio.sleep(GC_S)
-        assert kept(world) == 0
+        assert list_states(world, "n1") == []
 
     run_in_cluster(test)
 
@@ -136,17 +140,17 @@ def test_delete_removes_superseded_content() -> None:
 def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "other", SIZE)
-        await move(world, "n0", content(0))
+        await import_latest(world, "n0", make_content(0))
         await world.export("n1", "other")
-        await seen_by(world, "n1")
-        await move(world, "n0", content(1))
+        await export_content(world, "n1")
+        await import_latest(world, "n0", make_content(1))
         await trio.sleep(GC_S)
-        assert kept(world) == 1
+        assert list_states(world, "n1") == ["previous"]
         if is_disk_full:
             disk = world.machines["n1"].disk
             disk.medium.capacity_bytes += 3 * SIZE // 2 - disk.free_bytes(DATA_DIR)
         await world.import_content("n1", "mine", SIZE)
-        assert kept(world) == 0
+        assert list_states(world, "n1") == []
         assert {task.cid for task in world.node("n1").list_tasks()} == {"mine", "other"}
         assert await world.run_on_node("n1", lambda node: node.stat(query("latest")))
 
@@ -156,10 +160,10 @@ def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
 
 def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
     async def test(world: SimCluster) -> None:
-        await replace(world)
+        await replace_after_export(world)
         await world.import_content("n0", "other", SIZE)
         await world.export("n1", "other")
-        assert kept(world) == 1
+        assert list_states(world, "n1") == ["previous"]
         world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
         await world.import_content("n1", "new", SIZE)
         assert "new" in [task.cid for task in world.node("n1").list_tasks()]

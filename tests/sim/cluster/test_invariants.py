@@ -53,7 +53,8 @@ def test_wrong_content_is_reported() -> None:
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start_cluster(ctx.nodes)
         await ctx.cluster.import_content("n0", "a", 1000)
-        ctx.cluster.expected_contents["a", ""] = bytes(1000)
+        contents = ctx.cluster.oracle.model.histories["a", ""].contents
+        contents.update(dict.fromkeys(contents, bytes(1000)))
         await ctx.cluster.export("n1", "a")
 
     report = run_test_scenario(body)
@@ -76,7 +77,8 @@ def test_serving_corrupt_data_is_reported() -> None:
         cluster = ctx.cluster
         await cluster.start_cluster(ctx.nodes)
         await cluster.import_content("n0", "a", 1000)
-        data = cluster.node("n0").services.store.data_path(derive_task_id("a", ""))
+        store = cluster.node("n0").services.store
+        data = store.files.get_path(store.index.list_blobs()[0].location.file_number)
         inode = paths.lookup_file(cluster.machines["n0"].disk.medium.root, data)
         inode.data[500] ^= 1  # Corrupt the file without marking it as a disk fault.
         with suppress(GossipcacheError):
@@ -109,8 +111,8 @@ def test_resurrected_task_is_reported() -> None:
         cluster = ctx.cluster
         await cluster.start_cluster(ctx.nodes)
         await cluster.import_content("n0", "a", 1000)
-        cluster.oracle.begin_delete(("a", ""))
-        cluster.oracle.acknowledge_delete(("a", ""), {"n0"})  # Only the model sees a deletion.
+        delete = cluster.oracle.begin_delete(("a", ""))  # Only the model sees a deletion.
+        cluster.oracle.acknowledge_delete(("a", ""), delete, {"n0"})
         await trio.sleep(1)
 
     violations = run_test_scenario(body).violations
@@ -190,8 +192,8 @@ def test_corrupt_stored_piece_is_reported() -> None:
         cluster = ctx.cluster
         await cluster.start_cluster(ctx.nodes)
         await cluster.import_content("n0", "a", 1000)
-        stored = cluster.oracle.model.stored
-        stored.update({task: bytes(1000) for task in stored})
+        (blob,) = cluster.node("n0").services.store.index.list_blobs()
+        cluster.oracle.model.stored[blob.blob_id] = bytes(1000)
 
     assert any("corrupt piece 0" in violation for violation in run_test_scenario(body).violations)
 

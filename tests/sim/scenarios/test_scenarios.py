@@ -37,6 +37,8 @@ QUICK_SCENARIOS = {
     "owner-death-during-export", "owner-hangs-under-load", "parent-death", "tree",
     # Consistency
     "delete-dead-holder", "import-cut-off", "old-view", "rival-imports",
+    # Names and versions
+    "replace-kill", "replace-storm", "shared-blob", "sweep-storm",
     # Membership
     "crash-noticed", "false-accuser", "join-storm", "leave", "lossy-network", "partition-heal",
     "peers-with-leases",

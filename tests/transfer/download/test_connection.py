@@ -12,11 +12,12 @@ import trio
 from gossipcache.errors import NodeUnreachable, ProtocolError
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import RpcTransport
+from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.messages.transfer import (
     MAX_PAGES_PER_REQUEST,
+    BlobRefused,
     DigestPageResponse,
-    OpenTaskResponse,
-    TaskRefused,
+    OpenBlobResponse,
 )
 from gossipcache.transfer.download.connection import ParentConnection, SharedDigestTree
 from gossipcache.transfer.download.events import (
@@ -26,9 +27,8 @@ from gossipcache.transfer.download.events import (
     ParentLost,
     ParentRefused,
 )
-from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import FANOUT, DigestTree
-from tests.fakes.manifests import PIECE, manifest_for, manifest_for_ingest
+from tests.fakes.manifests import PIECE, manifest_for
 
 PAGES = 2 * MAX_PAGES_PER_REQUEST + 3
 TREE = DigestTree(random.Random(1).randbytes(PAGES * FANOUT * 32))
@@ -40,7 +40,7 @@ def page(level: int, index: int) -> DigestPageResponse:
 
 def test_digest_pages_are_split_across_parents() -> None:
     size = PAGES * FANOUT * PIECE
-    pages = SharedDigestTree(manifest_for_ingest(IngestResult(size, PIECE, TREE, blake3="0" * 64)))
+    pages = SharedDigestTree(BlobInfo(size, PIECE, TREE.root))
     assert [pages.next_page_range(turn) for turn in range(2)] == [(1, 0, 1)] * 2
     pages.add_page(page(1, 0))
     wanted = [pages.next_page_range(turn) for turn in range(4)]
@@ -61,7 +61,7 @@ PARENT = NodeId(b"p" * 32)
 class BreakingChannel:
     """A channel whose flush fails just as the parent's final message arrives."""
 
-    def __init__(self, last_word: TaskRefused | Exception) -> None:
+    def __init__(self, last_word: BlobRefused | Exception) -> None:
         self.on_break: Callable[[], None] = lambda: None
         self._last_word = last_word
         self._is_open = False
@@ -84,10 +84,10 @@ class BreakingChannel:
         self._broken.set()
         raise NodeUnreachable("the connection broke")
 
-    async def receive(self) -> OpenTaskResponse | TaskRefused:
+    async def receive(self) -> OpenBlobResponse | BlobRefused:
         if not self._is_open:
             self._is_open = True
-            return OpenTaskResponse(complete=True)
+            return OpenBlobResponse(complete=True)
         with trio.CancelScope(shield=True):
             await self._broken.wait()
         if isinstance(self._last_word, Exception):
@@ -102,12 +102,12 @@ class BreakingChannel:
     ("last_word", "ending"),
     [
         (ProtocolError("garbage"), ParentLost(PARENT, hostile=True)),
-        (TaskRefused(code="damaged"), ParentRefused(PARENT, "damaged")),
+        (BlobRefused(code="damaged"), ParentRefused(PARENT, "damaged")),
         (trio.EndOfChannel(), ParentLost(PARENT, graceful=True)),
     ],
 )
 async def test_final_parent_message_takes_precedence_over_connection_error(
-    last_word: TaskRefused | Exception, ending: Event
+    last_word: BlobRefused | Exception, ending: Event
 ) -> None:
     assert (await collect_events(BreakingChannel(last_word)))[-1] == ending
 
@@ -130,8 +130,8 @@ async def collect_events(channel: BreakingChannel, *, closes: bool = False) -> l
             connection.cancel_request(0, request_id=1)
 
     events: list[Event] = []
-    signed, links = manifest_for(b""), cast(RpcTransport, channel)
-    connection = ParentConnection(links, PARENT, signed, SharedDigestTree(signed), emit)
+    blob, links = manifest_for(b"").manifest.blob, cast(RpcTransport, channel)
+    connection = ParentConnection(links, PARENT, blob, SharedDigestTree(blob), emit)
     if closes:
         channel.on_break = connection.close
     await connection.run(connections=1, parent_index=0)

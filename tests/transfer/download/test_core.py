@@ -217,7 +217,7 @@ def test_request_window_exceeds_bandwidth_delay_product_by_one(piece_s: float, o
 def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
     limiter = RateLimiter(TokenBucket(PIECE / 100, burst=0.0))
     manifest = SwarmSimulation(4, {}).manifest.manifest
-    core = DownloadCore(TransferConfig(), manifest, BUDGET, random.Random(0), limiter)
+    core = DownloadCore(TransferConfig(), manifest.blob, BUDGET, random.Random(0), limiter)
     core.handle_event(StoreReady(0), 0.0)
     core.handle_event(ParentsAssigned((A,)), 0.0)
     core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
@@ -799,7 +799,7 @@ def test_total_time_in_upload_queues_is_bounded() -> None:
 def test_queueing_and_opening_store_do_not_count_as_stall() -> None:
     swarm = SwarmSimulation(3, {A: FakeParent(queue_s=3 * LIMIT_S)}).start().run(until=1000.0)
     assert swarm.finished_at is not None
-    core = DownloadCore(TransferConfig(), swarm.manifest.manifest, BUDGET, random.Random(0))
+    core = DownloadCore(TransferConfig(), swarm.manifest.manifest.blob, BUDGET, random.Random(0))
     core.handle_event(DigestTreeReady(), 0.0)
     assert core.next_timeout() is None, "the store is being opened, however long that takes"
 

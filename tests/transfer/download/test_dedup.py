@@ -1,4 +1,4 @@
-"""Tests for copying the pieces of a download from other tasks in the local store."""
+"""Tests for copying the pieces of a download from other blobs in the local store."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def find_local_matches(
     """Return the local matches for a task, as they are once its listing has been fetched."""
     local = LocalDedup(local_store.store, signed)
     if local.may_share_files:
-        with closing(remote_store.store.open_data(signed)) as file:
+        with closing(remote_store.store.open(signed.blob_id)) as file:
             local.find_duplicate_files(file)
     return local
 
@@ -72,18 +72,14 @@ def test_dedup_finds_files_shared_with_stored_directory(
     ) == split_pieces(content, inside)
 
 
-def test_dedup_finds_file_inside_directory_or_under_other_name(
+def test_dedup_finds_file_inside_directory(
     local_store: StoreHarness, remote_store: StoreHarness
 ) -> None:
     local_store.import_directory("old", OLD)
-    local_store.import_bytes(random_content(3 * PIECE), cid="of the same size")
-    local_store.import_bytes(CHANGED, cid="alone")
-    for content in (OLD["c"], CHANGED):
-        local = find_local_matches(local_store, remote_store, manifest_for(content, cid="other"))
-        assert not local.may_share_files, "only a folder has a listing to wait for"
-        assert read_copyable_pieces(local) == split_pieces(
-            content, range(-(-len(content) // PIECE))
-        )
+    local_store.import_bytes(random_content(len(OLD["c"]), seed=7), cid="of the same size")
+    local = find_local_matches(local_store, remote_store, manifest_for(OLD["c"], cid="other"))
+    assert not local.may_share_files, "only a directory has a listing to wait for"
+    assert read_copyable_pieces(local) == split_pieces(OLD["c"], range(6))
 
 
 def test_dedup_finds_directory_member_stored_as_single_file(
@@ -95,27 +91,6 @@ def test_dedup_finds_directory_member_stored_as_single_file(
     assert read_copyable_pieces(
         find_local_matches(local_store, remote_store, signed)
     ) == split_pieces(content, range(1, 5))
-
-
-@pytest.mark.parametrize("piece_size", [PIECE, 2 * PIECE])
-def test_dedup_finds_identical_directory_including_listing(
-    local_store: StoreHarness, remote_store: StoreHarness, piece_size: int
-) -> None:
-    local_store.import_directory("old", OLD)
-    signed = remote_store.import_directory("new", OLD)
-    manifest = replace(signed.manifest, piece_size=piece_size)
-    local = LocalDedup(local_store.store, sign_manifest(manifest, PUBLISHER))
-    assert not local.may_share_files
-    assert b"".join(
-        piece or b"" for piece in read_copyable_pieces(local).values()
-    ) == remote_store.content(signed.task_id)
-
-
-def test_dedup_finds_identical_pieces_under_different_digest(local_store: StoreHarness) -> None:
-    local_store.import_bytes(OLD["a"], cid="alone")
-    other = manifest_for(OLD["a"], cid="other", digest=f"sha256:{'0' * 64}")
-    local = LocalDedup(local_store.store, other)
-    assert read_copyable_pieces(local) == split_pieces(OLD["a"], range(6))
 
 
 def test_dedup_finds_pieces_of_other_version(local_store: StoreHarness) -> None:
@@ -132,20 +107,36 @@ def test_dedup_finds_pieces_of_other_version(local_store: StoreHarness) -> None:
     assert read_copyable_pieces(unrelated) == {}
 
 
-def test_dedup_ignores_incomplete_task(local_store: StoreHarness) -> None:
-    partial = manifest_for(OLD["a"], cid="partial")
-    local_store.store.begin(partial, build_digest_tree(OLD["a"]))
-    assert (
-        read_copyable_pieces(LocalDedup(local_store.store, manifest_for(OLD["a"], cid="other")))
-        == {}
-    )
+def test_dedup_ignores_incomplete_blob(
+    local_store: StoreHarness, remote_store: StoreHarness
+) -> None:
+    local_store.begin_download(OLD["a"], manifest_for(OLD["a"], cid="partial"))
+    signed = remote_store.import_directory("old", OLD)
+    assert find_local_matches(local_store, remote_store, signed).copyable_pieces == []
 
 
-def test_dedup_reads_nothing_from_removed_task(local_store: StoreHarness) -> None:
-    local_store.import_bytes(OLD["a"], cid="alone")
+def test_dedup_reads_nothing_from_removed_blob(local_store: StoreHarness) -> None:
+    task_id = local_store.import_directory("old", OLD).task_id
     local = LocalDedup(local_store.store, manifest_for(OLD["a"], cid="other"))
-    local_store.store.remove(local_store.store.tasks()[0].task_id, "deleted")
+    local_store.delete(task_id)
     assert set(read_copyable_pieces(local).values()) == {None}
+
+
+def test_dedup_ignores_small_blobs_of_other_tasks(
+    local_store: StoreHarness, remote_store: StoreHarness
+) -> None:
+    local_store.import_bytes(b"small", cid="alone")
+    signed = remote_store.import_directory("old", OLD)
+    assert not LocalDedup(local_store.store, signed).may_share_files
+
+
+def test_dedup_finds_nothing_when_listing_digest_is_false(
+    local_store: StoreHarness, remote_store: StoreHarness
+) -> None:
+    local_store.import_directory("old", OLD)
+    manifest = remote_store.import_directory("new", NEW).manifest
+    forged = sign_manifest(replace(manifest, digest=f"tree:{'0' * 64}"), PUBLISHER)
+    assert find_local_matches(local_store, remote_store, forged).copyable_pieces == []
 
 
 def test_dedup_scans_only_most_recently_used_listings(

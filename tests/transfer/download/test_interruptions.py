@@ -15,12 +15,13 @@ from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
 from tests.fakes.links import FakeRpcNetwork
-from tests.fakes.manifests import PIECE, TASK, manifest_for, random_content
+from tests.fakes.manifests import PIECE, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 CONTENT = random_content(8 * PIECE) + bytes(PIECE) + random_content(5)
 SIGNED = manifest_for(CONTENT)
+BLOB = SIGNED.blob_id
 
 
 class InterruptAfterSteps(trio.abc.Instrument):
@@ -38,10 +39,10 @@ class InterruptAfterSteps(trio.abc.Instrument):
 
 def check_pieces(store: Store) -> int:
     """Verify every stored piece and return how many there are."""
-    stored = store.find(TASK)
+    stored = store.index.find_blob(BLOB)
     if stored is None or not stored.have.count:
         return 0
-    with closing(store.open_data(store.require(TASK).signed)) as file:
+    with closing(store.open(BLOB)) as file:
         for index in stored.have:
             piece = CONTENT[index * PIECE : (index + 1) * PIECE]
             assert file.read_at(index * PIECE, len(piece)) == piece
@@ -64,12 +65,12 @@ async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
         with trio.CancelScope() as scope, suppress(OSError):
             interrupt = scope.cancel if fault == "cancel" else partial(disk.fail_next, fault)
             trio.lowlevel.add_instrument(InterruptAfterSteps(steps, interrupt))
-            await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+            await child.download(SIGNED, FakeSwarm(parent.node_id))
         count = check_pieces(child.store)
         outcomes.add(count)
         assert not (count and "sync_error" in disk.fault_hits), "a second sync finds no fault"
         assert disk.open_files == open_before
-        assert not child.store.files.in_use()
-        assert child.downloader.live_pieces.get_bitmap(TASK) is None
+        assert not child.store.index.is_leased(BLOB)
+        assert child.downloader.live_pieces.get_bitmap(BLOB) is None
         check_pieces(StoreHarness(disk.crash(power_loss=True), PurePath("/home")).store)
     assert {0, 10} <= outcomes, "some were interrupted in time, and some were not"

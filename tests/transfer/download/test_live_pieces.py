@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from gossipcache.model.ids import BlobId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.transfer.download.runner import LivePieces
-from tests.fakes.manifests import TASK
+
+BLOB = BlobId(b"b" * 32)
 
 
 def test_live_pieces_are_reported_until_unregistered() -> None:
     live_pieces = LivePieces()
-    live_pieces.register(TASK, PieceSet.empty(8))
-    live_pieces.add(TASK, 3)
-    assert live_pieces.get_bitmap(TASK) == 1 << 3
-    live_pieces.unregister(TASK)
-    assert live_pieces.get_bitmap(TASK) is None
+    live_pieces.register(BLOB, PieceSet.empty(8))
+    live_pieces.add(BLOB, 3)
+    assert live_pieces.get_bitmap(BLOB) == 1 << 3
+    live_pieces.unregister(BLOB)
+    assert live_pieces.get_bitmap(BLOB) is None

@@ -9,20 +9,33 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.errors import Conflict, TaskNotFound
-from gossipcache.model.ids import TaskId
+from gossipcache.errors import NodeUnreachable, TaskNotFound
+from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
 from gossipcache.transfer.download.manager import DownloadManager
+from gossipcache.transfer.download.progress import StallVerdict
+from gossipcache.transfer.store.rows import Reference
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
 from tests.fakes.links import FakeRpcNetwork
-from tests.fakes.manifests import PIECE, TASK, manifest_for, random_content
+from tests.fakes.manifests import (
+    PIECE,
+    TASK,
+    make_reference,
+    make_signed_tombstone,
+    manifest_for,
+    random_content,
+)
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 T = TypeVar("T")
 CONTENT = random_content(20 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
+BLOB = SIGNED.blob_id
+REFERENCE = make_reference(SIGNED)
+ALIAS = make_reference(manifest_for(CONTENT, cid="alias"))
+"""Another name for the same blob."""
 
 
 class ManagerHarness:
@@ -33,9 +46,11 @@ class ManagerHarness:
         parent = SwarmNode(board, "p")
         parent.harness.import_bytes(CONTENT)
         parent.serve(LinkFaults(piece_s=1.0))
+        self.parent = parent
         self.child = SwarmNode(board, "c")
         self.parent_id = parent.node_id
         self.swarm = FakeSwarm(parent.node_id)
+        self.alias_swarm = FakeSwarm(parent.node_id)
         self.sessions = 0
         self.announced_pieces: list[int] = []
         """The pieces announced to the schedulers when the most recent session started."""
@@ -46,7 +61,7 @@ class ManagerHarness:
     ) -> AbstractAsyncContextManager[ParentSource]:
         self.sessions += 1
         self.announced_pieces = list(have)
-        return self.swarm.session(signed, have)
+        return (self.swarm if signed.task_id == TASK else self.alias_swarm).session(signed, have)
 
 
 class Consumer:
@@ -58,7 +73,7 @@ class Consumer:
 
     async def export(self) -> None:
         """Join the download and wait until it is durable."""
-        async with self._bench.downloads.join(SIGNED) as handle:
+        async with self._bench.downloads.join(REFERENCE) as handle:
             await handle.wait_durable()
         self.is_complete = self._bench.child.harness.content() == CONTENT
 
@@ -89,7 +104,7 @@ async def test_download_continues_when_one_consumer_leaves(
     output = Consumer(bench)
     async with trio.open_nursery() as nursery:
         with trio.move_on_after(3.5):
-            async with bench.downloads.join(SIGNED):
+            async with bench.downloads.join(REFERENCE):
                 nursery.start_soon(output.export)
                 await trio.sleep_forever()
     assert output.is_complete
@@ -99,13 +114,12 @@ async def test_download_continues_when_one_consumer_leaves(
 async def test_download_stops_and_keeps_progress_when_last_consumer_leaves(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED):
+    async with bench.downloads.join(REFERENCE):
         await trio.sleep(5.5)
     await trio.sleep(20)
-    stored = bench.child.store.find(TASK)
-    assert stored is not None
+    stored = bench.child.harness.blob()
     assert 3 <= stored.have.count <= 2 * 5.5, "two connections, and nothing after the end"
-    assert bench.child.downloader.live_pieces.get_bitmap(TASK) is None, (
+    assert bench.child.downloader.live_pieces.get_bitmap(BLOB) is None, (
         "the store alone says what is there"
     )
     bench.swarm.assign(bench.parent_id)
@@ -119,7 +133,7 @@ async def test_download_stops_and_keeps_progress_when_last_consumer_leaves(
 async def test_join_during_shutdown_starts_new_download(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED):
+    async with bench.downloads.join(REFERENCE):
         await trio.sleep(2.5)
     bench.swarm.assign(bench.parent_id)
     output = Consumer(bench)
@@ -130,7 +144,7 @@ async def test_join_during_shutdown_starts_new_download(
 async def test_wait_for_piece_returns_before_download_completes(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED) as handle:
+    async with bench.downloads.join(REFERENCE) as handle:
         await handle.wait_for_piece(3)
         assert 3 in handle.have
         assert not handle.have.complete
@@ -142,42 +156,13 @@ async def test_wait_for_piece_returns_before_download_completes(
 async def test_deletion_fails_all_consumers(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED) as one, bench.downloads.join(SIGNED) as other:
+    async with bench.downloads.join(REFERENCE) as one, bench.downloads.join(REFERENCE) as other:
         await trio.sleep(2.5)
         bench.swarm.delete()
         for handle in (one, other):
             with pytest.raises(TaskNotFound):
                 await handle.wait_for_piece(20)
     assert bench.child.metrics.value("download_sync_failures") == 0
-
-
-async def test_join_rejects_other_generation_during_download(
-    bench: ManagerHarness, autojump_clock: MockClock
-) -> None:
-    later = manifest_for(CONTENT, generation=2)
-    async with bench.downloads.join(SIGNED) as one:
-        with pytest.raises(Conflict):
-            async with bench.downloads.join(later):
-                pass
-        assert await bench.downloads.wait_for_conflicting_download(later)
-        await one.wait_durable()
-    assert not await bench.downloads.wait_for_conflicting_download(later)
-
-
-async def test_late_joiner_can_request_digest_check(
-    bench: ManagerHarness, autojump_clock: MockClock
-) -> None:
-    async with bench.downloads.join(SIGNED) as one:
-        await trio.sleep(2.5)
-        async with (
-            bench.downloads.join(SIGNED, check_digest=True) as other,
-            bench.downloads.join(SIGNED),
-        ):
-            await one.wait_durable()
-            await other.wait_durable()
-    stored = bench.child.store.find(TASK)
-    assert stored is not None
-    assert stored.digest_checked
 
 
 class BlockedSync:
@@ -203,37 +188,22 @@ class BlockedSync:
 async def test_wait_written_returns_before_sync(
     bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blocked_sync, ended = BlockedSync(bench, monkeypatch), list[TaskId]()
+    blocked_sync, ended = BlockedSync(bench, monkeypatch), list[BlobId]()
     monkeypatch.setattr(bench.downloads, "_on_end", ended.append)
-    async with bench.downloads.join(SIGNED) as handle:
+    async with bench.downloads.join(REFERENCE) as handle:
         outcome = await handle.wait_written()
         assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
-    found = bench.child.store.require(TASK)
-    assert found.complete
-    assert not found.settled
+    assert bench.child.harness.blob().state == "written"
     assert bench.child.harness.content() == CONTENT
-    assert bench.downloads.get_active_manifest(TASK) is None
     # A late joiner shares the same download and can wait for the sync.
-    async with bench.downloads.join(SIGNED) as late:
+    async with bench.downloads.join(REFERENCE) as late:
         assert late.have.complete
         await late.wait_written()
         blocked_sync.release()
         assert await late.wait_durable() == outcome
-    assert bench.child.store.require(TASK).settled
+    assert bench.child.harness.blob().state == "complete"
     assert bench.sessions == 1
-    assert ended == [TASK]
-
-
-async def test_digest_check_requested_during_sync_is_awaited(
-    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    blocked_sync = BlockedSync(bench, monkeypatch)
-    async with bench.downloads.join(SIGNED) as handle:
-        await handle.wait_written()
-        async with bench.downloads.join(SIGNED, check_digest=True) as late:
-            blocked_sync.release()
-            await late.wait_written()
-            assert bench.child.store.require(TASK).digest_checked
+    assert ended == [BLOB]
 
 
 async def test_sync_completes_during_node_shutdown(
@@ -243,19 +213,19 @@ async def test_sync_completes_during_node_shutdown(
     downloads = DownloadManager(bench.child.downloader, bench._session)
     async with trio.open_nursery() as node:
         await node.start(downloads.run)
-        async with downloads.join(SIGNED) as handle:
+        async with downloads.join(REFERENCE) as handle:
             await handle.wait_written()
         await blocked_sync.started.wait()
         node.cancel_scope.cancel()
         blocked_sync.release()
-    assert bench.child.store.require(TASK).settled
+    assert bench.child.harness.blob().state == "complete"
 
 
 async def test_failed_sync_raises_from_wait_durable(
     bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocked_sync = BlockedSync(bench, monkeypatch)
-    async with bench.downloads.join(SIGNED) as handle:
+    async with bench.downloads.join(REFERENCE) as handle:
         await handle.wait_written()
         disk = bench.child.harness.disk
         assert isinstance(disk, SimDisk)
@@ -263,7 +233,7 @@ async def test_failed_sync_raises_from_wait_durable(
         blocked_sync.release()
         with pytest.raises(OSError):
             await handle.wait_durable()
-    assert not bench.child.store.require(TASK).complete
+    assert not bench.child.harness.blob().is_complete
     assert bench.child.metrics.value("download_sync_failures") == 1
 
 
@@ -271,13 +241,14 @@ async def test_deletion_during_sync_is_not_undone(
     bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocked_sync = BlockedSync(bench, monkeypatch)
-    async with bench.downloads.join(SIGNED) as handle:
+    async with bench.downloads.join(REFERENCE) as handle:
         await handle.wait_written()
-        bench.child.store.remove(TASK, "deleted")
+        bench.child.harness.delete()
         blocked_sync.release()
         with pytest.raises(TaskNotFound):
             await handle.wait_durable()
-    assert bench.child.store.find(TASK) is None
+    bench.child.store.collect_garbage()
+    assert bench.child.store.index.list_blobs() == []
 
 
 async def test_join_after_deletion_during_fetch_starts_new_download(
@@ -293,7 +264,7 @@ async def test_join_after_deletion_during_fetch_starts_new_download(
 
         nursery.start_soon(disturbed)
         await trio.sleep(4.5)
-        bench.child.store.remove(TASK, "deleted")
+        bench.child.harness.delete()
         with trio.fail_after(60):
             await after.export()
     assert after.is_complete
@@ -301,34 +272,34 @@ async def test_join_after_deletion_during_fetch_starts_new_download(
 
 
 @pytest.mark.parametrize("loss", ["a deletion", "damage"])
-async def test_join_after_data_loss_during_sync_starts_new_download(
+async def test_join_after_data_loss_during_sync_restores_content(
     bench: ManagerHarness, loss: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocked_sync, output = BlockedSync(bench, monkeypatch), Consumer(bench)
-    async with bench.downloads.join(SIGNED) as handle:
+    async with bench.downloads.join(REFERENCE) as handle:
         await handle.wait_written()
     await blocked_sync.started.wait()
     store, disk = bench.child.store, bench.child.harness.disk
     if loss == "a deletion":
-        store.remove(TASK, "deleted")
+        bench.child.harness.delete()
     else:
         assert isinstance(disk, SimDisk)
-        disk.flip_bit(store.data_path(TASK), 0)
-        assert store.verify(TASK) == (0,)
-    bench.swarm.assign(bench.parent_id)
+        disk.flip_bit(bench.child.harness.content_path(), 0)
+        assert store.verify(BLOB) == (0,)
+    bench.swarm = FakeSwarm(bench.parent_id)
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(output.export)
             await trio.sleep(1)
             blocked_sync.release()
     assert output.is_complete
-    assert bench.sessions == 2
+    assert bench.sessions == (1 if loss == "a deletion" else 2)
 
 
 async def test_uncached_download_cancels_idle_download_and_blocks_next(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED, linger_s=1000.0):
+    async with bench.downloads.join(REFERENCE, linger_s=1000.0):
         await trio.sleep(2.5)
 
     late = Consumer(bench)
@@ -343,7 +314,7 @@ async def test_uncached_download_cancels_idle_download_and_blocks_next(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(come_late)
             outcome = await bench.downloads.download_uncached(SIGNED, file)
-            assert not bench.child.store.require(TASK).complete
+            assert not bench.child.harness.blob().is_complete
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert outcome.bytes_by_source == {bench.parent_id: len(CONTENT)}
@@ -360,7 +331,7 @@ async def test_uncached_download_waits_for_download_with_consumers(
             nursery.start_soon(output.export)
             await trio.sleep(2.5)
             nursery.start_soon(bench.downloads.download_uncached, SIGNED, file)
-            await bench.downloads.wait_for_conflicting_download(manifest_for(CONTENT, generation=2))
+            await Consumer(bench).export()
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert output.is_complete
@@ -373,7 +344,7 @@ async def test_prioritized_piece_arrives_early(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(output.export)
         await trio.sleep(2.5)
-        async with bench.downloads.join(SIGNED) as reader:
+        async with bench.downloads.join(REFERENCE) as reader:
             reader.prioritize_pieces(range(20, 21))
             await reader.wait_for_piece(20)
             assert reader.have.count < 15
@@ -383,10 +354,10 @@ async def test_prioritized_piece_arrives_early(
 async def test_download_lingers_after_last_reader_leaves(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED, linger_s=3.0):
+    async with bench.downloads.join(REFERENCE, linger_s=3.0):
         await trio.sleep(2.5)
     await trio.sleep(2.5)
-    async with bench.downloads.join(SIGNED, linger_s=3.0) as reader:
+    async with bench.downloads.join(REFERENCE, linger_s=3.0) as reader:
         assert reader.have.count > 5
         await trio.sleep(1.0)
         before = reader.have.count
@@ -394,25 +365,24 @@ async def test_download_lingers_after_last_reader_leaves(
         assert reader.have.count > before, "the end of the first pause is no end for others"
         assert bench.sessions == 1
     await trio.sleep(20)
-    stored = bench.child.store.find(TASK)
-    assert stored is not None
+    stored = bench.child.harness.blob()
     assert stored.have.count < 21
 
 
 async def test_download_completes_within_linger_period(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED, linger_s=20.0):
+    async with bench.downloads.join(REFERENCE, linger_s=20.0):
         await trio.sleep(2.5)
     await trio.sleep(15.0)
-    assert bench.child.store.require(TASK).complete
+    assert bench.child.harness.blob().is_complete
 
 
 async def test_pieces_of_superseded_content_are_not_announced(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
     bench.child.harness.import_bytes(random_content(5 * PIECE, seed=1))
-    async with bench.downloads.join(manifest_for(CONTENT, generation=2)):
+    async with bench.downloads.join(make_reference(manifest_for(CONTENT, generation=2))):
         await trio.sleep(1.0)
         assert bench.sessions == 1
         assert bench.announced_pieces == []
@@ -421,31 +391,20 @@ async def test_pieces_of_superseded_content_are_not_announced(
 async def test_deletion_cancels_lingering_download(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED, linger_s=1000.0):
+    async with bench.downloads.join(REFERENCE, linger_s=1000.0):
         await trio.sleep(2.5)
-    assert bench.downloads.get_active_manifest(TASK) == SIGNED
-    bench.child.store.remove(TASK, "deleted")
-    bench.downloads.cancel_if_deleted(TASK)
-    assert bench.downloads.get_active_manifest(TASK) is None
+    bench.child.harness.delete()
+    bench.downloads.on_references_changed([TASK])
     await trio.sleep(1.0)
     before = bench.child.metrics.value("pieces_received")
     await trio.sleep(5.0)
     assert bench.child.metrics.value("pieces_received") == before
 
 
-async def test_new_generation_does_not_wait_for_lingering_download(
-    bench: ManagerHarness, autojump_clock: MockClock
-) -> None:
-    async with bench.downloads.join(SIGNED, linger_s=1000.0):
-        await trio.sleep(1.5)
-    async with bench.downloads.join(manifest_for(CONTENT, generation=2)):
-        assert trio.current_time() < 100
-
-
 async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED, fetch_all=False, linger_s=100.0) as reader:
+    async with bench.downloads.join(REFERENCE, fetch_all=False, linger_s=100.0) as reader:
         reader.prioritize_pieces(range(15, 18))
         reader.prioritize_pieces(range(5, 7))
         await reader.wait_for_piece(6)
@@ -459,10 +418,165 @@ async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
         await trio.sleep(20)
         assert reader.have.count == count
     await trio.sleep(20)
-    stored = bench.child.store.find(TASK)
-    assert stored is not None
+    stored = bench.child.harness.blob()
     assert stored.have.count == count, "nothing comes after the last reader"
     output = Consumer(bench)
     await output.export()
     assert output.is_complete
     assert bench.sessions == 1
+
+
+async def test_names_of_one_blob_share_download(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(REFERENCE):
+        await trio.sleep(2.5)
+        async with bench.downloads.join(ALIAS) as late:
+            assert late.have.count == 0, "no piece is reported before the reference is stored"
+            await late.wait_started()
+            assert bench.child.store.index.find_current(ALIAS.task_id) == ALIAS
+            assert late.have.count > 0
+            await late.wait_durable()
+    assert bench.child.harness.content(ALIAS.task_id) == CONTENT
+    assert bench.child.metrics.value("pieces_received") == 21
+    assert bench.sessions == 2
+    assert sorted(bench.announced_pieces + bench.alias_swarm.reported) == list(range(21))
+
+
+async def test_versions_of_one_task_download_concurrently(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    content = random_content(2 * PIECE, seed=1)
+    bench.parent.harness.import_bytes(content, generation=2)
+    async with bench.downloads.join(REFERENCE) as old:
+        await old.wait_started()
+        bench.swarm = FakeSwarm(bench.parent_id)
+        async with bench.downloads.join(make_reference(bench.parent.harness.manifest())) as new:
+            await new.wait_durable()
+        assert not old.has_all_pieces
+        await old.wait_durable()
+    assert bench.child.harness.content() == content
+    assert bench.child.store.read_small(BLOB) == CONTENT
+
+
+@pytest.mark.parametrize("deleted_by", ["tombstone", "scheduler", "removal"])
+@pytest.mark.parametrize(("first", "second"), [(REFERENCE, ALIAS), (ALIAS, REFERENCE)], ids="12")
+async def test_deletion_fails_only_callers_of_that_name(
+    bench: ManagerHarness,
+    deleted_by: str,
+    first: Reference,
+    second: Reference,
+    autojump_clock: MockClock,
+) -> None:
+    if deleted_by == "tombstone":
+        bench.child.store.add_deletions([make_signed_tombstone(SIGNED)])
+    async with bench.downloads.join(first) as one, bench.downloads.join(second) as other:
+        deleted, kept = (one, other) if first is REFERENCE else (other, one)
+        await trio.sleep(2.5)
+        if deleted_by == "scheduler":
+            bench.swarm.delete()
+        elif deleted_by == "removal":
+            bench.child.harness.delete()
+            bench.downloads.on_references_changed([TASK, ALIAS.task_id])
+        with pytest.raises(TaskNotFound):
+            await deleted.wait_written()
+        assert not kept.has_all_pieces
+        await kept.wait_durable()
+    assert bench.child.metrics.value("pieces_received") == 21
+
+
+async def test_later_generation_survives_deletion_of_earlier_one(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    later = make_reference(manifest_for(CONTENT, generation=2))
+    async with bench.downloads.join(REFERENCE) as old, bench.downloads.join(later) as new:
+        await trio.sleep(2.5)
+        bench.swarm.delete()
+        bench.swarm = FakeSwarm(bench.parent_id)
+        with pytest.raises(TaskNotFound):
+            await old.wait_written()
+        await new.wait_durable()
+    assert bench.sessions == 2
+
+
+async def test_name_without_holders_uses_parents_of_other_name(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    offline = NodeId(b"o" * 16)
+    bench.swarm = FakeSwarm(offline)
+    async with bench.downloads.join(REFERENCE) as handle, bench.downloads.join(ALIAS):
+        await handle.wait_durable()
+    assert trio.current_time() < 25
+    assert {parent for parent, _ in bench.swarm.failures} == {offline}
+    assert bench.alias_swarm.failures == []
+
+
+async def test_stall_is_fatal_only_when_fatal_for_every_name(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    async def diagnose(signed: SignedManifest, *facts: object) -> StallVerdict:
+        if signed.task_id == TASK:
+            return StallVerdict("", TaskNotFound("no holder is left"))
+        timed_out = facts[-1]
+        return StallVerdict("", NodeUnreachable("the holder is offline") if timed_out else None)
+
+    bench.child.downloader.diagnose_stall = diagnose
+    bench.swarm, bench.alias_swarm = FakeSwarm(), FakeSwarm()
+    async with bench.downloads.join(REFERENCE) as one, bench.downloads.join(ALIAS) as other:
+        with pytest.raises(TaskNotFound):
+            await one.wait_started()
+        with pytest.raises(NodeUnreachable):
+            await other.wait_started()
+    assert trio.current_time() >= bench.child.config.no_progress_timeout_s
+
+
+async def test_fixed_source_replaces_scheduler_session(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(REFERENCE, source=bench.parent_id) as handle:
+        await handle.wait_durable()
+    assert bench.child.harness.content() == CONTENT
+    assert bench.sessions == 0
+
+
+async def test_fixed_source_times_out_without_diagnosis(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    async def diagnose(*_facts: object) -> StallVerdict:
+        return StallVerdict("", TaskNotFound("the task has no record"))
+
+    bench.child.downloader.diagnose_stall = diagnose
+    async with bench.downloads.join(REFERENCE, source=NodeId(b"o" * 16)) as handle:
+        with pytest.raises(NodeUnreachable):
+            await handle.wait_started()
+
+
+@pytest.mark.parametrize("is_synced", [False, True])
+async def test_join_adds_reference_and_syncs_when_blob_is_stored(
+    bench: ManagerHarness, is_synced: bool, autojump_clock: MockClock
+) -> None:
+    harness = bench.child.harness
+    harness.begin_download(CONTENT, SIGNED)
+    harness.write(CONTENT, SIGNED, list(range(21)))
+    harness.store.finish_download(BLOB)
+    if is_synced:
+        harness.store.sync_download(BLOB)
+    bench.alias_swarm = FakeSwarm()
+    async with bench.downloads.join(ALIAS) as handle:
+        assert (await handle.wait_durable()).resumed_bytes == len(CONTENT)
+    assert harness.blob(ALIAS.task_id).state == "complete"
+
+
+async def test_failed_commit_fails_only_late_joiner(
+    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_references: object) -> None:
+        raise OSError("the journal is unwritable")
+
+    async with bench.downloads.join(REFERENCE) as first:
+        await first.wait_started()
+        monkeypatch.setattr(bench.child.store, "commit", fail)
+        async with bench.downloads.join(ALIAS) as late:
+            with pytest.raises(OSError, match="journal"):
+                await late.wait_started()
+        await first.wait_durable()

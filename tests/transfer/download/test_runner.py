@@ -4,7 +4,7 @@ import dataclasses
 import hashlib
 import weakref
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import PurePath
 
@@ -18,15 +18,15 @@ from gossipcache.errors import IntegrityError, NodeUnreachable, TaskNotFound
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.bitmap import decode_have
 from gossipcache.protocol.messages.transfer import (
+    BlobRefused,
     DigestPageRequest,
     DigestPageResponse,
     Have,
-    OpenTaskRequest,
-    OpenTaskResponse,
+    OpenBlobRequest,
+    OpenBlobResponse,
     PieceCancel,
     PieceRefused,
     PieceRequest,
-    TaskRefused,
 )
 from gossipcache.requests import LimitsChange
 from gossipcache.transfer.download import writer
@@ -37,12 +37,13 @@ from gossipcache.transfer.upload import server
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
 from tests.fakes.links import FakeRpcNetwork
-from tests.fakes.manifests import PIECE, TASK, build_digest_tree, manifest_for, random_content
+from tests.fakes.manifests import PIECE, build_digest_tree, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 CONTENT = random_content(20 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
+BLOB = SIGNED.blob_id
 
 
 @pytest.fixture
@@ -64,14 +65,13 @@ def make_holder(board: FakeRpcNetwork, name: str, wire: LinkFaults | None = None
 
 
 def is_complete(node: SwarmNode) -> bool:
-    stored = node.store.find(TASK)
-    return stored is not None and stored.complete and node.harness.content() == CONTENT
+    return node.store.index.has_complete_blob(BLOB) and node.harness.content() == CONTENT
 
 
 async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
     """Act as a parent that announces all pieces (if `complete`) or none, and refuses each."""
-    assert isinstance(await channel.receive(), OpenTaskRequest)
-    await channel.send(OpenTaskResponse(complete=complete))
+    assert isinstance(await channel.receive(), OpenBlobRequest)
+    await channel.send(OpenBlobResponse(complete=complete))
     with suppress(trio.EndOfChannel):
         while True:
             match await channel.receive():
@@ -90,7 +90,7 @@ async def test_download_uses_and_reports_all_parents(
 ) -> None:
     parents = [make_holder(board, name) for name in "ab"]
     swarm = FakeSwarm(*(parent.node_id for parent in parents))
-    outcome = await child.downloader.download(SIGNED, swarm)
+    outcome = await child.download(SIGNED, swarm)
     assert is_complete(child)
     assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
     assert set(outcome.bytes_by_source) == {parent.node_id for parent in parents}
@@ -98,14 +98,16 @@ async def test_download_uses_and_reports_all_parents(
     assert sum(report.size_bytes for report in swarm.reports) == len(CONTENT)
     assert swarm.failures == []
     await wait_all_tasks_blocked()
-    assert not any(parent.store.files.in_use() for parent in parents), "all channels are closed"
+    assert not any(parent.store.index.is_leased(BLOB) for parent in parents), (
+        "all channels are closed"
+    )
 
 
 async def test_each_parent_receives_have_updates(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parents = [make_holder(board, name).node_id for name in "ab"]
-    await child.downloader.download(SIGNED, FakeSwarm(*parents))
+    await child.download(SIGNED, FakeSwarm(*parents))
     for near, _ in board.channels:
         updates = [decode_have(one, 21) for one in near.sent if isinstance(one, Have)]
         assert updates
@@ -120,7 +122,7 @@ async def test_new_pieces_are_reported_to_schedulers_during_download(
 ) -> None:
     swarm = FakeSwarm(make_holder(board, "a", LinkFaults(piece_s=1.0)).node_id)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        nursery.start_soon(child.download, SIGNED, swarm)
         await trio.sleep(5.5)
         assert 5 <= len(swarm.reported) <= 10
         nursery.cancel_scope.cancel()
@@ -132,7 +134,7 @@ async def test_rate_limit_change_applies_to_running_download(
     child.downloader.limits.update(LimitsChange(download_rate=1))
     swarm = FakeSwarm(make_holder(board, "a").node_id)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        nursery.start_soon(child.download, SIGNED, swarm)
         await trio.sleep(5.0)
         child.downloader.limits.update(LimitsChange(download_rate=0))
         await trio.sleep(5.0)
@@ -144,7 +146,7 @@ async def test_progress_is_monotonic(
 ) -> None:
     parent = make_holder(board, "a")
     progress: list[DownloadProgress] = []
-    await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), PieceDemand(progress.append))
+    await child.download(SIGNED, FakeSwarm(parent.node_id), PieceDemand(progress.append))
     assert [step.done_bytes for step in progress] == sorted(step.done_bytes for step in progress)
     assert (progress[0].done_bytes, progress[-1].done_bytes) == (0, len(CONTENT))
 
@@ -158,7 +160,7 @@ async def test_stalled_download_reports_cause_in_progress(
     child.downloader.diagnose_stall = diagnose
     progress: list[DownloadProgress] = []
     with trio.move_on_after(30.0):
-        await child.downloader.download(SIGNED, FakeSwarm(), PieceDemand(progress.append))
+        await child.download(SIGNED, FakeSwarm(), PieceDemand(progress.append))
     assert progress[-1].waits_for == "the only holder, which is off"
 
 
@@ -178,7 +180,7 @@ async def test_progress_during_stall_diagnosis_cancels_timeout(
     parent, swarm = make_holder(board, "a", LinkFaults(piece_s=1.0)), FakeSwarm()
     child.downloader.diagnose_stall = diagnose
     progress: list[DownloadProgress] = []
-    await child.downloader.download(SIGNED, swarm, PieceDemand(progress.append))
+    await child.download(SIGNED, swarm, PieceDemand(progress.append))
     assert is_complete(child)
     waits = [step.waits_for for step in progress if not step.done_bytes]
     assert waits[-1] == "the only holder, which is off"
@@ -191,7 +193,7 @@ async def test_piece_both_fetched_and_copied_is_counted_once(
     child.harness.import_bytes(CONTENT[: 20 * PIECE], tag="old")
     parent, demand = make_holder(board, "a", LinkFaults(piece_s=1.0)), PieceDemand()
     demand.update(1 << 3, fetch_all=True)
-    outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), demand)
+    outcome = await child.download(SIGNED, FakeSwarm(parent.node_id), demand)
     assert child.metrics.value("pieces_received") == 1
     assert (outcome.resumed_bytes, sum(outcome.bytes_by_source.values())) == (20 * PIECE, 1)
 
@@ -205,9 +207,9 @@ async def test_local_copying_is_deferred_until_fetch_all(
     progress: list[DownloadProgress] = []
     demand.on_progress = progress.append
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, swarm, demand)
+        nursery.start_soon(child.download, SIGNED, swarm, demand)
         await trio.sleep(5)
-        assert child.downloader.live_pieces.get_bitmap(TASK) == 1 << 3
+        assert child.downloader.live_pieces.get_bitmap(BLOB) == 1 << 3
         demand.update(0, fetch_all=True)
     assert is_complete(child)
     assert (progress[-1].resumed_bytes, progress[-1].done_bytes) == (19 * PIECE, len(CONTENT))
@@ -220,9 +222,9 @@ async def test_new_generation_is_fetched_while_old_one_is_stored(
     parent = SwarmNode(board, "a")
     parent.harness.import_bytes(CONTENT, generation=2)
     parent.serve()
-    signed = parent.store.require(TASK).signed
+    signed = parent.harness.manifest()
     with trio.fail_after(10):
-        await child.downloader.download(signed, FakeSwarm(parent.node_id))
+        await child.download(signed, FakeSwarm(parent.node_id))
     assert is_complete(child)
 
 
@@ -230,10 +232,8 @@ async def test_empty_task_completes_without_parents(
     child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     signed = manifest_for(b"")
-    await child.downloader.download(signed, FakeSwarm())
-    stored = child.store.find(TASK)
-    assert stored is not None
-    assert stored.complete
+    await child.download(signed, FakeSwarm())
+    assert child.harness.blob().is_complete
 
 
 async def test_corrupt_pieces_are_refetched_from_honest_parent(
@@ -242,7 +242,7 @@ async def test_corrupt_pieces_are_refetched_from_honest_parent(
     malicious = make_holder(board, "a", LinkFaults(tamper=lambda piece: bytes(len(piece))))
     honest = make_holder(board, "b", LinkFaults(piece_s=0.5))
     swarm = FakeSwarm(malicious.node_id, honest.node_id)
-    outcome = await child.downloader.download(SIGNED, swarm)
+    outcome = await child.download(SIGNED, swarm)
     assert is_complete(child)
     assert set(outcome.bytes_by_source) == {honest.node_id}
     assert [parent for parent, _ in swarm.failures] == [malicious.node_id]
@@ -253,8 +253,8 @@ async def test_forged_digest_page_is_detected(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def lie(channel: PieceChannel) -> None:
-        assert isinstance(await channel.receive(), OpenTaskRequest)
-        await channel.send(OpenTaskResponse(complete=True))
+        assert isinstance(await channel.receive(), OpenBlobRequest)
+        await channel.send(OpenBlobResponse(complete=True))
         assert isinstance(await channel.receive(), DigestPageRequest)
         await channel.send(DigestPageResponse(level=0, index=0, data=bytes(21 * 32)))
         await trio.sleep_forever()
@@ -263,7 +263,7 @@ async def test_forged_digest_page_is_detected(
     malicious.links.register_channel_handler(lie)
     swarm = FakeSwarm(malicious.node_id)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        nursery.start_soon(child.download, SIGNED, swarm)
         await trio.sleep(40)
         assert board.dialled == [malicious.node_id]
         swarm.assign(malicious.node_id, honest.node_id)
@@ -275,15 +275,15 @@ async def test_parent_without_task_is_reported_but_busy_parent_is_not(
 ) -> None:
     async def refuse(channel: PieceChannel) -> None:
         await channel.receive()
-        await channel.send(TaskRefused(code="busy"))
+        await channel.send(BlobRefused(code="busy"))
 
     without, busy = SwarmNode(board, "a"), SwarmNode(board, "b")
     without.serve()
     busy.links.register_channel_handler(refuse)
     swarm = FakeSwarm(without.node_id, busy.node_id, make_holder(board, "d").node_id)
-    await child.downloader.download(SIGNED, swarm)
+    await child.download(SIGNED, swarm)
     assert is_complete(child)
-    assert set(swarm.failures) == {(without.node_id, "refused to serve the task (not_found)")}
+    assert set(swarm.failures) == {(without.node_id, "refused to serve the blob (not_found)")}
 
 
 async def test_download_completes_when_parent_allows_only_one_channel(
@@ -295,7 +295,7 @@ async def test_download_completes_when_parent_allows_only_one_channel(
     monkeypatch.setattr(server, "MAX_CHANNELS", 1)
     parent = make_holder(board, "a")
     with trio.fail_after(3):
-        await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+        await child.download(SIGNED, FakeSwarm(parent.node_id))
     assert is_complete(child)
     assert len(board.dialled) == 2, "the refused one is not dialled again"
 
@@ -319,7 +319,7 @@ async def test_refused_requests_release_their_buffers(
     malicious = SwarmNode(board, "a")
     malicious.links.register_channel_handler(partial(refuse_pieces, complete=True))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(malicious.node_id))
+        nursery.start_soon(child.download, SIGNED, FakeSwarm(malicious.node_id))
         await trio.sleep(5)
         assert len(taken) >= 21
         assert {memory() for memory in taken} == {None}
@@ -339,7 +339,7 @@ async def test_parent_without_pieces_is_not_reported_as_failed(
     parent.links.register_channel_handler(serve)
     swarm = FakeSwarm(parent.node_id)
     with trio.move_on_after(20):
-        await child.downloader.download(SIGNED, swarm)
+        await child.download(SIGNED, swarm)
     assert len(board.dialled) > 2, "it is asked again"
     assert swarm.failures == []
 
@@ -350,7 +350,7 @@ async def test_download_fails_over_when_parent_dies(
     first, second = make_holder(board, "a"), make_holder(board, "b")
     swarm = FakeSwarm(first.node_id)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        nursery.start_soon(child.download, SIGNED, swarm)
         await trio.sleep(0.75)
         board.refuse(first.node_id)
         await trio.sleep(20)
@@ -374,7 +374,7 @@ async def test_download_uses_buffer_budget_freed_by_other_download(
     buffers = child.downloader.buffers = PieceBufferPool(limit_bytes=2 * PIECE)
     async with trio.open_nursery() as nursery:
         with buffers.track_download():
-            nursery.start_soon(child.downloader.download, SIGNED, swarm)
+            nursery.start_soon(child.download, SIGNED, swarm)
             await trio.sleep(2)
             assert asked() == 1
         swarm.assign(parent.node_id)  # Any event makes the download recompute its budget.
@@ -395,7 +395,7 @@ async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
     child.downloader.buffers = PieceBufferPool(limit_bytes=4 * PIECE)
     async with trio.open_nursery() as nursery:
         with child.downloader.buffers.track_download():  # Reserves half of the buffers.
-            nursery.start_soon(child.downloader.download, manifest_for(content), swarm)
+            nursery.start_soon(child.download, manifest_for(content), swarm)
             await trio.sleep(0.05)
         board.refuse(first.node_id)
         await trio.sleep(1)
@@ -411,7 +411,7 @@ async def test_stalled_parent_requests_are_cancelled_and_reassigned(
     swarm = FakeSwarm(first.node_id, second.node_id)
     with trio.fail_after(25):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(child.downloader.download, SIGNED, swarm)
+            nursery.start_soon(child.download, SIGNED, swarm)
             await trio.sleep(0.35)
             wire.frozen = True
     assert is_complete(child)
@@ -424,13 +424,13 @@ async def test_interrupted_download_resumes(
 ) -> None:
     parent = make_holder(board, "a")
     with trio.move_on_after(0.75):
-        await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+        await child.download(SIGNED, FakeSwarm(parent.node_id))
     got = child.metrics.value("pieces_received")
     assert 0 < got < 21
     assert isinstance(child.harness.disk, SimDisk)
     child.harness.reopen()
     child.downloader.store = child.harness.store
-    outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+    outcome = await child.download(SIGNED, FakeSwarm(parent.node_id))
     assert outcome.resumed_bytes == got * PIECE
     assert child.metrics.value("pieces_received") == 21
 
@@ -444,7 +444,7 @@ async def test_directory_download_fetches_only_listing_and_changed_files(
     child.harness.import_directory("old", old)
     signed = parent.harness.import_directory("new", old | {"b": random_content(PIECE)})
     with trio.fail_after(60):
-        outcome = await child.downloader.download(signed, FakeSwarm(parent.node_id))
+        outcome = await child.download(signed, FakeSwarm(parent.node_id))
     assert child.harness.content(signed.task_id) == parent.harness.content(signed.task_id)
     assert child.metrics.value("pieces_received") == 3, "the listing, and `b` with its neighbours"
     fetched = sum(outcome.bytes_by_source.values())
@@ -459,10 +459,9 @@ async def test_running_download_checkpoints_progress(
         child.downloader.config, checkpoint_interval_s=1.0
     )
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(parent.node_id))
+        nursery.start_soon(child.download, SIGNED, FakeSwarm(parent.node_id))
         await trio.sleep(10.5)
-        stored = child.store.find(TASK)
-        assert stored is not None
+        stored = child.harness.blob()
         assert stored.have.count >= 8
         nursery.cancel_scope.cancel()
 
@@ -474,9 +473,9 @@ async def test_child_serves_pieces_before_they_are_durable(
     first, second = SwarmNode(board, "b"), SwarmNode(board, "c")
     first.serve()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(first.downloader.download, SIGNED, FakeSwarm(parent.node_id))
+        nursery.start_soon(first.download, SIGNED, FakeSwarm(parent.node_id))
         await trio.sleep(0.5)
-        outcome = await second.downloader.download(SIGNED, FakeSwarm(first.node_id))
+        outcome = await second.download(SIGNED, FakeSwarm(first.node_id))
     assert is_complete(first)
     assert is_complete(second)
     assert set(outcome.bytes_by_source) == {first.node_id}
@@ -490,7 +489,7 @@ async def test_download_fails_when_scheduler_reports_deletion(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call_after, 3.5, swarm.delete)
         with pytest.raises(TaskNotFound):
-            await child.downloader.download(SIGNED, swarm)
+            await child.download(SIGNED, swarm)
 
 
 async def test_download_times_out_when_no_parent_sends(
@@ -500,17 +499,7 @@ async def test_download_times_out_when_no_parent_sends(
     parent = make_holder(board, "a", frozen)
     frozen.frozen = True
     with pytest.raises(NodeUnreachable, match="no node is sending"), trio.fail_after(60):
-        await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
-
-
-async def test_download_fails_when_task_is_removed_from_store(
-    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
-) -> None:
-    parent = make_holder(board, "a", LinkFaults(piece_s=1.0))
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(call_after, 3.5, lambda: child.store.remove(TASK, "deleted"))
-        with pytest.raises(TaskNotFound):
-            await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+        await child.download(SIGNED, FakeSwarm(parent.node_id))
 
 
 async def call_after(delay_s: float, call: Callable[[], object]) -> None:
@@ -518,69 +507,48 @@ async def call_after(delay_s: float, call: Callable[[], object]) -> None:
     call()
 
 
-@pytest.mark.parametrize("honest", [True, False])
-async def test_sha256_cid_is_verified_end_to_end(
-    board: FakeRpcNetwork, child: SwarmNode, honest: bool, autojump_clock: MockClock
+@pytest.mark.parametrize("is_claim_true", [True, False])
+async def test_download_records_computed_digest_not_claimed_one(
+    board: FakeRpcNetwork, child: SwarmNode, is_claim_true: bool, autojump_clock: MockClock
 ) -> None:
-    digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
-    signed = manifest_for(CONTENT, cid=digest, digest=digest)
-    parent = SwarmNode(board, "a")
-    parent.store.begin(signed, build_digest_tree(CONTENT))
-    parent.harness.download(CONTENT, signed, list(range(21)))
-    parent.serve()
-    swarm = FakeSwarm(parent.node_id)
-    if honest:
-        await child.downloader.download(signed, swarm)
-    else:
-        with pytest.raises(IntegrityError):
-            await child.downloader.download(signed, swarm)
-    stored = child.store.find(signed.task_id)
-    assert stored is not None
-    assert stored.complete == honest
+    actual = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
+    claimed = actual if is_claim_true else f"sha256:{'0' * 64}"
+    signed = manifest_for(CONTENT, cid=claimed, digest=claimed)
+    swarm = FakeSwarm(make_holder(board, "a").node_id)
+    await child.download(signed, swarm, PieceDemand(compute_digest="sha256"))
+    assert child.store.index.get_blob(BLOB).digests == (actual,)
+    with nullcontext() if is_claim_true else pytest.raises(IntegrityError):
+        child.store.verify_digest(signed.manifest)
 
 
-async def test_digest_is_verified_when_check_digest_is_set(
+async def test_uncached_download_stores_and_announces_nothing(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    signed = manifest_for(CONTENT, digest=f"blake3:{bytes(32).hex()}")
-    parent = SwarmNode(board, "a")
-    parent.store.begin(signed, build_digest_tree(CONTENT))
-    parent.harness.download(CONTENT, signed, list(range(21)))
-    parent.serve()
-    with pytest.raises(IntegrityError):
-        await child.downloader.download(
-            signed, FakeSwarm(parent.node_id), PieceDemand(check_digest=True)
-        )
-
-
-@pytest.mark.parametrize("honest", [True, False])
-async def test_uncached_download_stores_and_announces_nothing(
-    board: FakeRpcNetwork, child: SwarmNode, honest: bool, autojump_clock: MockClock
-) -> None:
-    digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
-    signed = manifest_for(CONTENT, cid=digest, digest=digest)
-    parent = SwarmNode(board, "a")
-    parent.store.begin(signed, build_digest_tree(CONTENT))
-    parent.harness.download(CONTENT, signed, list(range(21)))
-    parent.serve()
+    parent = make_holder(board, "a")
     swarm, offered = FakeSwarm(parent.node_id), set[int | None]()
-    live_pieces = child.downloader.live_pieces
+    demand = PieceDemand(lambda _: offered.add(child.downloader.live_pieces.get_bitmap(BLOB)))
     with closing(child.harness.disk.open(PurePath("/output"), "create")) as file:
         file.truncate(len(CONTENT))
-        if honest:
-            demand = PieceDemand(
-                lambda _progress: offered.add(live_pieces.get_bitmap(signed.task_id))
-            )
-            outcome = await child.downloader.download(signed, swarm, demand, into=file)
-            assert offered == {None}
-            assert file.read_at(0, len(CONTENT)) == CONTENT
-            assert not outcome.is_cached
-        else:
-            with pytest.raises(IntegrityError):
-                await child.downloader.download(signed, swarm, into=file)
-    assert child.store.tasks(unpublished=True) == []
+        outcome = await child.downloader.download(SIGNED, swarm, demand, into=file)
+        assert file.read_at(0, len(CONTENT)) == CONTENT
+    assert offered == {None}
+    assert not outcome.is_cached
+    assert child.store.index.list_blobs() == []
     assert swarm.reported == []
     assert {report.parent for report in swarm.reports} == {parent.node_id}
+
+
+async def test_download_completes_when_pieces_have_several_leaves(
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    content, parent = random_content(513 * PIECE + 1), SwarmNode(board, "a")
+    signed = parent.harness.manifest(parent.harness.import_bytes(content))
+    assert signed.manifest.piece_size == 2 * PIECE
+    parent.serve()
+    child.harness.import_bytes(content[: 501 * PIECE], tag="old")
+    outcome = await child.download(signed, FakeSwarm(parent.node_id))
+    assert child.harness.content() == content
+    assert outcome.resumed_bytes == 500 * PIECE
 
 
 @settings(max_examples=30)
@@ -589,17 +557,17 @@ async def test_uncached_download_stores_and_announces_nothing(
 def test_hasher_accepts_pieces_in_any_order(order: list[int], present: set[int], kept: int) -> None:
     content = random_content(7 * PIECE + 5)
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-    manifest = manifest_for(content, digest=digest).manifest
+    blob = manifest_for(content).manifest.blob
     harness = StoreHarness(SimDisk(), PurePath("/home"))
     path = harness.write_source("data", content)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(writer, "_REORDER_BUFFER_BYTES", kept * PIECE)
-        hasher = OutOfOrderHasher(manifest, harness.disk.open(path, "read"))
+        hasher = OutOfOrderHasher(blob, "sha256", harness.disk.open(path, "read"))
     hasher.add_existing_pieces(sorted(present))
     for index in order:
         if index not in present:
             hasher.feed(index, memoryview(content)[index * PIECE : (index + 1) * PIECE])
-    hasher.verify()
+    assert hasher.finish() == digest
 
 
 def test_buffers_are_shared_between_downloads() -> None:
@@ -626,7 +594,7 @@ async def test_all_children_complete_from_slow_parent_with_one_slot(
     async with trio.open_nursery() as downloads:
         for child in children:
             swarm = FakeSwarm(parent.node_id)
-            downloads.start_soon(child.downloader.download, signed, swarm)
+            downloads.start_soon(child.download, signed, swarm)
     assert all(child.harness.content() == content for child in children)
     assert [child.metrics.value("parents_dropped") for child in children] == [0] * 6
     assert len(board.dialled) == 6, "nobody had to come back"

@@ -13,7 +13,7 @@ A, B = (NodeId(name * 16) for name in (b"a", b"b"))
 
 
 def test_reports_cover_only_pieces_since_previous_report() -> None:
-    stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest)
+    stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest.blob)
     stats.record_received(A, 0, elapsed_s=0.5)
     stats.record_received(A, 3, elapsed_s=0.25)
     stats.record_failure(B)
@@ -27,7 +27,7 @@ def test_reports_cover_only_pieces_since_previous_report() -> None:
 
 
 def test_resumed_and_copied_pieces_count_as_done_and_resumed() -> None:
-    stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest)
+    stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest.blob)
     assert stats.build_progress() == DownloadProgress(0, 0, {})
     stats.record_resumed(PieceSet.empty(4).with_pieces([0, 3]))
     stats.record_copied(1)

@@ -13,7 +13,6 @@ import trio.testing
 
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.real_env import ThreadWorkerPool
@@ -25,11 +24,17 @@ from gossipcache.transfer.download.writer import (
     PieceCheckResult,
     PieceWriter,
 )
-from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk
 from tests.fakes.env import InlineWorkers
-from tests.fakes.manifests import PIECE, TASK, build_digest_tree, manifest_for, random_content
+from tests.fakes.manifests import (
+    PIECE,
+    build_digest_tree,
+    make_reference,
+    make_signed_tombstone,
+    manifest_for,
+    random_content,
+)
 from tests.transfer.samples import StoreHarness
 
 PARENT = NodeId(b"p" * 32)
@@ -44,8 +49,8 @@ class RecordingWriter(PieceWriter):
         done: Callable[[PieceCheckResult], None],
         write: Callable[[int], bool] = lambda _index: True,
     ) -> None:
-        signed = manifest_for(random_content(1))
-        super().__init__(workers, cast(Store, None), signed, None, done)
+        blob = manifest_for(random_content(1)).manifest.blob
+        super().__init__(workers, cast(Store, None), blob, None, done)
         self.written: list[tuple[int, bytes]] = []
         self._write = write
 
@@ -161,12 +166,16 @@ CONTENT = random_content(4 * PIECE + 1)
 
 
 async def write_pieces(
-    harness: StoreHarness, *, pieces: int = 5, generation: int = 1, check_digest: bool = False
+    harness: StoreHarness, *, pieces: int = 5, compute_digest: str | None = None
 ) -> PieceWriter:
     """Return a writer that has written the first `pieces` pieces of `CONTENT` to the store."""
-    signed = manifest_for(CONTENT, generation=generation)
-    writer = PieceWriter(InlineWorkers(), harness.store, signed, None, lambda _checked: None)
-    present = await writer.open(build_digest_tree(CONTENT), check_digest=check_digest)
+    signed = manifest_for(CONTENT)
+    writer = PieceWriter(
+        InlineWorkers(), harness.store, signed.manifest.blob, None, lambda _checked: None
+    )
+    present = await writer.open(
+        build_digest_tree(CONTENT), [make_reference(signed)], compute_digest
+    )
     for index in range(present.count, pieces):
         assert writer.verify_and_write(
             index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE]
@@ -178,7 +187,7 @@ async def write_pieces(
 async def test_failed_checkpoint_discards_pieces_even_if_next_sync_succeeds(
     is_accepted: bool,
 ) -> None:
-    """The last piece can arrive during the failing sync, so the task may still be finalized."""
+    """The last piece can arrive during the failing sync, so the blob may still be finalized."""
     disk = SimDisk()
     harness = StoreHarness(disk, PurePath("/home"))
     open_before = disk.open_files
@@ -189,7 +198,7 @@ async def test_failed_checkpoint_discards_pieces_even_if_next_sync_succeeds(
     if is_accepted:
         await writer.finalize()
     await writer.close(failed=True)
-    assert harness.store.require(TASK).have.count == 0
+    assert harness.blob().have.count == 0
     assert disk.open_files == open_before
 
 
@@ -202,11 +211,11 @@ async def test_failed_final_sync_discards_pieces_even_if_next_sync_succeeds() ->
     with pytest.raises(OSError, match="error"):
         await writer.sync()
     await writer.close(failed=False)
-    assert harness.store.require(TASK).have.count == 0
+    assert harness.blob().have.count == 0
 
 
 @pytest.mark.parametrize("failed", [False, True])
-async def test_finalized_task_is_reset_when_sync_on_close_fails(
+async def test_finalized_blob_is_reset_when_sync_on_close_fails(
     failed: bool,
 ) -> None:
     disk = SimDisk()
@@ -215,7 +224,7 @@ async def test_finalized_task_is_reset_when_sync_on_close_fails(
     await writer.finalize()
     disk.fail_next("sync")
     await writer.close(failed=failed)
-    assert harness.store.require(TASK).have.count == 0
+    assert harness.blob().have.count == 0
 
 
 async def test_failure_after_last_piece_keeps_pieces() -> None:
@@ -223,8 +232,8 @@ async def test_failure_after_last_piece_keeps_pieces() -> None:
     writer = await write_pieces(harness)
     await writer.finalize()
     await writer.close(failed=True)
-    task = harness.store.require(TASK)
-    assert (task.complete, task.durable.count) == (False, 5)
+    blob = harness.blob()
+    assert (blob.is_complete, blob.durable.count) == (False, 5)
 
 
 async def test_piece_written_during_checkpoint_is_covered_by_next_one(
@@ -232,32 +241,25 @@ async def test_piece_written_during_checkpoint_is_covered_by_next_one(
 ) -> None:
     def slow(*args: Any, **options: Any) -> None:
         monkeypatch.undo()
-        mark(*args, **options)
+        checkpoint(*args, **options)
         assert writer.verify_and_write(4, memoryview(CONTENT)[4 * PIECE :])
 
     harness = StoreHarness(SimDisk(), PurePath("/home"))
     writer = await write_pieces(harness, pieces=4)
-    mark = harness.store.mark
-    monkeypatch.setattr(harness.store, "mark", slow)
+    checkpoint = harness.store.checkpoint_pieces
+    monkeypatch.setattr(harness.store, "checkpoint_pieces", slow)
     for count in (4, 5):
         await writer.checkpoint()
-        assert harness.store.require(TASK).have.count == count
+        assert harness.blob().have.count == count
     await writer.close(failed=False)
 
 
-async def test_open_raises_not_found_when_task_is_deleted_concurrently(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_open_raises_not_found_when_task_was_deleted() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"))
-    begin = harness.store.begin
-
-    def deleted(signed: SignedManifest, tree: DigestTree) -> None:
-        begin(signed, tree)
-        harness.store.remove(TASK, "deleted")
-
-    monkeypatch.setattr(harness.store, "begin", deleted)
+    harness.store.add_deletions([make_signed_tombstone(manifest_for(CONTENT))])
     with pytest.raises(TaskNotFound):
         await write_pieces(harness)
+    assert harness.store.index.list_blobs() == []
 
 
 async def test_zero_pieces_are_recorded_as_present() -> None:
@@ -266,10 +268,12 @@ async def test_zero_pieces_are_recorded_as_present() -> None:
         CONTENT[:PIECE] + bytes(2 * PIECE),
     )
     signed = manifest_for(content)
-    writer = PieceWriter(InlineWorkers(), harness.store, signed, None, lambda _checked: None)
-    assert list(await writer.open(build_digest_tree(content), check_digest=False)) == [1, 2]
+    writer = PieceWriter(
+        InlineWorkers(), harness.store, signed.manifest.blob, None, lambda _checked: None
+    )
+    assert list(await writer.open(build_digest_tree(content), [make_reference(signed)])) == [1, 2]
     await writer.close(failed=False)
-    assert list(harness.store.require(TASK).have) == [1, 2]
+    assert list(harness.blob().have) == [1, 2]
 
 
 async def test_resumed_pieces_are_hashed_before_finalize() -> None:
@@ -277,31 +281,20 @@ async def test_resumed_pieces_are_hashed_before_finalize() -> None:
     disk = SimDisk()
     harness = StoreHarness(disk, PurePath("/home"))
     await (await write_pieces(harness, pieces=4)).close(failed=False)
-    writer = await write_pieces(harness, pieces=5, check_digest=True)
+    writer = await write_pieces(harness, pieces=5, compute_digest="blake3")
     disk.fail_next("read")
     await writer.finalize()
-    assert harness.store.require(TASK).digest_checked
+    assert harness.blob().digests == (harness.manifest().manifest.digest,)
     await writer.close(failed=False)
 
 
-async def test_closing_failed_writer_does_not_affect_newer_generation() -> None:
-    harness = StoreHarness(SimDisk(), PurePath("/home"))
-    failed = await write_pieces(harness)
-    harness.store.remove(TASK, "deleted")
-    later = await write_pieces(harness, generation=2)
-    await later.finalize()
-    await failed.close(failed=True)
-    assert harness.store.require(TASK).complete
-    await later.close(failed=False)
-
-
-async def test_close_syncs_finalized_task() -> None:
+async def test_close_syncs_finalized_blob() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"))
     writer = await write_pieces(harness)
     await writer.finalize()
     await writer.close(failed=False)
-    assert harness.store.require(TASK).complete
-    assert harness.store.require(TASK).settled
+    assert harness.blob().is_complete
+    assert harness.blob().state == "complete"
 
 
 @pytest.mark.parametrize(("order", "read_back"), [((1, 0, 3, 2, 4), []), ((1, 0, 4, 3, 2), [3])])
@@ -317,8 +310,8 @@ def test_hasher_rereads_pieces_that_overflow_reorder_buffer(
             buffer[:] = CONTENT[offset : offset + len(buffer)]
             return len(buffer)
 
-    hasher = OutOfOrderHasher(manifest_for(CONTENT).manifest, cast(DiskFile, File()))
+    hasher = OutOfOrderHasher(manifest_for(CONTENT).manifest.blob, "blake3", cast(DiskFile, File()))
     for index in order:
         hasher.feed(index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE])
-    hasher.verify()
+    assert hasher.finish() == manifest_for(CONTENT).manifest.digest
     assert read == read_back

@@ -487,13 +487,13 @@ def test_complete_task_is_exported_from_local_store(harness: StoreHarness, size:
 
 def test_corrupt_piece_fails_export(harness: StoreHarness) -> None:
     harness.import_bytes(random_content(3 * PIECE))
-    with closing(harness.disk.open(harness.store.data_path(TASK), "write")) as file:
+    with closing(harness.disk.open(harness.content_path(), "write")) as file:
         file.write_at(PIECE, b"rot")
     for link in (False, True):
         with pytest.raises(IntegrityError, match="piece 1 "):
             export_task(harness, harness.root / "out", link=link)
     assert list_output_names(harness) == []
-    assert harness.store.verify(TASK) == (1,)
+    assert harness.store.verify(harness.blob().blob_id) == (1,)
 
 
 @pytest.mark.parametrize("end", [b"end", b""], ids=["data", "hole"])
@@ -515,7 +515,7 @@ def test_link_export_shares_read_only_inode_with_store(os_harness: StoreHarness)
     os_harness.import_bytes(content)
     target = Path(os_harness.root) / "out"
     assert export_task(os_harness, target, umask=0o077, link=True) == "link"
-    assert target.samefile(os_harness.store.data_path(TASK))
+    assert target.samefile(os_harness.content_path())
     assert stat.S_IMODE(target.stat().st_mode) == 0o400
     os_harness.reopen()
     assert os_harness.content() == content
@@ -529,8 +529,8 @@ def test_link_export_shares_read_only_inode_with_store(os_harness: StoreHarness)
     with target.open("r+b") as file:
         file.write(b"edited")
     with pytest.raises(IntegrityError):
-        os_harness.store.open_data(os_harness.manifest())
-    assert os_harness.store.verify(TASK) == (0,)
+        os_harness.store.open(os_harness.manifest().blob_id)
+    assert os_harness.store.verify(os_harness.blob().blob_id) == (0,)
 
 
 def test_link_export_falls_back_to_copy_across_file_systems() -> None:

@@ -17,7 +17,7 @@ from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, MULTITHREADING_THRESHOLD_BYTES
 from gossipcache.transfer.files.ingest import StreamIngester
 from sim.storage.disk import SimDisk
-from tests.fakes.manifests import PIECE, TASK, build_digest_tree, random_content
+from tests.fakes.manifests import PIECE, build_digest_tree, random_content
 from tests.transfer.samples import StoreHarness, ingest
 
 
@@ -29,9 +29,9 @@ def test_ingest_copies_and_hashes_file(harness: StoreHarness, size: int, want_sh
     staging = harness.store.stage()
     done: list[int] = []
     ingested = ingest(
-        harness.disk, staging, path, piece_size=PIECE, want_sha256=want_sha256, progress=done.append
+        harness.disk, staging, path, leaf_size=PIECE, want_sha256=want_sha256, progress=done.append
     )
-    assert harness.read(staging.data) == content
+    assert harness.read(staging.path) == content
     assert ingested.size == size
     assert ingested.tree.digests == build_digest_tree(content).digests
     if want_sha256:
@@ -53,11 +53,11 @@ def test_threaded_ingest_copies_and_hashes_large_file(
         os_harness.disk,
         staging,
         path,
-        piece_size=PIECE,
+        leaf_size=PIECE,
         want_sha256=want_sha256,
         new_worker=ThreadWorkerPool().serial_worker,
     )
-    assert os_harness.read(staging.data) == content
+    assert os_harness.read(staging.path) == content
     assert ingested.tree.digests == build_digest_tree(content).digests
     whole = hashlib.sha256(content) if want_sha256 else blake3(content)
     assert ingested.digest.partition(":")[2] == whole.hexdigest()
@@ -65,13 +65,13 @@ def test_threaded_ingest_copies_and_hashes_large_file(
 
 def test_stream_and_file_ingest_produce_same_digests(harness: StoreHarness) -> None:
     content = random_content(5 * PIECE + 3)
-    stream = StreamIngester(harness.disk, harness.store.stage(), want_sha256=True, piece_size=PIECE)
+    stream = StreamIngester(harness.disk, harness.store.stage(), want_sha256=True, leaf_size=PIECE)
     with closing(stream):
         for at in range(0, len(content), 777):
             stream.feed(content[at : at + 777])
         streamed = stream.finish()
     path = harness.write_source("file", content)
-    read = ingest(harness.disk, harness.store.stage(), path, piece_size=PIECE, want_sha256=True)
+    read = ingest(harness.disk, harness.store.stage(), path, leaf_size=PIECE, want_sha256=True)
     assert (streamed.size, streamed.digest) == (read.size, read.digest)
     assert streamed.tree.root == read.tree.root
 
@@ -80,12 +80,12 @@ def test_stream_keeps_trailing_zeros(harness: StoreHarness) -> None:
     """Zeros are skipped when writing, so the file must be extended to its full size."""
     staging = harness.store.stage()
     with closing(
-        StreamIngester(harness.disk, staging, want_sha256=True, piece_size=PIECE)
+        StreamIngester(harness.disk, staging, want_sha256=True, leaf_size=PIECE)
     ) as stream:
         for part in (b"x", bytes(5)):
             stream.feed(part)
         assert stream.finish().size == 6
-    assert harness.read(staging.data) == b"x" + bytes(5)
+    assert harness.read(staging.path) == b"x" + bytes(5)
 
 
 def test_threaded_ingest_fails_when_disk_fills_on_last_write(
@@ -108,7 +108,7 @@ def test_threaded_ingest_fails_when_disk_fills_on_last_write(
             os_harness.disk,
             os_harness.store.stage(),
             path,
-            piece_size=PIECE,
+            leaf_size=PIECE,
             new_worker=ThreadWorkerPool().serial_worker,
         )
 
@@ -116,9 +116,7 @@ def test_threaded_ingest_fails_when_disk_fills_on_last_write(
 def test_stream_over_quota_is_rejected(harness: StoreHarness) -> None:
     harness.config = StoreConfig(quota_bytes=2500)
     harness.reopen()
-    stream = StreamIngester(
-        harness.disk, harness.store.stage(), want_sha256=False, piece_size=PIECE
-    )
+    stream = StreamIngester(harness.disk, harness.store.stage(), want_sha256=False, leaf_size=PIECE)
     with closing(stream):
         stream.feed(bytes(2000))
         with pytest.raises(NoSpace):
@@ -156,7 +154,7 @@ def test_ingest_fails_when_source_changes(
             os_harness.disk,
             os_harness.store.stage(),
             path,
-            piece_size=PIECE,
+            leaf_size=PIECE,
             link=link,
             progress=modify_source,
         )
@@ -173,8 +171,8 @@ def test_sparse_10_gib_file_stays_sparse(os_harness: StoreHarness) -> None:
     staging = os_harness.store.stage()
     reading = AbortAfter(limit=16 * 2**20)
     with pytest.raises(AbortAfter.LimitReached):
-        ingest(os_harness.disk, staging, path, piece_size=4 * 2**20, progress=reading)
-    copy = os.stat(staging.data)
+        ingest(os_harness.disk, staging, path, leaf_size=4 * 2**20, progress=reading)
+    copy = os.stat(staging.path)
     assert copy.st_size == 10 * 2**30
     assert copy.st_blocks * 512 <= 2 * 2**20
 
@@ -198,9 +196,9 @@ def test_unmodified_linked_file_is_served(harness: StoreHarness) -> None:
     path = harness.write_source("file", content)
     harness.import_linked(path)
     harness.reopen()
-    assert harness.store.require(TASK).complete
+    assert harness.blob().is_complete
     assert harness.content() == content
-    assert harness.store.used_bytes == 0
+    assert harness.store.index.used_bytes == 0
 
 
 def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
@@ -210,19 +208,19 @@ def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
     with closing(harness.disk.open(path, "write")) as file:
         file.write_at(0, b"edited")
     with pytest.raises(IntegrityError, match="modified by another program"):
-        harness.store.open_data(harness.manifest())
-    assert not harness.store.require(TASK).complete
-    assert harness.store.require(TASK).have.count == 0
+        harness.store.open(harness.manifest().blob_id)
+    assert not harness.blob().is_complete
+    assert harness.blob().have.count == 0
 
     # Intact pieces are recovered, and the rest are repaired without touching the user's file.
-    assert harness.store.verify(TASK) == (0,)
-    signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, build_digest_tree(content))
+    assert harness.store.verify(harness.blob().blob_id) == (0,)
+    signed = harness.manifest()
+    harness.begin_download(content, signed)
     harness.download(content, signed, [0])
-    harness.store.finish(TASK)
+    harness.finish_download()
     assert harness.content() == content
     assert harness.read(path)[:6] == b"edited"
-    assert harness.store.require(TASK).linked is None
+    assert harness.blob().link is None
 
 
 def test_touched_linked_file_is_served_again_after_verify(os_harness: StoreHarness) -> None:
@@ -230,10 +228,10 @@ def test_touched_linked_file_is_served_again_after_verify(os_harness: StoreHarne
     os_harness.import_linked(path)
     os.utime(path)
     with pytest.raises(IntegrityError):
-        os_harness.store.open_data(os_harness.manifest())
-    assert os_harness.store.verify(TASK) == ()
-    assert os_harness.store.require(TASK).complete
-    os_harness.store.open_data(os_harness.manifest()).close()
+        os_harness.store.open(os_harness.manifest().blob_id)
+    assert os_harness.store.verify(os_harness.blob().blob_id) == ()
+    assert os_harness.blob().is_complete
+    os_harness.store.open(os_harness.manifest().blob_id).close()
 
 
 def test_linked_task_survives_removal_of_source(harness: StoreHarness) -> None:
@@ -249,9 +247,9 @@ def test_ingest_falls_back_to_copy_when_link_fails() -> None:
     harness = StoreHarness(disk, PurePath("/home"))
     path = harness.write_source("file", b"x")
     disk.fail_next("link", errno.EXDEV)
-    ingested = ingest(harness.disk, harness.store.stage(), path, piece_size=PIECE, link=True)
+    ingested = ingest(harness.disk, harness.store.stage(), path, leaf_size=PIECE, link=True)
     assert ingested.method != "link"
-    assert ingested.linked is None
+    assert ingested.link is None
 
 
 def test_new_hard_link_to_source_does_not_fail_ingest(os_harness: StoreHarness) -> None:
@@ -262,15 +260,15 @@ def test_new_hard_link_to_source_does_not_fail_ingest(os_harness: StoreHarness) 
         path.with_name(f"name {next(names)}").hardlink_to(path)
 
     assert ingest(
-        os_harness.disk, os_harness.store.stage(), path, piece_size=PIECE, progress=link
+        os_harness.disk, os_harness.store.stage(), path, leaf_size=PIECE, progress=link
     ).size
 
 
 def test_stored_copy_is_independent_of_source(harness: StoreHarness) -> None:
     path = harness.write_source("file", b"content")
     staging = harness.store.stage()
-    ingested = ingest(harness.disk, staging, path, piece_size=PIECE)
+    ingested = ingest(harness.disk, staging, path, leaf_size=PIECE)
     with closing(harness.disk.open(path, "write")) as file:
         file.write_at(0, b"edited!")
-    assert harness.read(staging.data) == b"content"
-    assert ingested.linked is None
+    assert harness.read(staging.path) == b"content"
+    assert ingested.link is None

@@ -42,9 +42,9 @@ def ingest_directory(
     """Ingest a directory and return the result, the stored content and the skipped paths."""
     staging = harness.store.stage()
     ingested, skipped = ingest_tree(
-        harness.disk, staging, path, piece_size=PIECE, follow_links=follow_links
+        harness.disk, staging, path, leaf_size=PIECE, follow_links=follow_links
     )
-    return ingested, Path(staging.data).read_bytes(), skipped
+    return ingested, Path(staging.path).read_bytes(), skipped
 
 
 def listed_paths(ingested: IngestResult, data: bytes) -> list[str]:
@@ -62,7 +62,7 @@ def test_tree_stream_accepts_chunks_of_any_size(
     os_harness: StoreHarness, directory: Path, part_bytes: int
 ) -> None:
     staging = os_harness.store.stage()
-    stream = TreeStreamIngester(os_harness.disk, staging, piece_size=PIECE)
+    stream = TreeStreamIngester(staging, leaf_size=PIECE)
     sent = b"".join(serialize_directory(os_harness, directory))
     for at in range(0, len(sent), part_bytes):
         stream.feed(sent[at : at + part_bytes])
@@ -70,7 +70,7 @@ def test_tree_stream_accepts_chunks_of_any_size(
     stream.close()
     read, data, _ = ingest_directory(os_harness, directory)
     assert (taken.digest, taken.tree.digests) == (read.digest, read.tree.digests)
-    assert Path(staging.data).read_bytes() == data
+    assert Path(staging.path).read_bytes() == data
 
 
 def test_nested_node_home_is_skipped(os_harness: StoreHarness, directory: Path) -> None:
@@ -98,7 +98,7 @@ def test_truncated_or_overlong_tree_stream_is_rejected(
 ) -> None:
     sent = b"".join(serialize_directory(os_harness, directory))
     for wrong in (b"", sent[:5], sent[:50], sent[:-1], sent + b"x", b"\xff" * 100):
-        stream = TreeStreamIngester(os_harness.disk, os_harness.store.stage(), piece_size=PIECE)
+        stream = TreeStreamIngester(os_harness.store.stage(), leaf_size=PIECE)
         with pytest.raises(ProtocolError):  # noqa: PT012 (some are refused only at the end)
             stream.feed(wrong)
             stream.finish()

@@ -28,11 +28,12 @@ from gossipcache.transfer.files.listing import (
 )
 from gossipcache.transfer.files.materialize import ContentFile, materialize_content
 from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
-from gossipcache.transfer.store.scrub import check_whole
+from gossipcache.transfer.store.integrity import verify_digest
 from tests.fakes.manifests import (
     PIECE,
     TASK,
     build_digest_tree,
+    make_reference,
     manifest_for_ingest,
     random_content,
 )
@@ -67,8 +68,8 @@ def snapshot_tree(root: Path) -> dict[str, tuple[str, bytes | str, bool]]:
 
 def import_tree(harness: StoreHarness, path: PurePath) -> tuple[TaskId, IngestResult]:
     staging = harness.store.stage()
-    ingested, _ = ingest_tree(harness.disk, staging, path, piece_size=PIECE)
-    harness.store.adopt(staging, manifest_for_ingest(ingested), ingested.tree, published=True)
+    ingested, _ = ingest_tree(harness.disk, staging, path, leaf_size=PIECE)
+    harness.commit_staged(make_reference(manifest_for_ingest(ingested)), ingested, staging)
     return TASK, ingested
 
 
@@ -95,8 +96,8 @@ def test_directory_round_trip_preserves_content_modes_and_symlinks(
     assert (target / "sub").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "run.sh").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "nothing").stat().st_mode & 0o777 == 0o646
-    with closing(os_harness.store.open_data(os_harness.manifest(task_id))) as file:
-        check_whole(file, os_harness.store.require(task_id).signed.manifest)
+    with closing(os_harness.store.open(os_harness.blob(task_id).blob_id)) as file:
+        verify_digest(file, os_harness.manifest(task_id).manifest)
 
 
 def test_export_frees_temporary_content_as_it_copies(
@@ -108,10 +109,16 @@ def test_export_frees_temporary_content_as_it_copies(
     path.mkdir()
     (path / "file").write_bytes(b"x" * 2**20)
     task_id, ingested = import_tree(os_harness, path)
-    data, target = os_harness.store.data_path(task_id), Path(os_harness.root) / "out"
+    data = os_harness.write_source("temporary", os_harness.content(task_id))
+    target = Path(os_harness.root) / "out"
     with closing(os_harness.disk.open(data, "write")) as temporary:
         content = ContentFile(
-            temporary, ingested.size, ingested.listing_size, is_tree=True, is_temporary=True
+            temporary,
+            ingested.size,
+            ingested.listing_size,
+            is_tree=True,
+            is_temporary=True,
+            leaf_size=ingested.leaf_size,
         )
         materialize_content(os_harness.disk, content, target, OutputOptions(), token="t")
     assert snapshot_tree(target) == snapshot_tree(path)
@@ -126,23 +133,24 @@ def test_listing_with_wrong_file_digest_is_detected(
     content[-1] ^= 1
     tree = build_digest_tree(bytes(content))
     lie = manifest_for_ingest(dataclasses.replace(ingested, tree=tree), cid="a lie")
-    os_harness.store.begin(lie, tree)
+    os_harness.begin_download(bytes(content), lie)
     os_harness.download(bytes(content), lie, list(range(lie.manifest.piece_count)))
+    os_harness.finish_download(lie.task_id)
     with pytest.raises(IntegrityError, match="does not match the directory listing"):
-        os_harness.store.finish(lie.task_id, check_digest=True)
+        os_harness.store.verify_digest(lie.manifest)
 
 
-def test_tree_digest_ignores_mtimes_location_and_piece_size(
+def test_tree_digest_ignores_mtimes_location_and_leaf_size(
     os_harness: StoreHarness, tree_path: Path
 ) -> None:
-    first, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), tree_path, piece_size=PIECE)
+    first, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), tree_path, leaf_size=PIECE)
     os.utime(tree_path / "sub" / "nothing", (1, 1))
     moved = tree_path.rename(tree_path.with_name("elsewhere"))
-    again, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), moved, piece_size=7)
+    again, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), moved, leaf_size=7)
     assert first.digest == again.digest
     assert first.digest.startswith("tree:")
     (moved / "empty").rmdir()
-    changed, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), moved, piece_size=PIECE)
+    changed, _ = ingest_tree(os_harness.disk, os_harness.store.stage(), moved, leaf_size=PIECE)
     assert changed.digest != first.digest
 
 
@@ -151,8 +159,11 @@ def test_piece_digests_are_correct_for_any_listing_alignment(
     os_harness: StoreHarness, tree_path: Path, piece_size: int
 ) -> None:
     staging = os_harness.store.stage()
-    ingested, _ = ingest_tree(os_harness.disk, staging, tree_path, piece_size=piece_size)
-    content = os_harness.read(staging.data)
+    ingested, _ = ingest_tree(os_harness.disk, staging, tree_path, leaf_size=piece_size)
+    base = os_harness.disk.open(staging.path, "read")
+    file = os_harness.store.files.attach_segments(base, ingested.size, staging.segments, "read")
+    with closing(file):
+        content = file.read_at(0, ingested.size)
     assert ingested.tree.digests == build_digest_tree(content, piece_size).digests
 
 
@@ -311,7 +322,7 @@ def test_corrupt_directory_is_not_exported(os_harness: StoreHarness, tree_path: 
     task_id, ingested = import_tree(os_harness, tree_path)
     target = Path(os_harness.root) / "out"
     for offset in (ingested.size - 1, 3):
-        with closing(os_harness.disk.open(os_harness.store.data_path(task_id), "write")) as file:
+        with closing(os_harness.disk.open(os_harness.content_path(task_id), "write")) as file:
             file.write_at(offset, b"\x7f")
         with pytest.raises(IntegrityError):
             export_task(os_harness, target)
@@ -325,9 +336,9 @@ def test_tar_is_reproducible_and_extracts_to_same_tree(
     deep.mkdir(parents=True)
     (deep / "file").write_bytes(b"deep")
     task_id, ingested = import_tree(os_harness, tree_path)
-    with closing(os_harness.store.open_data(os_harness.manifest(task_id))) as file:
-        listing = read_listing(file, os_harness.store.require(task_id).signed.manifest)
-        tar_of = VirtualTar(listing, ingested.listing_size)
+    with closing(os_harness.store.open(os_harness.blob(task_id).blob_id)) as file:
+        listing = read_listing(file, os_harness.manifest(task_id).manifest)
+        tar_of = VirtualTar(listing, ingested.listing_size, ingested.leaf_size)
 
         def read(start: int, stop: int) -> bytes:
             return b"".join(
@@ -354,7 +365,7 @@ def test_tar_ends_with_two_zero_blocks_padded_to_record_size(
     file_bytes: int, tar_bytes: int
 ) -> None:
     entry = FileEntry(b"file", file_bytes, executable=False, digest=bytes(32))
-    assert VirtualTar(build_listing([entry]), listing_size=0).size == tar_bytes
+    assert VirtualTar(build_listing([entry]), listing_size=0, leaf_size=0).size == tar_bytes
 
 
 def test_find_file_resolves_paths_and_symlinks() -> None:
@@ -362,7 +373,7 @@ def test_find_file_resolves_paths_and_symlinks() -> None:
     links = {b"latest": b"data/v1", b"one": b"latest/part", b"loop": b"pool", b"pool": b"loop"}
     entries: list[TreeEntry] = [file, DirectoryEntry(b"empty")]
     entries += [SymlinkEntry(*link) for link in links.items()]
-    archive = VirtualTar(build_listing(entries), listing_size=100)
+    archive = VirtualTar(build_listing(entries), listing_size=100, leaf_size=0)
     for path in ("data/v1/part", "./data//v1/part", "latest/part", "one"):
         assert archive.find_file(path) == TaskByteRange(100, 7, bytes(32))
     for path in ("", ".", "/data/v1/part", "../data", "data", "data/v1/part/x", "empty", "loop"):

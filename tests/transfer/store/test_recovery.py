@@ -1,595 +1,386 @@
-"""`kill -9` and power loss at every step of the store's work."""
+"""Kill the process, or cut the power, at every step of every operation."""
 
 from __future__ import annotations
 
 import errno
-import functools
-import hashlib
 import random
 from collections.abc import Callable
-from contextlib import closing, nullcontext
+from contextlib import closing
+from dataclasses import dataclass
 from itertools import count
-from pathlib import PurePath
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from gossipcache.errors import IntegrityError
+from gossipcache.errors import IntegrityError, UnsupportedVersion
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
-from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.materialize import ContentFile, materialize_content
-from gossipcache.transfer.store.index import COMING, coming_id
-from sim.storage.disk import DiskCrashed, SimDisk
+from gossipcache.transfer.store.recovery import FORMAT_VERSION
+from sim.storage.disk import DiskCrashed
 from sim.storage.inodes import Defect
-from tests.fakes.manifests import (
-    PIECE,
-    TASK,
-    build_digest_tree,
-    make_signed_tombstone,
-    manifest_for,
-    random_content,
+from tests.fakes.manifests import TASK, make_signed_tombstone, manifest_for
+from tests.transfer.store.support import (
+    HOME,
+    MODEL,
+    NEW,
+    OLD,
+    OTHER,
+    TUNED_MODEL,
+    SimHarness,
+    build_directory,
+    check_invariants,
+    complete_download,
+    corrupt_index,
+    get_segment_path,
+    import_pack,
+    list_files,
+    make_blob,
+    make_pending,
+    overwrite,
+    pin,
+    refer_to,
+    write_download,
 )
-from tests.transfer.samples import StoreHarness
 
-HOME = PurePath("/home")
-OLD = random_content(2 * PIECE + 7, seed=1)
-NEW = random_content(3 * PIECE, seed=2)
-TOKENS = count()
+SIGNED = manifest_for(NEW, cid="other")
+Step = Callable[[SimHarness], object]
 
 
-def do_import(harness: StoreHarness) -> None:
-    harness.import_bytes(NEW, cid="new")
+def import_file(sim: SimHarness) -> None:
+    sim.import_bytes(OLD)
 
 
-def do_import_many(harness: StoreHarness) -> None:
-    harness.import_batch(NEW, "new", "newer")
+def import_packed(sim: SimHarness) -> None:
+    import_pack(sim, {"a cid": OLD, "neighbor": b"x"})
 
 
-def do_download(harness: StoreHarness) -> None:
-    signed = manifest_for(NEW, cid="new")
-    harness.store.begin(signed, build_digest_tree(NEW))
+def import_borrowed(sim: SimHarness) -> None:
+    sim.disk.put_file(HOME / "source", OLD)
+    sim.import_linked(HOME / "source")
+
+
+def link(sim: SimHarness, task_id: TaskId = TASK) -> None:
+    sim.disk.remove(HOME / "out")
+    with closing(sim.open_for_link(task_id)) as file:
+        sim.disk.link(file, HOME / "out")
+
+
+def download_in_steps(sim: SimHarness) -> None:
+    sim.begin_download(NEW, SIGNED)
     for index in (2, 0, 1):
-        harness.download(NEW, signed, [index])
-    harness.store.finish(signed.task_id)
+        sim.download(NEW, SIGNED, [index])
+    complete_download(sim, NEW, SIGNED)
 
 
-def do_quick_download(harness: StoreHarness) -> None:
-    """All pieces are written before any is marked; it is complete before it is durable."""
-    signed = manifest_for(NEW, cid="new")
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.write(NEW, signed, [2, 0, 1])
-    harness.store.accept(signed.task_id)
-    assert harness.store.require(signed.task_id).complete
-    harness.store.settle(signed.task_id)
+def download_and_link(sim: SimHarness) -> None:
+    sim.begin_download(NEW, SIGNED)
+    sim.download(NEW, SIGNED, [1])
+    write_download(sim, NEW, SIGNED)
+    link(sim, OTHER)
+    sim.store.sync_download(SIGNED.blob_id)
 
 
-def do_link_and_settle(harness: StoreHarness) -> None:
-    """As an `export --link` does."""
-    signed = manifest_for(NEW, cid="new")
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.write(NEW, signed, [1, 0])
-    harness.store.mark(signed.task_id, [1])
-    harness.write(NEW, signed, [2])
-    harness.store.accept(signed.task_id)
-    link(harness, signed.task_id, "out")
-    harness.store.settle(signed.task_id)
+def publish_replacement(sim: SimHarness) -> None:
+    sim.commit([make_pending(NEW, generation=2)], [make_blob(NEW)])
+    sim.commit([refer_to(NEW, generation=2)])
 
 
-def link(harness: StoreHarness, task_id: TaskId, name: str) -> None:
-    """As an `export --link` does."""
-    options = OutputOptions(overwrite=True)
-    token = f"{next(TOKENS)}"  # A crash may have left an output.
-    with closing(harness.open_for_link(task_id)) as file:
-        content = ContentFile(file, file.size())
-        assert (
-            materialize_content(harness.disk, content, HOME / name, options, token=token, link=True)
-            == "link"
-        )
+def delete_everywhere(sim: SimHarness) -> None:
+    sim.store.add_deletions([make_signed_tombstone(manifest_for(OLD))])
+    sim.delete()
 
 
-def do_remove(harness: StoreHarness) -> None:
-    harness.store.remove(TASK, "deleted")
+def damage(sim: SimHarness) -> None:
+    overwrite(sim, sim.content_path(), 3)
+    sim.store.verify(sim.blob().blob_id)
 
 
-def do_delete(harness: StoreHarness) -> None:
-    signed = harness.store.require(TASK).signed
-    harness.store.remember_tombstone(make_signed_tombstone(signed, 1))
+def repair(sim: SimHarness) -> None:
+    complete_download(sim, OLD, sim.manifest())
 
 
-def do_replace(harness: StoreHarness) -> None:
-    signed = manifest_for(NEW, generation=2)
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.download(NEW, signed, [0, 1, 2])
-    harness.store.finish(signed.task_id)
+def rebuild(sim: SimHarness) -> None:
+    sim.reopen()
+    for blob in sim.store.index.list_blobs():
+        sim.store.verify(blob.blob_id)
 
 
-def do_replace_by_import(harness: StoreHarness) -> None:
-    """The new content waits under another name until the record of the task has changed."""
-    waiting = manifest_for(NEW, cid=f"{COMING}{TASK.hex()}")
-    staging = harness.store.stage()
-    with closing(harness.disk.open(staging.data, "create")) as file:
-        file.write_at(0, NEW)
-    harness.store.adopt(staging, waiting, build_digest_tree(NEW), coming_for=TASK)
-    coming = harness.store.require(coming_id(TASK))
-    harness.store.take_place(coming, manifest_for(NEW, generation=2), user=None)
+def import_model(sim: SimHarness) -> None:
+    sim.import_directory("a cid", MODEL)
 
 
-def do_set_aside(harness: StoreHarness) -> None:
-    harness.store.set_aside(harness.store.require(TASK), manifest_for(OLD, cid="earlier:a"))
+def download_tuned_model(sim: SimHarness) -> None:
+    complete_download(sim, *build_directory(TUNED_MODEL, "other"))
 
 
-def rot(harness: StoreHarness) -> None:
-    with closing(harness.disk.open(harness.store.data_path(TASK), "write")) as file:
-        file.write_at(3, b"rot")
-        file.sync()
-    harness.store.verify(TASK)
+def damage_shared_segment(sim: SimHarness) -> None:
+    overwrite(sim, get_segment_path(sim, 0), 0)
+    for task_id in (TASK, OTHER):
+        sim.store.verify(sim.blob(task_id).blob_id)
 
 
-def do_repair(harness: StoreHarness) -> None:
-    signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, build_digest_tree(OLD))
-    harness.download(OLD, signed, [0])
-    harness.store.finish(TASK)
+@dataclass(frozen=True)
+class Scenario:
+    work: Step
+    setup: tuple[Step, ...] = (import_file,)
+    kept_pieces: frozenset[int] | None = frozenset((0, 1, 2))
+    """The pieces of `TASK` that survive any crash, or None if the task may be gone."""
 
 
-def do_repair_linked(harness: StoreHarness) -> None:
-    """The user has the same file by `export --link`. So its good pieces are copied to a new one."""
-    do_repair(harness)
-
-
-def do_renew_packed(harness: StoreHarness) -> None:
-    """The same content gets a later manifest, which is written beside the pack."""
-    harness.store.begin(manifest_for(OLD, generation=2), build_digest_tree(OLD))
-
-
-def do_repair_packed(harness: StoreHarness) -> None:
-    """All of a small task is fetched again, into a file of its own."""
-    signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, build_digest_tree(OLD))
-    harness.download(OLD, signed, [0, 1, 2])
-    harness.store.finish(TASK)
-
-
-def do_remove_packed(harness: StoreHarness) -> None:
-    do_remove(harness)
-
-
-def do_export_by_link(harness: StoreHarness) -> None:
-    link(harness, TASK, "out")
-
-
-WORK = [
-    do_import,
-    do_import_many,
-    do_download,
-    do_quick_download,
-    do_link_and_settle,
-    do_remove,
-    do_delete,
-    do_replace,
-    do_replace_by_import,
-    do_set_aside,
-    do_repair,
-    do_repair_linked,
-    do_export_by_link,
-    do_renew_packed,
-    do_repair_packed,
-    do_remove_packed,
-]
-BEGIN_PACKED = {do_renew_packed, do_repair_packed, do_remove_packed}
-MAY_LOSE_THE_OLD_TASK = {
-    do_remove,
-    do_delete,
-    do_replace,
-    do_replace_by_import,
-    do_set_aside,
-    do_repair,
-    do_repair_linked,
-    do_repair_packed,
-    do_remove_packed,
+SCENARIOS = {
+    "import": Scenario(lambda sim: sim.import_bytes(NEW, cid="other")),
+    "import pack": Scenario(lambda sim: import_pack(sim, {"other": NEW, "small": b"y"})),
+    "import over link": Scenario(import_file, (import_borrowed,)),
+    "download": Scenario(lambda sim: complete_download(sim, NEW, SIGNED)),
+    "download in steps": Scenario(download_in_steps),
+    "download and link": Scenario(download_and_link),
+    "link": Scenario(link),
+    "second name": Scenario(lambda sim: sim.commit([refer_to(OLD, cid="other")])),
+    "second name of link": Scenario(
+        lambda sim: sim.commit([refer_to(OLD, cid="other")]), (import_borrowed,)
+    ),
+    "new manifest in pack": Scenario(
+        lambda sim: sim.commit([refer_to(OLD, generation=2)]), (import_packed,)
+    ),
+    "replace": Scenario(publish_replacement),
+    "replace by download": Scenario(
+        lambda sim: complete_download(sim, NEW, manifest_for(NEW, generation=2)),
+        kept_pieces=frozenset(),
+    ),
+    "remove": Scenario(SimHarness.delete, kept_pieces=None),
+    "remove from pack": Scenario(SimHarness.delete, (import_packed,), None),
+    "remove other name": Scenario(
+        lambda sim: sim.delete(OTHER), (lambda sim: sim.import_batch(OLD, "a cid", "other"),)
+    ),
+    "delete": Scenario(delete_everywhere, kept_pieces=None),
+    "repair": Scenario(repair, (import_file, damage), frozenset((1, 2))),
+    "repair link": Scenario(repair, (import_file, link, damage), frozenset((1, 2))),
+    "repair in pack": Scenario(repair, (import_packed, damage), frozenset()),
+    "import segments": Scenario(
+        lambda sim: sim.import_directory("other", TUNED_MODEL), (import_model,)
+    ),
+    "download segments": Scenario(download_tuned_model, (import_model,)),
+    "remove segments": Scenario(
+        lambda sim: sim.delete(OTHER), (import_model, download_tuned_model)
+    ),
+    "repair segment": Scenario(
+        download_tuned_model,
+        (import_model, download_tuned_model, damage_shared_segment),
+        frozenset((0, 2)),
+    ),
+    "rebuild": Scenario(rebuild, (import_packed, download_in_steps, corrupt_index)),
 }
 
 
-def prepared(work: Callable[[StoreHarness], None]) -> StoreHarness:
-    disk = SimDisk()
-    disk.make_dirs(HOME)
-    disk.sync_dir(PurePath("/"))
-    harness = StoreHarness(disk, HOME)
-    if work in BEGIN_PACKED:
-        harness.import_batch(OLD, "a cid", "neighbour")
-    else:
-        harness.import_bytes(OLD)
-    if work is do_repair_linked:
-        link(harness, TASK, "out")
-    if work in (do_repair, do_repair_linked, do_repair_packed):
-        rot(harness)
-    return harness
+def run_until_crash(scenario: Scenario, step: int) -> tuple[SimHarness, bool]:
+    """Return the store, and whether the work finished before its disk operation number `step`."""
+    sim = SimHarness.create()
+    for prepare in scenario.setup:
+        prepare(sim)
+    sim.disk.crash_at(sim.disk.operations + step)
+    try:
+        scenario.work(sim)
+    except DiskCrashed:
+        return sim, False
+    return sim, True
 
 
-@functools.cache
-def steps_of(work: Callable[[StoreHarness], None]) -> int:
-    harness = prepared(work)
-    assert isinstance(harness.disk, SimDisk)
-    before = harness.disk.operations
-    work(harness)
-    return harness.disk.operations - before
-
-
-def crashed_at(
-    work: Callable[[StoreHarness], None], step: int, *, power_loss: bool, rng: random.Random | None
-) -> StoreHarness:
-    """The store as the next process finds it, when the work's change number `step` (from 1)
-    was its last but for one."""
-    harness = prepared(work)
-    disk = harness.disk
-    assert isinstance(disk, SimDisk)
-    disk.crash_at(disk.operations + step)
-    with pytest.raises(DiskCrashed):
-        work(harness)
-    harness.disk = disk.crash(power_loss=power_loss, rng=rng)
-    harness.reopen()
-    return harness
-
-
-def check_every_claim(harness: StoreHarness) -> None:
-    """No piece in any bitmap is anything but the byte-exact piece."""
-    for task in harness.store.tasks(unpublished=True):
-        content = {OLD: build_digest_tree(OLD), NEW: build_digest_tree(NEW)}
-        right = next(c for c, tree in content.items() if tree.root == task.signed.manifest.root)
-        assert not task.complete or task.have.complete
-        assert task.generation > harness.store.dead_generation(task.task_id)
-        try:
-            data = harness.content(task.task_id)
-        except IntegrityError:
-            assert not harness.store.require(task.task_id).complete
-            continue
-        for index in harness.store.require(task.task_id).have:
-            piece = slice(index * PIECE, (index + 1) * PIECE)
-            assert data[piece] == right[piece]
-        if task.complete:
-            assert data == right
-            assert harness.store.tree(task.signed).digests == build_digest_tree(right).digests
-    tasks = harness.store.tasks(unpublished=True)
-    numbers = {task.place.file for task in tasks}
-    names = {name for number in numbers for name in (f"{number}", f"{number}.manifests")}
-    assert set(harness.disk.list_dir(HOME / "store" / "content")) == names
-    assert isinstance(harness.disk, SimDisk)
-    for number in numbers:
-        size = sum(task.disk_bytes for task in tasks if task.place.file == number)
-        room = harness.disk.room(HOME / "store" / "content" / str(number))
-        assert room - size < 4096, "no room is lost"
-
-
-@pytest.mark.parametrize("power_loss", [False, True])
-@pytest.mark.parametrize("work", WORK)
-def test_a_crash_at_any_step_loses_nothing_and_claims_nothing_false(
-    work: Callable[[StoreHarness], None], power_loss: bool
-) -> None:
-    for step in range(1, steps_of(work) + 1):
-        harness = crashed_at(work, step, power_loss=power_loss, rng=None)
-        check_every_claim(harness)
-        if work not in MAY_LOSE_THE_OLD_TASK:
-            if harness.store.require(TASK).linked is not None:
-                assert harness.store.verify(TASK) == ()
-            assert harness.store.require(TASK).complete
-            assert harness.content() == OLD
-        if work is do_replace_by_import:
-            assert any(task.complete for task in harness.store.tasks(unpublished=True))
-        if work in (do_repair, do_repair_linked):
-            assert {1, 2} <= set(harness.store.require(TASK).have), "these were not rotten"
-        # And the work can be done again.
-        if harness.store.find(TASK) is not None and work not in (
-            do_export_by_link,
-            do_renew_packed,
-        ):
-            work(harness)
-            check_every_claim(harness)
-
-
-@settings(max_examples=50)
-@given(st.sampled_from(WORK), st.integers(0, 10**6), st.randoms(use_true_random=False))
-def test_so_does_a_power_loss_that_keeps_some_unsynced_writes(
-    work: Callable[[StoreHarness], None], step: int, rng: random.Random
-) -> None:
-    step = 1 + step % steps_of(work)
-    check_every_claim(crashed_at(work, step, power_loss=True, rng=rng))
-
-
-def test_what_was_done_is_durable() -> None:
-    for work in set(WORK) - {do_replace_by_import}:  # the next start of the node ends that again
-        harness = prepared(work)
-        work(harness)
-        expected = {
-            task.task_id: (task.complete, task.have)
-            for task in harness.store.tasks(unpublished=True)
+def snapshot(sim: SimHarness) -> dict[TaskId, object]:
+    index = sim.store.index
+    return {
+        task_id: {
+            (item, index.get_blob(item.blob_id).state) for item in index.get_references(task_id)
         }
-        assert isinstance(harness.disk, SimDisk)
-        harness.disk = harness.disk.crash(power_loss=True)
-        harness.reopen()
-        found = {
-            task.task_id: (task.complete, task.have)
-            for task in harness.store.tasks(unpublished=True)
-        }
-        assert found == expected
-        check_every_claim(harness)
+        for task_id in index.list_task_ids()
+    }
 
 
-def test_replaced_content_stays_hidden_after_the_catalogue_is_lost() -> None:
-    harness = prepared(do_set_aside)
-    harness.import_bytes(NEW, cid="new")
-    do_set_aside(harness)
-    harness.disk.remove(HOME / "store" / "index")
-    harness.reopen()
-    assert [task.signed.manifest.cid for task in harness.store.tasks()] == ["new"]
-    assert len(harness.store.tasks(unpublished=True)) == 2
+@pytest.mark.parametrize("fault", ["kill", "power loss", "partial power loss"])
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_store_is_consistent_after_crash_at_any_step(name: str, fault: str) -> None:
+    scenario = SCENARIOS[name]
+    for step in count(1):
+        sim, is_done = run_until_crash(scenario, step)
+        expected = snapshot(sim)
+        rng = random.Random(step) if fault == "partial power loss" else None
+        sim.crash(power_loss=fault != "kill", rng=rng)
+        check_invariants(sim)
+        if is_done:
+            assert snapshot(sim) == expected
+            break
+        if scenario.kept_pieces is not None:
+            if sim.blob().state == "suspect":
+                sim.store.verify(sim.blob().blob_id)
+            assert scenario.kept_pieces <= set(sim.blob().have)
+        scenario.work(sim)
+        check_invariants(sim)
+        if name == "rebuild":
+            assert sim.store.index.task_count == 3
 
 
-def test_a_download_is_complete_without_a_wait_for_the_disk() -> None:
-    harness, synced = prepared(do_download), []
-    assert isinstance(harness.disk, SimDisk)
-    harness.disk.medium.observer = lambda kind, inode, _offset, _data: (
-        synced.append(inode) if kind == "sync" else None
-    )
-    harness.store.begin(manifest_for(NEW, cid="new"), build_digest_tree(NEW))
-    assert not synced
-    harness.store.begin(manifest_for(NEW, cid="new"), build_digest_tree(NEW))
-    assert not synced, "nor when it is resumed"
-    harness.write(NEW, manifest_for(NEW, cid="new"), [0, 1, 2])
-    harness.store.accept(manifest_for(NEW, cid="new").task_id)
-    assert not synced
+# Downloads that were readable but not yet durable
 
 
-def killed_after_accept() -> tuple[StoreHarness, SimDisk, TaskId]:
-    """A process was killed after a download, before the content was durable."""
-    harness, signed = prepared(do_quick_download), manifest_for(NEW, cid="new")
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.write(NEW, signed, [0, 1, 2])
-    harness.store.accept(signed.task_id)
-    assert isinstance(harness.disk, SimDisk)
-    harness.disk = disk = harness.disk.crash(power_loss=False)
-    return harness, disk, signed.task_id
+def kill_before_sync(sim: SimHarness) -> None:
+    write_download(sim, NEW, SIGNED)
+    sim.disk = sim.disk.crash(power_loss=False)
 
 
-def test_a_killed_process_loses_nothing_that_was_accepted() -> None:
-    harness, disk, task_id = killed_after_accept()
-    harness.reopen()
-    assert harness.store.require(task_id).complete
-    harness.disk = disk.crash(power_loss=True)
-    harness.reopen()
-    assert harness.store.require(task_id).complete, "the start has made it durable"
-    check_every_claim(harness)
+def test_startup_makes_written_blob_durable(sim: SimHarness) -> None:
+    kill_before_sync(sim)
+    sim.reopen()
+    sim.crash()
+    assert (sim.blob(OTHER).state, sim.content(OTHER)) == ("complete", NEW)
 
 
-def test_what_a_disk_cannot_make_durable_at_the_start_is_tried_again() -> None:
-    harness, disk, task_id = killed_after_accept()
-    disk.medium.defects.append(Defect(read_only=True))
-    harness.reopen()
-    assert harness.store.require(task_id).complete
-    assert harness.store.unsettled == [task_id]
+def test_written_blob_is_rewritten_when_startup_cannot_sync(sim: SimHarness) -> None:
+    kill_before_sync(sim)
+    sim.disk.medium.defects.append(Defect(read_only=True))
+    sim.reopen()
+    assert (sim.content(OTHER), list(sim.store.unsynced)) == (NEW, [SIGNED.blob_id])
     with pytest.raises(OSError, match="ead-only"):
-        harness.store.write_again(task_id)
-    disk.medium.defects.clear()
-    harness.store.write_again(task_id)
-    assert harness.store.unsettled == []
-    harness.disk = disk.crash(power_loss=True)
-    harness.reopen()
-    assert harness.store.require(task_id).complete
+        sim.store.sync_download(SIGNED.blob_id)
+    sim.disk.medium.defects.clear()
+    sim.store.sync_download(SIGNED.blob_id)
+    assert not sim.store.unsynced
+    sim.crash()
+    assert (sim.blob(OTHER).state, sim.content(OTHER)) == ("complete", NEW)
 
 
-def test_a_piece_that_is_lost_shows_that_a_failed_sync_has_lost_more() -> None:
-    harness, disk, task_id = killed_after_accept()
-    disk.flip_bit(HOME / "store" / "content" / "2", 0)
-    disk.fail_next("sync", count=2)  # of the index, then of the content
-    harness.reopen()
-    assert harness.store.require(task_id).have.count == 0
+def test_startup_drops_all_pieces_when_one_is_lost_and_sync_fails(sim: SimHarness) -> None:
+    kill_before_sync(sim)
+    sim.disk.flip_bit(sim.content_path(OTHER), 0)
+    sim.disk.fail_next("sync", count=10)
+    sim.reopen()
+    assert sim.blob(OTHER).have.count == 0
 
 
-def test_a_link_to_a_new_task_is_known_after_a_power_loss() -> None:
-    harness, signed = prepared(do_quick_download), manifest_for(NEW, cid="new")
-    do_export_by_link(harness)
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.write(NEW, signed, [0, 1, 2])
-    harness.store.mark(signed.task_id, [1])
-    harness.store.accept(signed.task_id)
-    link(harness, signed.task_id, "new")
-    assert isinstance(harness.disk, SimDisk)
-    harness.disk.sync_dir(HOME)
-    harness.disk = harness.disk.crash(power_loss=True)
-    harness.reopen()
-    assert harness.store.require(signed.task_id).linked is not None
-    do_quick_download(harness)
-    check_every_claim(harness)
-
-
-def test_after_a_power_loss_what_was_accepted_counts_piece_by_piece() -> None:
-    harness, signed = prepared(do_quick_download), manifest_for(NEW, cid="new")
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.download(NEW, signed, [1])
-    harness.write(NEW, signed, [0, 2])
-    harness.store.accept(signed.task_id)
-    harness.store.pin(TASK)  # makes the journal durable, and with it what it says of the other
-    assert isinstance(harness.disk, SimDisk)
-    harness.disk = harness.disk.crash(power_loss=True)
-    harness.reopen()
-    found = harness.store.require(signed.task_id)
-    assert not found.complete
-    assert list(found.have) == [1]
-    do_quick_download(harness)
-    check_every_claim(harness)
-
-
-def test_new_content_has_one_name_though_a_crash_cut_off_its_move(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_written_blob_keeps_only_synced_pieces_after_power_loss(
+    sim: SimHarness, is_linked: bool
 ) -> None:
-    harness = prepared(do_replace_by_import)
-    write = harness.store._write
-    monkeypatch.setattr(
-        harness.store, "_write", lambda changes, **how: write(dict([*changes.items()][:1]), **how)
-    )
-    do_replace_by_import(harness)
-    harness.reopen()
-    assert [task.task_id for task in harness.store.tasks(unpublished=True)] == [TASK]
-    assert harness.content() == NEW
+    sim.begin_download(NEW, SIGNED)
+    sim.download(NEW, SIGNED, [1])
+    write_download(sim, NEW, SIGNED)
+    pin(sim, OTHER)  # Syncs the journal.
+    if is_linked:
+        link(sim, OTHER)
+        sim.disk.sync_dir(HOME)
+    sim.crash()
+    assert (sim.blob(OTHER).link is not None) == is_linked
+    assert list(sim.begin_download(NEW, SIGNED).have) == [1]
 
 
-def test_new_content_that_waits_still_does_so_after_the_catalogue_is_lost() -> None:
-    harness = prepared(do_replace_by_import)
-    do_replace_by_import(harness)
-    assert isinstance(harness.disk, SimDisk)
-    harness.disk = harness.disk.crash(power_loss=False)
-    rot_index(harness)
-    harness.reopen()
-    (found,) = harness.store.tasks(unpublished=True)
-    assert (found.published, found.coming_for) == (False, TASK)
+def test_startup_finishes_interrupted_deletion_but_keeps_pending_import(sim: SimHarness) -> None:
+    import_file(sim)
+    sim.commit([pending := make_pending(NEW)], [make_blob(NEW)])
+    sim.store.add_deletions([make_signed_tombstone(sim.manifest())])
+    sim.crash()
+    assert sim.store.index.get_references(TASK) == (pending,)
 
 
-def test_new_content_that_has_taken_its_place_keeps_it_after_the_catalogue_is_lost() -> None:
-    """Its holder can then give the record back if the schedulers have lost that too."""
-    harness = prepared(do_replace_by_import)
-    do_replace_by_import(harness)
-    harness.store.tidy()
-    damage_index(harness)
-    harness.reopen()
-    (found,) = harness.store.tasks()
-    assert (found.task_id, found.generation) == (TASK, 2)
+# Rebuilding the index
 
 
-def damage_index(harness: StoreHarness) -> None:
-    harness.store.close()
-    rot_index(harness)
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_rebuild_restores_names_and_quota(sim: SimHarness, is_missing: bool) -> None:
+    removed, *_ = import_pack(sim, {"removed": b"y", "a cid": OLD, "neighbor": b"x"})
+    sim.delete(removed)
+    sim.commit([refer_to(OLD, generation=2)])
+    link(sim, sim.import_bytes(NEW, cid="other"))
+    sim.commit([refer_to(NEW, cid="alias")])
+    expected = {item.signed for item in sim.store.index.list_current()}, sim.store.index.used_bytes
+    sim.disk.remove(HOME / "store" / "index") if is_missing else corrupt_index(sim)
+    sim.reopen()
+    index = sim.store.index
+    assert ({item.signed for item in index.list_current()}, index.used_bytes) == expected
+    assert {(blob.state, blob.digests) for blob in index.list_blobs()} == {("suspect", ())}
+    with pytest.raises(IntegrityError):
+        sim.content()
+    rebuild(sim)
+    assert (sim.content(), sim.content(OTHER)) == (OLD, NEW)
 
 
-def rot_index(harness: StoreHarness) -> None:
-    with closing(harness.disk.open(HOME / "store" / "index", "write")) as file:
-        file.write_at(0, b"rot")
-        file.sync()
+@pytest.mark.parametrize("is_published", [False, True])
+def test_rebuild_makes_only_published_version_current(sim: SimHarness, is_published: bool) -> None:
+    import_file(sim)
+    sim.commit([make_pending(NEW, generation=2)], [make_blob(NEW)])
+    if is_published:
+        sim.commit([refer_to(NEW, generation=2)])
+    corrupt_index(sim)
+    rebuild(sim)
+    states = [(item.state, item.is_pending) for item in sim.store.index.get_references(TASK)]
+    published = [("current", False), ("superseded", False)]
+    assert states == (published if is_published else [("unpublished", True), ("current", False)])
 
 
-def test_a_start_that_dies_while_it_rebuilds_the_index_loses_no_task() -> None:
-    def prepared_damage() -> StoreHarness:
-        harness = prepared(do_remove_packed)  # with a pack, and
-        harness.import_bytes(NEW, cid="new")  # a file of its own
-        damage_index(harness)
-        return harness
-
-    harness = prepared_damage()
-    assert isinstance(harness.disk, SimDisk)
-    before = harness.disk.operations
-    harness.reopen()
-    for step in range(1, harness.disk.operations - before + 1):
-        for power_loss in (False, True):
-            harness = prepared_damage()
-            assert isinstance(harness.disk, SimDisk)
-            harness.disk.crash_at(harness.disk.operations + step)
-            with pytest.raises(DiskCrashed):
-                harness.reopen()
-            harness.disk = harness.disk.crash(power_loss=power_loss)
-            harness.reopen()
-            assert len(harness.store.tasks()) == 3
-            for task in harness.store.tasks():
-                assert harness.store.verify(task.task_id) == ()
-            check_every_claim(harness)
+def test_rebuild_prefers_newest_file_of_blob(sim: SimHarness) -> None:
+    for prepare in (import_file, link, damage):
+        prepare(sim)
+    with sim.store.lease(sim.blob().blob_id):
+        repair(sim)
+        corrupt_index(sim)
+    rebuild(sim)
+    assert (sim.content(), list_files(sim)) == (OLD, ["2", "2.meta"])
 
 
-def test_without_its_index_a_store_still_has_its_tasks() -> None:
-    harness = prepared(do_import)
-    harness.store.close()
-    harness.disk.remove(HOME / "store" / "index")
-    harness.reopen()
-    assert harness.store.require(TASK).suspect
-    assert harness.store.verify(TASK) == ()
-    assert harness.content() == OLD
+def test_rebuild_never_leads_to_write_to_borrowed_file(sim: SimHarness) -> None:
+    import_borrowed(sim)
+    corrupt_index(sim)
+    sim.reopen()
+    assert sim.store.index.used_bytes == 0
+    overwrite(sim, HOME / "source", 0, b"edit")
+    repair(sim)
+    assert (sim.content(), sim.read(HOME / "source")) == (OLD, b"edit" + OLD[4:])
 
 
-@pytest.mark.parametrize("is_true", [False, True])
-def test_without_its_index_a_store_still_checks_content_against_its_cid(is_true: bool) -> None:
-    digest = hashlib.sha256(NEW if is_true else OLD).hexdigest()
-    harness = prepared(do_import)
-    signed = manifest_for(NEW, cid=f"sha256:{digest}", digest=f"sha256:{digest}")
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.download(NEW, signed, [0, 1, 2])
-    damage_index(harness)
-    harness.reopen()
-    with nullcontext() if is_true else pytest.raises(IntegrityError, match="incorrect digest"):
-        harness.store.verify(signed.task_id)
-    assert harness.store.require(signed.task_id).complete is is_true
+def test_rebuild_syncs_download_before_it_counts_as_durable(sim: SimHarness) -> None:
+    write_download(sim, NEW, SIGNED)
+    corrupt_index(sim)
+    rebuild(sim)
+    sim.crash()
+    assert sim.content(OTHER) == NEW
 
 
-def test_without_its_index_a_store_still_writes_to_no_file_of_the_user() -> None:
-    harness = prepared(do_import)
-    path = harness.write_source("source", NEW)
-    harness.store.remove(TASK, "deleted")
-    harness.import_linked(path)
-    damage_index(harness)
-    harness.reopen()
-    assert harness.store.used_bytes == 0, "the room is the user's"
-    edited = bytes(PIECE) + NEW[PIECE:]
-    with closing(harness.disk.open(path, "write")) as file:
-        file.write_at(0, edited)
-    signed = harness.store.require(TASK).signed
-    harness.store.begin(signed, build_digest_tree(NEW))
-    harness.download(NEW, signed, [0])
-    harness.store.finish(TASK)
-    assert harness.content() == NEW
-    assert harness.read(path) == edited
+def test_rebuild_succeeds_when_disk_is_full(sim: SimHarness) -> None:
+    import_file(sim)
+    corrupt_index(sim)
+    sim.leave_free(200)
+    sim.reopen()
+    sim.leave_free(2**20)
+    assert sim.store.verify(sim.blob().blob_id) == ()
+    sim.crash()
+    assert sim.content() == OLD
 
 
-def test_an_index_that_is_rebuilt_counts_the_same_room() -> None:
-    harness = prepared(do_remove_packed)  # with a pack, and
-    link(harness, harness.import_bytes(NEW, cid="new"), "out")  # a file of its own
-    used_bytes = harness.store.used_bytes
-    damage_index(harness)
-    harness.reopen()
-    assert harness.store.used_bytes == used_bytes
+# format.json
 
 
-def test_a_full_disk_does_not_keep_a_store_with_a_damaged_index_from_its_tasks() -> None:
-    harness = prepared(do_import)
-    assert isinstance(harness.disk, SimDisk)
-    damage_index(harness)
-    capacity_bytes = harness.disk.medium.capacity_bytes
-    harness.disk.medium.capacity_bytes -= harness.disk.free_bytes(HOME) - 200
-    harness.reopen()
-    assert harness.store.find(TASK) is not None
-    harness.disk.medium.capacity_bytes = capacity_bytes
-    assert harness.store.verify(TASK) == ()
-    harness.disk = harness.disk.crash()
-    harness.reopen()
-    assert harness.content() == OLD
+def test_default_quota_is_computed_once(sim: SimHarness) -> None:
+    sim.config = StoreConfig()
+    sim.reopen()
+    limit_bytes = sim.store.quota.limit_bytes
+    assert limit_bytes == pytest.approx(0.8 * sim.disk.free_bytes(HOME), rel=0.05)
+    import_file(sim)
+    sim.reopen()
+    assert sim.store.quota.limit_bytes == limit_bytes
+    sim.write_source("store/format.json", b'{"format": %d}' % FORMAT_VERSION)
+    sim.reopen()
+    assert sim.store.quota.limit_bytes > sim.store.index.used_bytes > 0
 
 
-def test_an_index_that_is_rebuilt_takes_the_latest_copy_of_a_task() -> None:
-    """The removal of the earlier file was not durable."""
-    harness = prepared(do_import)
-    files = HOME / "store" / "content"
-    earlier = {name: harness.read(files / name) for name in ("1", "1.manifests")}
-    do_replace(harness)
-    for name, content in earlier.items():
-        harness.write_source(f"store/content/{name}", content)
-    damage_index(harness)
-    harness.reopen()
-    assert harness.store.verify(TASK) == ()
-    assert harness.content() == NEW
-    assert harness.disk.list_dir(files) == ["2", "2.manifests"]
+def test_open_store_leaves_other_format_untouched(sim: SimHarness) -> None:
+    sim.write_source("store/format.json", b'{"format": 99, "more": true}')
+    operations = sim.disk.operations
+    with pytest.raises(UnsupportedVersion):
+        sim.reopen()
+    assert sim.disk.operations == operations
 
 
-def test_a_format_written_by_hand_is_enough() -> None:
-    harness = prepared(do_import)
-    harness.write_source("store/format.json", b'{"format": 1}')
-    harness.config = StoreConfig(quota_bytes=None)
-    harness.reopen()
-    assert harness.store.quota_bytes > harness.store.used_bytes > 0
-    assert harness.content() == OLD
-
-
-def test_a_store_whose_format_the_disk_cannot_read_opens_all_the_same() -> None:
-    harness = prepared(do_import)
-    assert isinstance(harness.disk, SimDisk)
-    harness.disk.fail_next("read", errno.EIO)
-    harness.reopen()
-    assert harness.content() == OLD
-    harness.disk.fail_next("read", errno.EACCES)
+def test_open_store_tolerates_only_eio_when_reading_format(sim: SimHarness) -> None:
+    import_file(sim)
+    sim.disk.fail_next("read", errno.EIO)
+    sim.reopen()
+    assert sim.content() == OLD
+    sim.disk.fail_next("read", errno.EACCES)
     with pytest.raises(PermissionError):
-        harness.reopen()
+        sim.reopen()

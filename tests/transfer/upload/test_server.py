@@ -11,34 +11,34 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import NodeUnreachable
-from gossipcache.model.ids import NodeId
+from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
-from gossipcache.protocol.bitmap import PieceSet, decode_bitfield, make_have_messages
+from gossipcache.protocol.bitmap import decode_bitfield, make_have_messages
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.transfer import (
     MAX_OUTSTANDING_REQUESTS,
     MAX_PAGES_PER_REQUEST,
+    BlobRefusalCode,
+    BlobRefused,
     DigestPageRequest,
     DigestPageResponse,
     Have,
-    OpenTaskRequest,
-    OpenTaskResponse,
+    OpenBlobRequest,
+    OpenBlobResponse,
     PieceCancel,
     PieceQueued,
     PieceRefused,
     PieceRequest,
-    TaskRefusalCode,
-    TaskRefused,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.requests import LimitsChange
+from gossipcache.requests import LimitsChange, TaskLimitsChange
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
 from gossipcache.transfer.upload import server
 from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S
-from gossipcache.transfer.upload.server import DISK_ERROR_COOLDOWN_S, OPEN_TASK_TIMEOUT_S
+from gossipcache.transfer.upload.server import DISK_ERROR_COOLDOWN_S, OPEN_BLOB_TIMEOUT_S
 from gossipcache.transfer.upload.slots import TARGET_CONCURRENT_UPLOADS
 from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 from sim.storage.disk import SimDisk
@@ -47,8 +47,8 @@ from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import (
     PIECE,
     PUBLISHER,
-    TASK,
     build_digest_tree,
+    make_reference,
     manifest_for,
     manifest_for_ingest,
     random_content,
@@ -57,6 +57,7 @@ from tests.transfer.swarm_nodes import SwarmNode
 
 CONTENT = random_content(10 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
+BLOB = SIGNED.blob_id
 CHILD = NodeId(b"c" * 16)
 WIRE = LinkFaults(piece_s=20.0)
 
@@ -78,16 +79,16 @@ async def open_channel(
         await child_end.aclose()
 
 
-def open_task(signed: SignedManifest = SIGNED, *, follow: bool = False) -> OpenTaskRequest:
-    return OpenTaskRequest(task_id=signed.task_id, manifest_name=signed.hash, follow=follow)
+def make_open_request(signed: SignedManifest = SIGNED, *, follow: bool = False) -> OpenBlobRequest:
+    return OpenBlobRequest(blob_id=signed.blob_id, follow=follow)
 
 
 def request(request_id: int, index: int) -> PieceRequest:
     return PieceRequest(request_id=request_id, index=index)
 
 
-async def send_open_task(channel: FakeChannel, *, follow: bool = False) -> Any:
-    await channel.send(open_task(follow=follow))
+async def send_open_blob(channel: FakeChannel, *, follow: bool = False) -> Any:
+    await channel.send(make_open_request(follow=follow))
     return await channel.receive()
 
 
@@ -113,7 +114,7 @@ async def is_closed_by_parent(channel: FakeChannel) -> bool:
 async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        assert await send_open_task(channel) == OpenTaskResponse(complete=True)
+        assert await send_open_blob(channel) == OpenBlobResponse(complete=True)
         buffers = [bytearray(1), bytearray(PIECE)]
         channel.expect_piece(1, memoryview(buffers[0]))
         channel.expect_piece(2, memoryview(buffers[1]))
@@ -128,7 +129,7 @@ async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
 async def test_server_sends_digest_pages(parent: SwarmNode) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         await channel.send(DigestPageRequest(level=0, first=0, count=1))
         page = build_digest_tree(CONTENT).get_page(0, 0)
         assert await channel.receive() == DigestPageResponse(level=0, index=0, data=page)
@@ -138,9 +139,9 @@ async def test_server_allows_sixteen_outstanding_digest_pages(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     tree = DigestTree(bytes(MAX_PAGES_PER_REQUEST * MAX_PAGE_BYTES))
-    ingested = IngestResult(tree.piece_count * PIECE, PIECE, tree, blake3="0" * 64)
+    ingested = IngestResult(tree.leaf_count * PIECE, PIECE, tree, blake3="0" * 64)
     signed = manifest_for_ingest(ingested)
-    parent.store.begin(signed, tree)
+    parent.store.begin_download(make_reference(signed), tree)
     request = DigestPageRequest(level=0, first=0, count=MAX_PAGES_PER_REQUEST)
     async with open_channel(parent) as channel:
         await send_open_manifest(channel, signed)
@@ -155,32 +156,31 @@ async def test_server_allows_sixteen_outstanding_digest_pages(
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
-async def test_server_refuses_unknown_task_or_manifest(
+async def test_server_refuses_unknown_blob(
     parent: SwarmNode,
 ) -> None:
     async with open_channel(parent) as channel:
-        assert await send_open_task(channel) == TaskRefused(code="not_found")
+        assert await send_open_blob(channel) == BlobRefused(code="not_found")
         assert await is_closed_by_parent(channel)
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await channel.send(open_task(manifest_for(CONTENT, generation=2)))
-        assert await channel.receive() == TaskRefused(code="not_found")
+        await channel.send(make_open_request(manifest_for(b"other", generation=2)))
+        assert await channel.receive() == BlobRefused(code="not_found")
     assert parent.metrics.value("piece_tasks_refused") == 2
 
 
 async def test_partial_holder_announces_and_serves_new_pieces_immediately(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    parent.harness.begin_download(CONTENT, SIGNED)
     parent.harness.download(CONTENT, SIGNED, [0, 9])
-    stored = parent.store.find(TASK)
-    assert stored is not None
-    parent.downloader.live_pieces.register(TASK, stored.have)
+    stored = parent.harness.blob()
+    parent.downloader.live_pieces.register(BLOB, stored.have)
     async with open_channel(parent) as channel:
-        assert await send_open_task(channel, follow=True) == OpenTaskResponse(complete=False)
+        assert await send_open_blob(channel, follow=True) == OpenBlobResponse(complete=False)
         have = await channel.receive()
         assert have == Have(first=0, bits=b"\x80\x40")
-        parent.downloader.live_pieces.add(TASK, 4)
+        parent.downloader.live_pieces.add(BLOB, 4)
         assert await channel.receive() == Have(first=0, bits=b"\x08")
         buffer = bytearray(PIECE)
         channel.expect_piece(1, memoryview(buffer))
@@ -193,17 +193,16 @@ async def test_partial_holder_announces_and_serves_new_pieces_immediately(
 async def test_idle_child_is_notified_of_each_piece_immediately(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
-    stored = parent.store.find(TASK)
-    assert stored is not None
+    parent.harness.begin_download(CONTENT, SIGNED)
+    stored = parent.harness.blob()
     live_pieces = parent.downloader.live_pieces
-    live_pieces.register(TASK, stored.have)
+    live_pieces.register(BLOB, stored.have)
     async with open_channel(parent) as channel:
-        assert await send_open_task(channel, follow=True) == OpenTaskResponse(complete=False)
+        assert await send_open_blob(channel, follow=True) == OpenBlobResponse(complete=False)
         started = trio.current_time()
         parent.harness.download(CONTENT, SIGNED, [3, 4, 5])
         for index in (3, 4, 5):
-            live_pieces.add(TASK, index)
+            live_pieces.add(BLOB, index)
             assert _decode_have(await channel.receive()) == 1 << index
         assert trio.current_time() == started
 
@@ -211,18 +210,18 @@ async def test_idle_child_is_notified_of_each_piece_immediately(
 async def test_have_messages_are_batched_while_request_is_pending(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    parent.harness.begin_download(CONTENT, SIGNED)
     live_pieces = parent.downloader.live_pieces
-    live_pieces.register(TASK, parent.store.require(TASK).have)
+    live_pieces.register(BLOB, parent.harness.blob().have)
     parent.limits.slots.capacity = 0  # Keeps the request pending.
     async with open_channel(parent) as channel:
-        await send_open_task(channel, follow=True)
+        await send_open_blob(channel, follow=True)
         await channel.send(request(1, 0))
         await wait_all_tasks_blocked()
         received: list[int] = []
         for _ in range(2):
             for index in (3, 4, 5):
-                live_pieces.add(TASK, index + len(received))
+                live_pieces.add(BLOB, index + len(received))
                 await wait_all_tasks_blocked()
             received.append(_decode_have(await channel.receive()))
         assert received == [1 << 3, 0b1110000]
@@ -231,18 +230,18 @@ async def test_have_messages_are_batched_while_request_is_pending(
 async def test_have_messages_are_flushed_after_last_response(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    parent.harness.begin_download(CONTENT, SIGNED)
     live_pieces = parent.downloader.live_pieces
-    live_pieces.register(TASK, parent.store.require(TASK).have)
+    live_pieces.register(BLOB, parent.harness.blob().have)
     parent.limits.update(LimitsChange(max_uploads=0))
     async with open_channel(parent) as channel:
-        await send_open_task(channel, follow=True)
+        await send_open_blob(channel, follow=True)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 3))
         await wait_all_tasks_blocked()
-        live_pieces.add(TASK, 3)
+        live_pieces.add(BLOB, 3)
         assert _decode_have(await channel.receive()) == 1 << 3
-        live_pieces.add(TASK, 4)
+        live_pieces.add(BLOB, 4)
         began_at = trio.current_time()
         parent.limits.update(LimitsChange(max_uploads=1))
         assert await channel.receive() == PieceArrived(1, PIECE)
@@ -252,10 +251,10 @@ async def test_have_messages_are_flushed_after_last_response(
 
 async def test_server_refuses_missing_piece(parent: SwarmNode) -> None:
     """A channel opened without `follow` receives no `Have` messages."""
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    parent.harness.begin_download(CONTENT, SIGNED)
     parent.harness.download(CONTENT, SIGNED, [0])
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         await channel.send(request(7, 4))
         assert await channel.receive() == PieceRefused(request_id=7)
 
@@ -263,18 +262,18 @@ async def test_server_refuses_missing_piece(parent: SwarmNode) -> None:
 async def test_queued_request_is_served_after_parent_download_stops(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    parent.harness.begin_download(CONTENT, SIGNED)
     live_pieces = parent.downloader.live_pieces
-    live_pieces.register(TASK, parent.store.require(TASK).have)
-    live_pieces.add(TASK, 4)
+    live_pieces.register(BLOB, parent.harness.blob().have)
+    live_pieces.add(BLOB, 4)
     parent.limits.update(LimitsChange(max_uploads=0))
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         parent.harness.download(CONTENT, SIGNED, [4])
-        live_pieces.unregister(TASK)
+        live_pieces.unregister(BLOB)
         parent.limits.update(LimitsChange(max_uploads=1))
         assert await channel.receive() == PieceArrived(1, PIECE)
 
@@ -285,54 +284,69 @@ async def test_queued_request_is_refused_when_task_is_deleted(
     parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=0))
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
-        parent.store.remove(TASK, "deleted")
+        parent.harness.delete()
         parent.limits.update(LimitsChange(max_uploads=1))
-        assert await channel.receive() == TaskRefused(code="not_found")
+        assert await channel.receive() == BlobRefused(code="not_found")
 
 
-@pytest.mark.parametrize("is_kept", [False, True], ids=["and is gone", "and is set aside"])
-@pytest.mark.parametrize("moment", ["before its tree is read", "before its file is opened"])
-async def test_task_replaced_during_open_is_refused(
-    parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, moment: str, is_kept: bool
+async def test_blob_is_refused_as_busy_when_it_moves_during_open(
+    parent: SwarmNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_then_import(blob_id: BlobId) -> DiskFile:
+        monkeypatch.undo()
+        partial_file = parent.store.open(blob_id)
+        parent.harness.import_bytes(CONTENT)
+        return partial_file
+
+    parent.harness.begin_download(CONTENT, SIGNED)
+    monkeypatch.setattr(parent.store, "open", open_then_import)
+    async with open_channel(parent) as channel:
+        assert await send_open_blob(channel) == BlobRefused(code="busy")
+
+
+async def test_blob_is_served_while_any_name_refers_to_it(parent: SwarmNode) -> None:
+    parent.harness.import_bytes(CONTENT)
+    parent.harness.import_bytes(CONTENT, cid="expired", expires_at=1)
+    async with open_channel(parent) as channel:
+        await send_open_blob(channel)
+        parent.harness.delete()
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        await channel.send(request(1, 4))
+        assert await channel.receive() == PieceArrived(1, PIECE)
+
+
+async def test_upload_obeys_rate_limit_of_any_referrer(
+    parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
-    name = "tree" if moment == "before its tree is read" else "open_data"
-    method = getattr(parent.store, name)
-
-    def replaced(signed: SignedManifest) -> object:
-        monkeypatch.undo()
-        if is_kept:
-            earlier = manifest_for(CONTENT, cid="earlier:a")
-            parent.store.set_aside(parent.store.require(TASK), earlier)
-        parent.harness.import_bytes(random_content(11 * PIECE, seed=1), generation=2)
-        return method(signed)
-
-    monkeypatch.setattr(parent.store, name, replaced)
+    limited = parent.harness.import_bytes(CONTENT, cid="limited")
     async with open_channel(parent) as channel:
-        assert await send_open_task(channel) == TaskRefused(code="not_found")
+        await send_open_blob(channel)
+        parent.limits.update_task_limits(limited, TaskLimitsChange(upload_rate=PIECE // 10))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        await channel.send(request(1, 0))
+        assert await channel.receive() == PieceArrived(1, PIECE)
+    assert trio.current_time() == pytest.approx(10, rel=0.02)
 
 
 async def test_deletion_sends_refusal_and_closes_channel(parent: SwarmNode) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
-        parent.store.remove(TASK, "deleted")
+        await send_open_blob(channel)
+        parent.harness.delete()
         await channel.send(request(1, 4))
-        assert await channel.receive() == TaskRefused(code="not_found")
+        assert await channel.receive() == BlobRefused(code="not_found")
         assert await is_closed_by_parent(channel)
 
 
 async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         parent.harness.import_bytes(random_content(5 * PIECE, seed=1), generation=2)
-        parent.downloader.live_pieces.register(
-            TASK, PieceSet.empty(5)
-        )  # An even newer version is being downloaded.
         buffer = bytearray(PIECE)
         channel.expect_piece(1, memoryview(buffer))
         await channel.send(request(1, 4))
@@ -340,63 +354,63 @@ async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) 
     assert buffer == CONTENT[4 * PIECE : 5 * PIECE]
 
 
-async def test_superseded_linked_file_is_not_served(parent: SwarmNode) -> None:
+async def test_linked_file_is_not_served_after_store_copies_it(parent: SwarmNode) -> None:
     """The store no longer checks whether the user has modified the file."""
     parent.harness.import_linked(parent.harness.write_source("mine", CONTENT))
     async with open_channel(parent) as channel:
-        await send_open_manifest(channel, parent.store.require(TASK).signed)
-        parent.harness.import_bytes(random_content(5 * PIECE, seed=1), generation=2)
+        await send_open_blob(channel)
+        parent.harness.commit([make_reference(manifest_for(CONTENT, cid="second"))])
         await channel.send(request(1, 4))
-        assert await channel.receive() == TaskRefused(code="not_found")
+        assert await channel.receive() == BlobRefused(code="not_found")
 
 
-async def test_task_is_refused_during_cooldown_after_read_error(
+async def test_blob_is_refused_during_cooldown_after_read_error(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         cast(SimDisk, parent.harness.disk).fail_next("read")
         await channel.send(request(1, 4))
         assert await is_closed_by_parent(channel)
     assert parent.metrics.value("piece_read_errors") == 1
     for pause_s, answer in (
-        (DISK_ERROR_COOLDOWN_S - 1, TaskRefused(code="unreadable")),
-        (1, OpenTaskResponse(complete=True)),
+        (DISK_ERROR_COOLDOWN_S - 1, BlobRefused(code="unreadable")),
+        (1, OpenBlobResponse(complete=True)),
     ):
         await trio.sleep(pause_s)
         async with open_channel(parent) as channel:
-            assert await send_open_task(channel) == answer
+            assert await send_open_blob(channel) == answer
 
 
-async def test_task_is_refused_without_cooldown_when_open_fails(
+async def test_blob_is_refused_without_cooldown_when_open_fails(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(_signed: SignedManifest) -> DiskFile:
+    def fail(_blob_id: BlobId) -> DiskFile:
         raise OSError(errno.EMFILE, "too many open files")
 
     parent.harness.import_bytes(CONTENT)
     with monkeypatch.context() as patch:
-        patch.setattr(parent.store, "open_data", fail)
+        patch.setattr(parent.store, "open", fail)
         async with open_channel(parent) as channel:
-            assert await send_open_task(channel) == TaskRefused(code="unreadable")
+            assert await send_open_blob(channel) == BlobRefused(code="unreadable")
     assert parent.metrics.value("piece_read_errors") == 1
     async with open_channel(parent) as channel:
-        assert await send_open_task(channel) == OpenTaskResponse(complete=True)
+        assert await send_open_blob(channel) == OpenBlobResponse(complete=True)
 
 
 @pytest.mark.parametrize("cause", ["damaged", "unreadable"])
-async def test_refusal_reports_why_task_cannot_be_opened(
-    parent: SwarmNode, cause: TaskRefusalCode
+async def test_refusal_reports_why_blob_cannot_be_opened(
+    parent: SwarmNode, cause: BlobRefusalCode
 ) -> None:
     parent.harness.import_bytes(CONTENT)
-    disk, path = cast(SimDisk, parent.harness.disk), parent.store.data_path(TASK)
+    disk, path = cast(SimDisk, parent.harness.disk), parent.harness.content_path()
     if cause == "damaged":
-        disk.remove(path.with_name(f"{path.name}.manifests"))
+        disk.remove(path.with_name(f"{path.name}.meta"))
     else:
         disk.fail_next("read")
     async with open_channel(parent) as channel:
-        assert await send_open_task(channel) == TaskRefused(code=cause)
+        assert await send_open_blob(channel) == BlobRefused(code=cause)
 
 
 async def test_cancelled_request_is_not_served(
@@ -404,7 +418,7 @@ async def test_cancelled_request_is_not_served(
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent, LinkFaults(piece_s=1.0)) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         buffers = {request_id: bytearray(PIECE) for request_id in (1, 2, 3)}
         for request_id, buffer in buffers.items():
             channel.expect_piece(request_id, memoryview(buffer))
@@ -417,10 +431,8 @@ async def test_cancelled_request_is_not_served(
 async def test_modified_linked_file_is_not_served(parent: SwarmNode) -> None:
     path = parent.harness.write_source("mine", CONTENT)
     parent.harness.import_linked(path)
-    stored = parent.store.find(TASK)
-    assert stored is not None
     async with open_channel(parent) as channel:
-        assert await send_open_manifest(channel, stored.signed) == OpenTaskResponse(complete=True)
+        assert await send_open_manifest(channel, SIGNED) == OpenBlobResponse(complete=True)
         file = parent.harness.disk.open(path, "write")
         file.write_at(0, b"changed")
         file.close()
@@ -429,7 +441,7 @@ async def test_modified_linked_file_is_not_served(parent: SwarmNode) -> None:
 
 
 async def send_open_manifest(channel: FakeChannel, signed: SignedManifest) -> Any:
-    await channel.send(open_task(signed))
+    await channel.send(make_open_request(signed))
     return await channel.receive()
 
 
@@ -437,10 +449,10 @@ async def send_open_manifest(channel: FakeChannel, signed: SignedManifest) -> An
     "message",
     [
         request(1, 11),
-        open_task(),
+        make_open_request(),
         DigestPageRequest(level=1, first=0, count=1),
         DigestPageRequest(level=0, first=0, count=2),
-        OpenTaskResponse(complete=True),
+        OpenBlobResponse(complete=True),
         Have(first=8, bits=b"\xff"),
     ],
     ids=lambda message: type(message).__name__,
@@ -448,13 +460,13 @@ async def send_open_manifest(channel: FakeChannel, signed: SignedManifest) -> An
 async def test_protocol_violation_closes_channel(parent: SwarmNode, message: Message) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         await channel.send(message)
         assert await is_closed_by_parent(channel)
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
-async def test_first_message_must_be_open_task(parent: SwarmNode) -> None:
+async def test_first_message_must_open_blob(parent: SwarmNode) -> None:
     async with open_channel(parent) as channel:
         await channel.send(request(1, 0))
         assert await is_closed_by_parent(channel)
@@ -466,7 +478,7 @@ async def test_too_many_outstanding_requests_is_protocol_error(
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent, LinkFaults(piece_s=1.0)) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         await channel.send(request(1, 0))
         await wait_all_tasks_blocked()
         for request_id in range(2, MAX_OUTSTANDING_REQUESTS + 3):
@@ -476,7 +488,7 @@ async def test_too_many_outstanding_requests_is_protocol_error(
 
 
 @pytest.mark.parametrize(
-    ("opens", "limit_s"), [(False, OPEN_TASK_TIMEOUT_S), (True, CHANNEL_IDLE_TIMEOUT_S)]
+    ("opens", "limit_s"), [(False, OPEN_BLOB_TIMEOUT_S), (True, CHANNEL_IDLE_TIMEOUT_S)]
 )
 async def test_idle_channel_is_closed(
     parent: SwarmNode, autojump_clock: MockClock, opens: bool, limit_s: float
@@ -484,7 +496,7 @@ async def test_idle_channel_is_closed(
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
         if opens:
-            await send_open_task(channel)
+            await send_open_blob(channel)
         before = trio.current_time()
         assert await is_closed_by_parent(channel)
         assert trio.current_time() - before == pytest.approx(limit_s)
@@ -493,7 +505,7 @@ async def test_idle_channel_is_closed(
 async def test_request_resets_idle_timeout(parent: SwarmNode, autojump_clock: MockClock) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         for request_id in (1, 2, 3):
             await trio.sleep(0.9 * CHANNEL_IDLE_TIMEOUT_S)
             channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
@@ -509,8 +521,8 @@ async def test_channel_is_not_idle_while_child_uses_another(
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as idle, open_channel(parent, WIRE) as busy:
-        await send_open_task(idle)
-        await send_open_task(busy)
+        await send_open_blob(idle)
+        await send_open_blob(busy)
         began = trio.current_time()
         for request_id in range(1, 20):
             busy.expect_piece(request_id, memoryview(bytearray(PIECE)))
@@ -529,7 +541,7 @@ async def test_channel_is_not_idle_while_request_is_queued(
     parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(max_uploads=0))
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S + 10):
@@ -546,7 +558,7 @@ async def test_channel_is_not_idle_during_slow_upload(
     async with open_channel(
         parent, LinkFaults(piece_s=CHANNEL_IDLE_TIMEOUT_S / (count - 1))
     ) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         for request_id in range(1, count + 1):
             channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
@@ -560,7 +572,7 @@ async def test_channel_is_closed_when_child_stops_reading(
     parent.harness.import_bytes(CONTENT)
     wire = LinkFaults()
     async with open_channel(parent, wire) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         wire.frozen = True
         await channel.send(request(1, 0))
         await trio.sleep(PIECE_TIMEOUT_S + 10)
@@ -571,10 +583,10 @@ async def test_channel_is_closed_when_child_stops_reading(
 async def test_unread_response_releases_slot_and_channel(
     parent: SwarmNode, question: Message, autojump_clock: MockClock
 ) -> None:
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    parent.harness.begin_download(CONTENT, SIGNED)
     wire = LinkFaults()
     async with open_channel(parent, wire) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         wire.frozen = True
         await channel.send(question)
         await trio.sleep(PIECE_TIMEOUT_S + 10)
@@ -590,7 +602,7 @@ async def test_upload_rate_limit_does_not_trigger_piece_timeout(
     takes_s = 3 * PIECE_TIMEOUT_S
     parent.limits.update(LimitsChange(upload_rate=int(PIECE / takes_s)))
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         before = trio.current_time()
         await channel.send(request(1, 0))
@@ -604,7 +616,7 @@ async def test_raising_rate_limit_applies_to_upload_in_progress(
     parent.harness.import_bytes(CONTENT)
     parent.limits.update(LimitsChange(upload_rate=1))
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         await trio.sleep(5.0)
@@ -624,7 +636,7 @@ async def test_uploads_queue_beyond_limit_or_target_concurrency(
     done = []
 
     async def fetch(channel: FakeChannel) -> None:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         assert await receive_piece(channel) == [], "only a long wait is spoken of"
@@ -648,7 +660,7 @@ async def test_small_responses_do_not_skew_slow_upload_threshold(
 
     async def fetch() -> None:
         async with open_channel(parent, wire) as channel:
-            await send_open_task(channel)
+            await send_open_blob(channel)
             channel.expect_piece(1, memoryview(bytearray(PIECE)))
             await channel.send(request(1, 0))
             await receive_piece(channel)
@@ -677,7 +689,7 @@ async def test_upload_slots_are_fair_per_child_not_per_channel(
     async def fetch(child: NodeId) -> None:
         child_end, parent_end = channel_pair(child, parent.node_id, LinkFaults(piece_s=1.0))
         nursery.start_soon(parent.server.serve, parent_end)
-        await send_open_task(child_end)
+        await send_open_blob(child_end)
         child_end.expect_piece(1, memoryview(bytearray(PIECE)))
         await child_end.send(request(1, 0))
         await receive_piece(child_end)
@@ -704,7 +716,7 @@ async def test_queue_notice_is_sent_every_two_seconds(
     async def fetch(name: str) -> None:
         child_end, parent_end = channel_pair(NodeId(name.encode() * 16), parent.node_id, wire)
         nursery.start_soon(parent.server.serve, parent_end)
-        await send_open_task(child_end)
+        await send_open_blob(child_end)
         child_end.expect_piece(1, memoryview(bytearray(PIECE)))
         await child_end.send(request(1, 0))
         began = trio.current_time()
@@ -736,7 +748,7 @@ async def test_replacing_cancelled_request_keeps_queue_position(
     async def fetch(name: str, *, changes: bool) -> None:
         child_end, parent_end = channel_pair(NodeId(name.encode() * 16), parent.node_id, WIRE)
         nursery.start_soon(parent.server.serve, parent_end)
-        await send_open_task(child_end)
+        await send_open_blob(child_end)
         await child_end.send(request(1, 0))
         if changes:
             await trio.sleep(5.0)
@@ -760,16 +772,16 @@ async def test_server_reports_busy_at_channel_limit(
     monkeypatch.setattr(server, "MAX_CHANNELS", 1)
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as first:
-        await send_open_task(first)
+        await send_open_blob(first)
         async with open_channel(parent) as second:
-            refused = await send_open_task(second)
-            assert refused == TaskRefused(code="busy")
+            refused = await send_open_blob(second)
+            assert refused == BlobRefused(code="busy")
             assert await is_closed_by_parent(second)
         await first.send(request(1, 0))
         first.expect_piece(1, memoryview(bytearray(PIECE)))
         assert await first.receive() == PieceArrived(1, PIECE)
     async with open_channel(parent) as third:
-        assert await send_open_task(third) == OpenTaskResponse(complete=True)
+        assert await send_open_blob(third) == OpenBlobResponse(complete=True)
 
 
 async def test_new_child_evicts_channel_of_child_with_many(
@@ -781,14 +793,14 @@ async def test_new_child_evicts_channel_of_child_with_many(
         greedy = []
         for _ in range(4):
             greedy.append(await stack.enter_async_context(open_channel(parent)))
-            await send_open_task(greedy[-1])
+            await send_open_blob(greedy[-1])
         for number in range(2):
             other = open_channel(parent, child=NodeId(bytes([number]) * 16))
             channel = await stack.enter_async_context(other)
-            assert await send_open_task(channel) == OpenTaskResponse(complete=True)
+            assert await send_open_blob(channel) == OpenBlobResponse(complete=True)
             assert await is_closed_by_parent(greedy[number])
         third = await stack.enter_async_context(open_channel(parent, child=NodeId(b"3" * 16)))
-        assert isinstance(await send_open_task(third), TaskRefused), "nobody has many any more"
+        assert isinstance(await send_open_blob(third), BlobRefused), "nobody has many any more"
         greedy[3].expect_piece(1, memoryview(bytearray(PIECE)))
         await greedy[3].send(request(1, 0))
         assert await greedy[3].receive() == PieceArrived(1, PIECE)
@@ -803,9 +815,9 @@ async def test_no_channel_is_evicted_when_counts_are_nearly_equal(
     other = NodeId(b"d" * 16)
     async with AsyncExitStack() as stack:
         for child in (CHILD,) * 4 + (other,) * 3:
-            await send_open_task(await stack.enter_async_context(open_channel(parent, child=child)))
+            await send_open_blob(await stack.enter_async_context(open_channel(parent, child=child)))
         refused = await stack.enter_async_context(open_channel(parent, child=other))
-        assert await send_open_task(refused) == TaskRefused(code="busy")
+        assert await send_open_blob(refused) == BlobRefused(code="busy")
 
 
 def test_have_messages_omit_empty_bitmap_ranges() -> None:
@@ -824,11 +836,11 @@ async def test_super_seeding_offers_disjoint_pieces_to_children(parent: SwarmNod
     parent.harness.import_bytes(CONTENT)
     other = NodeId(b"d" * 16)
     async with open_channel(parent) as first, open_channel(parent, child=other) as second:
-        await first.send(open_task(follow=True))
-        assert await first.receive() == OpenTaskResponse(complete=True, super_seeding=True)
+        await first.send(make_open_request(follow=True))
+        assert await first.receive() == OpenBlobResponse(complete=True, super_seeding=True)
         announced = _decode_have(await first.receive())
-        await second.send(open_task(follow=True))
-        assert await second.receive() == OpenTaskResponse(complete=True, super_seeding=True)
+        await second.send(make_open_request(follow=True))
+        assert await second.receive() == OpenBlobResponse(complete=True, super_seeding=True)
         received = _decode_have(await second.receive())
         assert received.bit_count() == announced.bit_count() == OFFER_BATCH_PIECES
         assert not received & announced
@@ -849,15 +861,15 @@ async def test_piece_lost_with_channel_is_offered_to_other_child(
     publisher.harness.import_bytes(CONTENT)
     publisher.limits.update(LimitsChange(max_uploads=int(is_on_its_way)))
     async with open_channel(publisher) as first, open_channel(publisher, WIRE) as broken:
-        await send_open_task(first, follow=True)
+        await send_open_blob(first, follow=True)
         assert _decode_have(await first.receive()) == 0b1111
-        await send_open_task(broken)
+        await send_open_blob(broken)
         await broken.send(request(1, 4))
         await wait_all_tasks_blocked()
         await broken.aclose()
         await wait_all_tasks_blocked()
         async with open_channel(publisher, child=NodeId(b"d" * 16)) as second:
-            await send_open_task(second, follow=True)
+            await send_open_blob(second, follow=True)
             assert _decode_have(await second.receive()) == 0b11110000
 
 
@@ -867,21 +879,23 @@ async def test_offers_of_departed_child_go_to_next_child(
     publisher = SwarmNode(FakeRpcNetwork(nursery), "p", identity=PUBLISHER)
     publisher.harness.import_bytes(CONTENT)
     async with open_channel(publisher) as first:
-        await send_open_task(first, follow=True)
+        await send_open_blob(first, follow=True)
         assert _decode_have(await first.receive()) == 0b1111
         for name in (b"d", b"e"):
             async with open_channel(publisher, child=NodeId(name * 16)) as other:
-                await send_open_task(other, follow=True)
+                await send_open_blob(other, follow=True)
                 assert _decode_have(await other.receive()) == 0b11110000
 
 
 @pytest.mark.parametrize("pieces", [OFFER_BATCH_PIECES, OFFER_BATCH_PIECES + 1])
-async def test_small_task_is_not_super_seeded(parent: SwarmNode, pieces: int) -> None:
+async def test_small_blob_is_not_super_seeded(parent: SwarmNode, pieces: int) -> None:
     parent.harness.import_bytes(random_content(pieces * PIECE))
     async with open_channel(parent) as channel:
-        await channel.send(open_task(manifest_for(random_content(pieces * PIECE)), follow=True))
+        await channel.send(
+            make_open_request(manifest_for(random_content(pieces * PIECE)), follow=True)
+        )
         is_small = pieces == OFFER_BATCH_PIECES
-        assert await channel.receive() == OpenTaskResponse(
+        assert await channel.receive() == OpenBlobResponse(
             complete=True, super_seeding=not is_small
         )
 
@@ -891,7 +905,7 @@ async def test_offers_exclude_pieces_child_already_has(
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel, follow=True)
+        await send_open_blob(channel, follow=True)
         announced = _decode_have(await channel.receive())
         given = announced | 1 << next(index for index in range(11) if not announced >> index & 1)
         for message in make_have_messages(given, 11):
@@ -907,7 +921,7 @@ async def test_child_gets_new_offer_immediately_after_exhausting_previous(
     parent.harness.import_bytes(CONTENT)
     parent.limits.slots.capacity = 0
     async with open_channel(parent) as channel:
-        await send_open_task(channel, follow=True)
+        await send_open_blob(channel, follow=True)
         announced = _decode_have(await channel.receive())
         before = trio.current_time()
         for index in range(11):
@@ -925,9 +939,9 @@ async def test_offers_stop_when_task_is_deleted(
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
-        await send_open_task(channel, follow=True)
+        await send_open_blob(channel, follow=True)
         assert _decode_have(await channel.receive())
-        parent.store.remove(TASK, "deleted")
+        parent.harness.delete()
         with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S / 2):
             raise AssertionError(await channel.receive())
 
@@ -939,8 +953,8 @@ async def test_request_is_counted_as_finished_on_every_outcome(
     parent.harness.import_bytes(CONTENT)
     parent.limits.slots.capacity = 1 if ending == "is answered" else 0
     async with open_channel(parent) as following, open_channel(parent) as channel:
-        await send_open_task(following, follow=True)
-        await send_open_task(channel)
+        await send_open_blob(following, follow=True)
+        await send_open_blob(channel)
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         if ending == "is taken back":
@@ -961,15 +975,15 @@ async def test_broken_channel_releases_all_resources(parent: SwarmNode) -> None:
     open_before = disk.open_files
     for _ in range(2):
         async with open_channel(parent) as channel:
-            await send_open_task(channel, follow=True)
+            await send_open_blob(channel, follow=True)
             await channel.send(request(1, 4))  # Close without waiting for the response.
             assert disk.open_files > open_before
-            assert TASK in parent.store.files.in_use(), "it must not be evicted now"
+            assert parent.store.index.is_leased(BLOB), "it must not be evicted now"
         assert disk.open_files == open_before
         assert not parent.server._channels
         assert not parent.server._offers
         assert not parent.limits.slots.has_uploads_for(CHILD)
-        assert not parent.store.files.in_use()
+        assert not parent.store.index.is_leased(BLOB)
 
 
 @pytest.mark.parametrize("identity", [PUBLISHER, None])
@@ -979,7 +993,7 @@ async def test_only_publisher_starts_offers_at_first_piece(
     node = SwarmNode(FakeRpcNetwork(nursery), "p", identity=identity)
     node.harness.import_bytes(CONTENT)
     async with open_channel(node) as channel:
-        await send_open_task(channel, follow=True)
+        await send_open_blob(channel, follow=True)
         is_first = _decode_have(await channel.receive()) == (1 << OFFER_BATCH_PIECES) - 1
         assert is_first == (identity is PUBLISHER)
 
@@ -992,12 +1006,12 @@ def _decode_have(message: Message | PieceArrived) -> int:
 async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
     parent: SwarmNode,
 ) -> None:
-    parent.store.begin(SIGNED, build_digest_tree(CONTENT))
+    parent.harness.begin_download(CONTENT, SIGNED)
     async with open_channel(parent) as channel:
-        await send_open_task(channel)
+        await send_open_blob(channel)
         await wait_all_tasks_blocked()
-        parent.store.remove(TASK, "deleted")
+        parent.harness.delete()
         parent.harness.import_bytes(CONTENT)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
-        assert await channel.receive() == TaskRefused(code="not_found")
+        assert await channel.receive() == BlobRefused(code="not_found")

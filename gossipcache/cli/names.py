@@ -1,0 +1,108 @@
+"""Commands that change what a name refers to, without moving content: `cp`, `mv`, `rollback`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from gossipcache.cli.options import (
+    F,
+    GlobalOptions,
+    format_examples,
+    global_options,
+    no_start_option,
+    pass_options,
+    task_argument,
+    timeout_option,
+)
+from gossipcache.cli.output import format_task_name
+from gossipcache.client.api import task_url_path
+from gossipcache.model.units import format_size
+from gossipcache.requests import TaskQuery
+
+
+def _copy_options(command: F) -> F:
+    for decorate in reversed((
+        click.argument("source", metavar="SRC"),
+        click.argument("destination", metavar="DST"),
+        click.option("-t", "--tag", default="", metavar="TAG", help="Tag of SRC."),
+        click.option("--to-tag", metavar="TAG", help="Tag of DST (default: the tag of SRC)."),
+        click.option("--replace", is_flag=True, help="Replace DST if it already exists."),
+        timeout_option(default_s=0.0),
+        no_start_option,
+        global_options,
+    )):  # fmt: skip
+        command = decorate(command)
+    return command
+
+
+@click.command(
+    "cp", epilog=format_examples("cp run-7/step-900 model", "cp model model -t v2 --to-tag stable")
+)
+@_copy_options
+@pass_options
+def cp_command(options: GlobalOptions, /, **arguments: Any) -> None:
+    """Give a file or directory another name.
+
+    No content is transferred, and both names share the same disk space. Replacing or deleting one
+    name does not affect the other.
+    """
+    _copy(options, move=False, **arguments)
+
+
+@click.command("mv", epilog=format_examples("mv uploads/model models/model"))
+@_copy_options
+@pass_options
+def mv_command(options: GlobalOptions, /, **arguments: Any) -> None:
+    """Rename a file or directory.
+
+    No content is transferred. SRC is deleted, along with its previous version, once DST exists.
+    """
+    _copy(options, move=True, **arguments)
+
+
+@click.command("rollback", epilog=format_examples("rollback model -t latest"))
+@task_argument()
+@timeout_option(default_s=0.0)
+@no_start_option
+@global_options
+@pass_options
+def rollback_command(
+    options: GlobalOptions, task: TaskQuery, timeout_s: float, no_start: bool
+) -> None:
+    """Make the previous version of a file current again.
+
+    The replaced version becomes the previous one, so a second rollback undoes the first. A previous
+    version is evicted when its space is needed; use 'cp' to keep a version under another tag.
+    """
+    client = options.connect(autostart=not no_start)
+    body = {"tag": task.tag, "timeout_s": timeout_s}
+    result = client.call("POST", task_url_path(task.cid, "rollback"), body=body)
+    _print_result(options, result, f"rolled back {format_task_name(result)}")
+
+
+def _copy(
+    options: GlobalOptions,
+    *,
+    source: str,
+    destination: str,
+    tag: str,
+    to_tag: str | None,
+    replace: bool,
+    move: bool,
+    timeout_s: float,
+    no_start: bool,
+) -> None:
+    result = options.connect(autostart=not no_start).copy(
+        TaskQuery(source, tag), destination, to_tag, replace=replace, move=move, timeout_s=timeout_s
+    )
+    verb, name = "moved" if move else "copied", format_task_name({"cid": source, "tag": tag})
+    _print_result(options, result, f"{verb} {name} to {format_task_name(result)}")
+
+
+def _print_result(options: GlobalOptions, result: dict[str, Any], summary: str) -> None:
+    for warning in result["warnings"]:
+        options.warn(warning)
+    lines = [f"{summary}: {format_size(result['size'])}", f"digest: {result['digest']}"]
+    options.print_result(result, lambda: lines)

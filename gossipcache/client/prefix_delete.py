@@ -1,0 +1,72 @@
+"""Delete the tasks whose names start with a prefix, optionally sparing the newest ones."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from gossipcache.client.api import ControlClient
+from gossipcache.client.checkout_cache import CheckoutCache
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    PartialFailure,
+    TaskNotFound,
+    TimedOut,
+    UsageError,
+    from_code,
+)
+from gossipcache.model.results import ClusterTask, ClusterTasks, PrefixDeleteResult
+from gossipcache.requests import DeleteRequest, TaskQuery
+
+
+def list_all_or_fail(client: ControlClient, prefix: str) -> tuple[ClusterTask, ...]:
+    """List the tasks under `prefix`. Raises `TimedOut` if the list may be incomplete."""
+    listing = msgspec.convert(client.list_cluster_tasks(prefix), ClusterTasks)
+    if listing.silent:
+        names = ", ".join(node.name for node in listing.silent)
+        raise TimedOut(
+            f"cannot list {prefix!r}: no response from schedulers {names}",
+            "run 'gossipcache members' to check their state, then try again",
+        )
+    return listing.tasks
+
+
+def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixDeleteResult:
+    """Return the result of a dry run."""
+    if not prefix:  # Most likely an unset variable.
+        raise UsageError("invalid prefix: ''", "pass the start of the names to delete")
+    if keep_last < 0:
+        raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
+    tasks = sorted(list_all_or_fail(client, prefix), key=lambda task: task.version)
+    split = max(0, len(tasks) - keep_last)
+    return PrefixDeleteResult(tuple(tasks[:split]), tuple(tasks[split:]), dry_run=True)
+
+
+def run_deletion(
+    client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, timeout_s: float
+) -> tuple[PrefixDeleteResult, GossipcacheError | None]:
+    """Carry out `plan`, continuing after failures, and return the result and their summary."""
+    deleted, kept = list[ClusterTask](), list(plan.kept)
+    errors, pending = list[GossipcacheError](), set[str]()
+    for task in plan.deleted:
+        query = TaskQuery(task.cid, task.tag)
+        request = DeleteRequest(query, timeout_s=timeout_s, record_version=task.version)
+        try:
+            with suppress(TaskNotFound):  # Another client, such as another rank, was faster.
+                pending.update(client.delete(request)["pending"])
+        except Conflict:  # It was written to after we listed it.
+            kept.append(task)
+        except GossipcacheError as error:
+            errors.append(error)
+        else:
+            deleted.append(task)
+            checkouts.remove_task(query)
+    result = PrefixDeleteResult(tuple(deleted), tuple(kept), False, tuple(sorted(pending)))
+    if not errors:
+        return result, None
+    first = errors[0]
+    message = f"cannot delete {len(errors)} of {len(plan.deleted)} entries: {first.message}"
+    code = PartialFailure.code if result.deleted else first.code
+    return result, from_code(code, message, first.hint)

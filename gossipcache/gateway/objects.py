@@ -1,0 +1,307 @@
+"""Store, read and list tasks on behalf of HTTP clients.
+
+An object is an ordinary task, so whatever one interface stores, all others can read. Its content
+type, ETag and user headers are the metadata of its manifest.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from gossipcache.errors import (
+    Busy,
+    Conflict,
+    NodeUnreachable,
+    NotPermitted,
+    PreconditionFailed,
+    TaskNotFound,
+)
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.ranges import send_content
+from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id
+from gossipcache.model.results import ClusterTask, ImportResult
+from gossipcache.node.commands.read import TaskReader
+from gossipcache.node.content.indexes import renew_member
+from gossipcache.node.node import Node
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import (
+    MAX_BATCHED_FILE_BYTES,
+    CopyRequest,
+    DeleteRequest,
+    ImportRequest,
+    TaskQuery,
+)
+from gossipcache.system.concurrency import result_or_error, unwrap_single_error
+from gossipcache.system.filesystem import Buffer
+
+GATEWAY_USER = 2**32 - 1
+"""The user who owns gateway writes on a shared node. No account can have this uid, `(uid_t)-1`."""
+DEFAULT_CONTENT_TYPE = "application/octet-stream"
+SANDBOX_HEADER = ("content-security-policy", "sandbox")
+"""Keeps a stored web page from acting with the privileges of the gateway's origin."""
+CACHE_TTL_S = 30 * 86_400.0
+"""The TTL of content with the retention "cache"."""
+HOLDER_PROBE_DELAY_S = 3.0
+"""How long a read waits for its first byte before we check that any holder is reachable."""
+_ETAG_PATTERN = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+
+B = TypeVar("B", bound=Buffer)
+
+
+class ObjectStore:
+    """The node's commands, with the gateway's defaults and its user.
+
+    Args:
+        node: The node that runs the gateway.
+        copies: The minimum number of copies for a write that does not specify one.
+        user: The owner of all writes; see `ImportRequest.user`.
+    """
+
+    def __init__(self, node: Node, copies: int, user: int | None = None) -> None:
+        self._node = node
+        self._copies = copies
+        self._user = user
+
+    async def put(
+        self,
+        request: ImportRequest,
+        content: bytes | AsyncIterator[Buffer],
+        finalize: Callable[[ImportRequest], ImportRequest] | None = None,
+    ) -> ImportResult:
+        """Import `content`. Raise `PreconditionFailed` if a condition of the request is not met.
+
+        `finalize` amends the request once all content has been consumed.
+        """
+        request = request._replace(min_copies=self._copies, user=self._get_user(request.cid))
+        if not isinstance(content, bytes):
+            # The node batches concurrent imports only if it has their entire content.
+            head = bytearray()
+            async for chunk in content:
+                head += chunk
+                if len(head) > MAX_BATCHED_FILE_BYTES:
+                    break
+            else:
+                content = bytes(head)
+        with _translate_conflict(request):
+            if isinstance(content, bytes):
+                request = finalize(request) if finalize else request
+                return await self._node.import_bytes(request, content)
+            async with aclosing(_prepend(head, content)) as stream:
+                amend = partial(finalize, request) if finalize else None
+                return await self._node.import_file(request, stream, finalize=amend)
+
+    async def put_member(
+        self, content: bytes | AsyncIterator[Buffer], digest: str | None = None
+    ) -> ImportResult:
+        """Import content under its digest, for an index that will list it."""
+        result = await self.put(ImportRequest(None, digest, retention="indexed"), content)
+        if result.already_present:
+            await renew_member(self._node.services, result.digest)
+        return result
+
+    async def reuse_member(self, digest: str) -> bool:
+        """Return whether a client may skip the upload of a member, and if so renew it."""
+        return (
+            await self.find_verified(digest) is not None
+            and await renew_member(self._node.services, digest) is not None
+        )
+
+    async def copy(self, request: CopyRequest) -> ImportResult:
+        """Copy or move a task. Raise `PreconditionFailed` if a condition is not met."""
+        with _translate_conflict(request):
+            return await self._node.copy(request._replace(user=self._get_user(request.cid)))
+
+    async def delete(self, request: DeleteRequest, *, sweep: bool = True) -> bool:
+        """Delete a task, and return whether it existed."""
+        request = request._replace(user=self._get_user(request.task.cid))
+        try:
+            await self._node.delete(request, sweep=sweep)
+        except TaskNotFound:
+            return False
+        return True
+
+    def _get_user(self, cid: str | None) -> int | None:
+        # Internal tasks belong to all gateways, so that an upload can continue on another node.
+        return None if cid is not None and cid.startswith(INTERNAL_PREFIX) else self._user
+
+    async def find(self, query: TaskQuery) -> SignedManifest | None:
+        """Return a task's manifest, or None if there is none. No content is fetched."""
+        try:
+            return await self._node.resolve(query)
+        except TaskNotFound:
+            return None
+
+    async def find_verified(self, digest: str) -> SignedManifest | None:
+        """Return the manifest of a `sha256:` task if a client need not upload its content.
+
+        Another member's manifest is only a claim, so this node must have verified the digest.
+        """
+        signed = await self.find(TaskQuery(digest))
+        blob = None if signed is None else self._node.services.store.index.find_blob(signed.blob_id)
+        return signed if blob is not None and digest in blob.digests else None
+
+    async def verify(self, reader: TaskReader) -> None:
+        """Download all content. Raise `IntegrityError` if it does not match its digest."""
+        async with self.stream(reader, 0, min(1, reader.size)):
+            await reader.wait_complete()
+
+    @asynccontextmanager
+    async def open(
+        self, query: TaskQuery, path: str | None = None, *, prefetch: bool = True
+    ) -> AsyncIterator[TaskReader]:
+        """Open a task, or the file `path` in a directory without downloading its other files."""
+        try:
+            async with (
+                self._probe_holders(query) as probe,
+                self._node.open_reader(query, path=path, prefetch=prefetch and not path) as reader,
+            ):
+                probe.cancel()
+                yield reader
+        except NodeUnreachable as error:
+            # Clients treat a 404 as a cache miss and recreate the content, but fail on a 503.
+            record = self._node.services.records.get_cached(derive_task_id(query.cid, query.tag))
+            signed = None if record is None else record.manifest
+            if signed is not None and signed.manifest.retention == "cache":
+                raise TaskNotFound(error.message, "upload it again") from error
+            raise
+
+    async def read(self, query: TaskQuery, max_bytes: int) -> tuple[SignedManifest, bytes] | None:
+        """Return a small file and its manifest, or None if there is no such task.
+
+        Raises `Conflict` if the task is a directory or is larger than `max_bytes`.
+        """
+        with suppress(TaskNotFound):
+            async with self.open(query, prefetch=False) as reader:
+                if reader.kind == "tree" or reader.size > max_bytes:
+                    raise Conflict(
+                        f"cannot read {query.cid!r}: not a file of at most {max_bytes} bytes"
+                    )
+                async with self.stream(reader, 0, reader.size) as chunks:
+                    return reader.signed, b"".join([chunk async for chunk in chunks])
+        return None
+
+    async def send(
+        self, exchange: Exchange, reader: TaskReader, etag: str, headers: Headers
+    ) -> None:
+        """Respond to GET or HEAD with the content of `reader`, or with the requested range."""
+        headers = [SANDBOX_HEADER, *headers]
+        await send_content(exchange, reader.size, etag, headers, partial(self.stream, reader))
+
+    @asynccontextmanager
+    async def stream(
+        self, reader: TaskReader, start: int, stop: int
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Provide the bytes from `start` to `stop`."""
+        async with aclosing(reader.iter_chunks(start, stop)) as chunks:
+            if reader.is_cached:
+                yield chunks
+                return
+            manifest = reader.signed.manifest
+            async with self._probe_holders(TaskQuery(manifest.cid, manifest.tag, manifest.digest)):
+                first = await anext(chunks, b"")
+            async with aclosing(_prepend(first, chunks)) as all_chunks:
+                yield all_chunks
+
+    @asynccontextmanager
+    async def _probe_holders(self, query: TaskQuery) -> AsyncIterator[trio.CancelScope]:
+        """Abort a slow block with `NodeUnreachable` if no holder of the task responds.
+
+        An export waits for a holder to return, but HTTP clients have short timeouts. Cancelling
+        the yielded scope stops the probe.
+        """
+        scope = trio.CancelScope()
+
+        async def probe() -> None:
+            with scope:
+                await trio.sleep(HOLDER_PROBE_DELAY_S)
+                # Other errors, such as a timeout, say nothing about the holders.
+                outcome = await result_or_error(partial(self._node.stat, query))
+                if isinstance(outcome, NodeUnreachable):
+                    raise outcome
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(probe)
+                yield scope
+                scope.cancel()
+        except BaseExceptionGroup as group:
+            raise unwrap_single_error(group) from None
+
+    async def list_page(
+        self, prefix: str, after: tuple[str, str] | None = None
+    ) -> tuple[tuple[ClusterTask, ...], tuple[str, str] | None]:
+        """Return one page of the tasks whose cid starts with `prefix`, and the next page's cursor.
+
+        Raises `Busy` if the page may be incomplete, because sync tools delete what is not listed.
+        """
+        page = await self._node.list_cluster_tasks(prefix, after)
+        if page.silent:
+            raise Busy("cannot list all names: too few schedulers responded", "try again")
+        return page.tasks, page.next
+
+    async def list_tags(self, cid: str) -> list[ClusterTask]:
+        """Return the tasks that have exactly this cid, sorted by tag."""
+        found: list[ClusterTask] = []
+        async with aclosing(self.iter_tasks(cid)) as tasks:
+            async for task in tasks:
+                if task.cid != cid:
+                    break
+                found.append(task)
+        return found
+
+    async def iter_tasks(
+        self, prefix: str, after: tuple[str, str] | None = None
+    ) -> AsyncGenerator[ClusterTask, None]:
+        """Yield the tasks whose cid starts with `prefix`, sorted by cid and tag."""
+        while True:
+            tasks, after = await self.list_page(prefix, after)
+            for task in tasks:
+                yield task
+            if after is None:
+                return
+
+
+def expect_manifest(request: ImportRequest, current: SignedManifest | None) -> ImportRequest:
+    """Make a request conditional on the name's current manifest, or on the name being unused."""
+    if current is None:
+        return request._replace(if_digest="none")
+    return request._replace(replace=True, if_version=current.manifest.generation)
+
+
+def format_etag(digest: str, stored_etag: str = "") -> str:
+    """Return the quoted ETag of a task, preferring the one in its metadata.
+
+    Clients assume that 32 hex digits are an MD5, so an ETag derived from `digest` ends in "-1".
+    """
+    if _ETAG_PATTERN.fullmatch(stored_etag):
+        return f'"{stored_etag}"'
+    return f'"{digest.rpartition(":")[2][:32]}-1"'
+
+
+def check_public_name(cid: str) -> None:
+    """Raise `NotPermitted` if a name that a client has chosen is reserved for internal tasks."""
+    if f"{cid}/".startswith(INTERNAL_PREFIX):
+        raise NotPermitted(f"cannot access {cid!r}: the name is reserved", "choose another name")
+
+
+@contextmanager
+def _translate_conflict(request: ImportRequest | CopyRequest) -> Iterator[None]:
+    try:
+        yield
+    except Conflict as error:
+        if request.if_digest is None and request.if_version is None:
+            raise
+        raise PreconditionFailed(error.message, "read it again") from error
+
+
+async def _prepend(first: B, rest: AsyncIterator[B]) -> AsyncGenerator[B, None]:
+    yield first
+    async for chunk in rest:
+        yield chunk

@@ -1,0 +1,336 @@
+"""Present the cluster's names as a tree of files, for the WebDAV and S3 front ends.
+
+A path is the cid of an untagged task or, failing that, a file in the longest matching directory.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from email.utils import formatdate, mktime_tz, parsedate_tz
+from operator import attrgetter
+from typing import NamedTuple
+
+from gossipcache.errors import (
+    Busy,
+    Conflict,
+    NotFound,
+    NotPermitted,
+    PreconditionFailed,
+    TaskNotFound,
+    UsageError,
+)
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, format_etag
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.ranges import send_content
+from gossipcache.model.ids import INTERNAL_PREFIX, MAX_CID_BYTES, derive_task_id
+from gossipcache.model.results import ClusterTask, DirectoryFile
+from gossipcache.model.units import clamp_timestamp
+from gossipcache.node.commands.read import TaskReader
+from gossipcache.node.content.availability import check_not_evicted
+from gossipcache.protocol.manifest import (
+    MAX_METADATA_BYTES,
+    Manifest,
+    SignedManifest,
+    is_digest_cid,
+)
+from gossipcache.requests import DeleteRequest, Metadata, TaskQuery
+
+MAX_STORED_HEADERS = 100
+MAX_STORED_HEADER_BYTES = MAX_METADATA_BYTES - 64
+"""Leaves space for the ETag."""
+MAX_CODE_POINT = "\U0010ffff"
+"""Appended to a listing cursor to skip every name that starts with the cursor."""
+_get_path = attrgetter("path")
+
+
+@dataclass(frozen=True)
+class PathInfo:
+    """The attributes of a file, or of a directory in a listing."""
+
+    path: str
+    created_at: int
+    size: int = 0
+    etag: str = ""
+    """The quoted entity tag. It is empty for a directory, whose path ends with the delimiter."""
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    """The stored headers, which listings do not include."""
+    signed: SignedManifest | None = None
+    """The manifest, unless this comes from a listing or is a file inside a directory."""
+
+    @classmethod
+    def from_task(cls, task: ClusterTask) -> PathInfo:
+        if _is_directory(task):
+            return cls(f"{task.cid}/", task.created_at)
+        return cls(task.cid, task.created_at, task.size, format_etag(task.digest, task.etag))
+
+    @classmethod
+    def from_manifest(cls, signed: SignedManifest) -> PathInfo:
+        manifest = signed.manifest
+        metadata = dict(manifest.metadata)
+        etag = format_etag(manifest.digest, metadata.get("etag", ""))
+        return cls(manifest.cid, manifest.created_at, manifest.size, etag, metadata, signed)
+
+    @classmethod
+    def from_directory_file(cls, directory: Manifest, file: DirectoryFile) -> PathInfo:
+        path = f"{directory.cid}/{file.path}"
+        return cls(path, directory.created_at, file.size, format_etag(file.digest))
+
+    @property
+    def is_directory(self) -> bool:
+        return not self.etag
+
+    @property
+    def content_type(self) -> str:
+        return self.metadata.get("content-type", DEFAULT_CONTENT_TYPE)
+
+    @property
+    def modified_at(self) -> float:
+        return clamp_timestamp(self.created_at)
+
+    @property
+    def last_modified(self) -> str:
+        """The value of the Last-Modified header."""
+        return formatdate(self.modified_at, usegmt=True)
+
+
+class WriteCondition(NamedTuple):
+    """The fields of `ImportRequest` and `CopyRequest` that make a write conditional."""
+
+    if_digest: str | None = None
+    if_version: int | None = None
+
+
+class PathResolver:
+    """Looks up, lists and deletes paths."""
+
+    def __init__(self, context: FrontendContext) -> None:
+        self._node = context.node
+        self._objects = context.objects
+
+    @asynccontextmanager
+    async def open(self, path: str) -> AsyncIterator[tuple[PathInfo, TaskReader]]:
+        """Open a file, or raise `NotFound`. The attributes always match the reader's content."""
+        async with AsyncExitStack() as stack:
+            reader = None
+            with suppress(TaskNotFound):
+                reader = await stack.enter_async_context(self._objects.open(TaskQuery(path)))
+            if reader is not None and not _is_directory(reader.signed.manifest):
+                yield PathInfo.from_manifest(reader.signed), reader
+                return
+        async with self._open_directory_file(path) as found:
+            yield found
+
+    async def send(
+        self, exchange: Exchange, path: str, build_headers: Callable[[PathInfo], Headers | None]
+    ) -> None:
+        """Respond to GET or HEAD. If `build_headers` returns None, respond with 304."""
+        async with AsyncExitStack() as stack:
+            reader = None
+            # Build tools skip an upload after a HEAD, so a digest has to be verified even then.
+            if exchange.request.method == "HEAD" and not is_digest_cid(path):
+                info = await self.stat(path)
+                if info.signed is not None:
+                    await check_not_evicted(self._node.services, info.signed)
+            else:
+                info, reader = await stack.enter_async_context(self.open(path))
+                if is_digest_cid(path):
+                    await self._objects.verify(reader)
+            if (headers := build_headers(info)) is None:
+                await exchange.respond(304, b"", [("etag", info.etag)])
+            elif reader is None:
+                await send_content(exchange, info.size, info.etag, [SANDBOX_HEADER, *headers], None)
+            else:
+                await self._objects.send(exchange, reader, info.etag, headers)
+
+    async def stat(self, path: str) -> PathInfo:
+        """Return a file's attributes without fetching it, or raise `NotFound`."""
+        signed = await self._objects.find(TaskQuery(path))
+        if signed is not None and not _is_directory(signed.manifest):
+            return PathInfo.from_manifest(signed)
+        async with self._open_directory_file(path) as (info, _):
+            return info
+
+    async def find(self, path: str) -> PathInfo | None:
+        """Return a file's attributes, or None if there is no such file."""
+        with suppress(NotFound):
+            return await self.stat(path)
+        return None
+
+    @asynccontextmanager
+    async def _open_directory_file(self, path: str) -> AsyncIterator[tuple[PathInfo, TaskReader]]:
+        cid = await self._find_enclosing_directory(path)
+        if cid is None:
+            raise NotFound(f"no such file: {path!r}", "check the path")
+        relative_path = path[len(cid) + 1 :]
+        async with self._objects.open(TaskQuery(cid), relative_path) as reader:
+            file = DirectoryFile(relative_path, reader.size, reader.digest)
+            yield PathInfo.from_directory_file(reader.signed.manifest, file), reader
+
+    async def _find_enclosing_directory(self, path: str) -> str | None:
+        ancestors = [path[:end] for end, char in enumerate(path) if char == "/"]
+        directories = await self._find_directories(ancestors)
+        return directories[-1].cid if directories else None
+
+    async def _find_directories(self, cids: Iterable[str]) -> list[Manifest]:
+        """Return the manifests of those `cids` that name a directory, in one round trip."""
+        task_ids = [
+            derive_task_id(cid, "") for cid in cids if 0 < len(cid.encode()) <= MAX_CID_BYTES
+        ]
+        records = await self._node.services.records.read_many(task_ids)
+        if len(records) < len(task_ids):
+            raise Busy("cannot look up the path: too few schedulers responded", "try again")
+        found = [record.manifest for task_id in task_ids if (record := records[task_id])]
+        return [signed.manifest for signed in found if signed and _is_directory(signed.manifest)]
+
+    async def evaluate_preconditions(self, headers: Mapping[str, str], path: str) -> WriteCondition:
+        """Evaluate the conditional headers of a write, and return the condition that enforces them.
+
+        Raises `PreconditionFailed` if one of them is not met.
+        """
+        if_match, if_none_match = (headers.get(name) for name in ("if-match", "if-none-match"))
+        since = headers.get("if-unmodified-since") if if_match is None else None
+        if if_match is None and if_none_match is None and since is None:
+            return WriteCondition()
+        current = await self.find(path)
+        etag = None if current is None else current.etag
+        if (
+            (if_match is not None and not matches_etag(if_match, etag))
+            or matches_etag(if_none_match, etag)
+            or (current is not None and is_modified_since(since, current))
+        ):
+            raise PreconditionFailed(f"precondition failed for {path!r}")
+        if current is None or current.signed is None:
+            return WriteCondition("none")
+        return WriteCondition(current.signed.manifest.digest, current.signed.manifest.generation)
+
+    async def delete(self, path: str, headers: Mapping[str, str]) -> bool:
+        """Delete a path if the conditions in `headers` are met, and return whether it existed."""
+        digest = (await self.evaluate_preconditions(headers, path)).if_digest
+        request = DeleteRequest(TaskQuery(path, digest=digest))
+        if digest not in (None, "none"):
+            with suppress(Conflict):
+                if await self._objects.delete(request):
+                    return True
+            raise PreconditionFailed(f"cannot delete {path!r}: it has changed")
+        if digest is None and await self._objects.delete(request):
+            return True
+        with suppress(NotFound):
+            async with self._open_directory_file(path) as (_, reader):
+                raise NotPermitted(
+                    f"cannot delete {path!r}: it is part of an imported directory",
+                    f"delete or replace {reader.signed.manifest.cid!r} as a whole",
+                )
+        return False
+
+    async def has_entries(self, prefix: str) -> bool:
+        """Return whether any path starts with `prefix`."""
+        # A single task is proof, even if some schedulers did not respond.
+        page = await self._node.list_cluster_tasks(prefix)
+        if any(map(_is_listed, page.tasks)):
+            return True
+        async with aclosing(self.iter_entries(prefix, delimiter="/")) as entries:
+            return await anext(entries, None) is not None
+
+    async def iter_entries(
+        self, prefix: str, *, after: str = "", delimiter: str = ""
+    ) -> AsyncGenerator[PathInfo, None]:
+        """Yield the paths that start with `prefix` and sort after `after`, in order.
+
+        Paths that contain `delimiter` after the prefix are grouped into one directory. An imported
+        directory is expanded only if `prefix` is inside it, so no other entry needs a download.
+        """
+
+        def group(info: PathInfo) -> PathInfo:
+            end = info.path.find(delimiter, len(prefix)) if delimiter else -1
+            return info if end < 0 else PathInfo(info.path[: end + len(delimiter)], info.created_at)
+
+        # A directory's path ends with a slash, so it can sort after tasks that its cid precedes.
+        # Entries therefore stay pending until the listing has passed them.
+        pending = await self._list_unlisted(prefix, after)
+        cursor, last = (after, MAX_CODE_POINT) if after else None, after
+        while True:
+            tasks, cursor = await self._objects.list_page(prefix, cursor)
+            listed = [PathInfo.from_task(task) for task in tasks if _is_listed(task)]
+            # The sort is stable, so a task shadows a directory's file with the same path.
+            pending = sorted([*listed, *pending], key=_get_path)
+            end = len(pending) if cursor is None else bisect(pending, cursor[0], key=_get_path)
+            for info in pending[:end]:
+                if info.path > after and (entry := group(info)).path != last:
+                    last = entry.path
+                    yield entry
+            del pending[:end]
+            if cursor is None:
+                return
+            if delimiter and group(PathInfo(cursor[0], 0)).path == last != cursor[0]:
+                cursor = max(cursor, (last + MAX_CODE_POINT, ""))
+
+    async def _list_unlisted(self, prefix: str, after: str) -> list[PathInfo]:
+        """Return the entries that belong to directories whose cid precedes a listing's start."""
+        ends = [end for end in range(len(prefix), len(after) + 1) if after[end : end + 1] < "/"]
+        cids = [after[:end] for end in ends if after.startswith(prefix)]
+        entries = [
+            PathInfo(f"{directory.cid}/", directory.created_at)
+            for directory in await self._find_directories(cids)
+        ]
+        if (cid := await self._find_enclosing_directory(prefix)) is not None:
+            with suppress(TaskNotFound):
+                async with self._objects.open(TaskQuery(cid), prefetch=False) as reader:
+                    entries += [
+                        PathInfo.from_directory_file(reader.signed.manifest, file)
+                        for file in await reader.list_files()
+                        if f"{cid}/{file.path}".startswith(prefix) and _is_valid_utf8(file.path)
+                    ]
+        return entries
+
+
+def build_metadata(headers: Mapping[str, str]) -> Metadata:
+    """Convert the headers to store with a file, raising `UsageError` if they are too large."""
+    size = sum(len(f"{name}{value}".encode()) for name, value in headers.items())
+    if size > MAX_STORED_HEADER_BYTES or len(headers) > MAX_STORED_HEADERS:
+        raise UsageError(
+            f"cannot store {len(headers)} headers of {size} bytes: the metadata is too large",
+            f"send at most {MAX_STORED_HEADERS} headers and {MAX_STORED_HEADER_BYTES} bytes",
+        )
+    return tuple(sorted(headers.items()))
+
+
+def matches_etag(header: str | None, etag: str | None) -> bool:
+    """Return whether an `If-Match` or `If-None-Match` header matches `etag`.
+
+    The result is False if either is None. Quotes are optional because some clients omit them.
+    """
+    etags = [item.strip().removeprefix("W/").strip('"') for item in (header or "").split(",")]
+    return etag is not None and ("*" in etags or etag.strip('"') in etags)
+
+
+def is_modified_since(header: str | None, info: PathInfo) -> bool | None:
+    """Return whether a file was modified after the date in `header`, or None without a header.
+
+    Raises `UsageError` if the date is invalid, because ignoring it would make the request
+    unconditional.
+    """
+    if header is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        if (date := parsedate_tz(header)) is not None:
+            return info.modified_at > mktime_tz(date)
+    raise UsageError(f"invalid date: {header!r}", "use the form Sun, 06 Nov 1994 08:49:37 GMT")
+
+
+def _is_directory(task: Manifest | ClusterTask) -> bool:
+    # Under its digest, an index is the document itself and not the files that it lists.
+    return task.kind == "tree" or (task.kind == "index" and not is_digest_cid(task.cid))
+
+
+def _is_listed(task: ClusterTask) -> bool:
+    is_evicted = task.retention == "cache" and not task.copies
+    return not (task.tag or is_evicted or task.cid.startswith(INTERNAL_PREFIX))
+
+
+def _is_valid_utf8(text: str) -> bool:
+    return not any("\ud800" <= char <= "\udfff" for char in text)

@@ -1,0 +1,175 @@
+"""The `cp`, `mv` and `rollback` commands, which publish existing content without moving it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from gossipcache.errors import Conflict, TimedOut, UsageError
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import ImportResult
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
+from gossipcache.node.commands.delete import delete_manifest
+from gossipcache.node.commands.sweep import protect_members
+from gossipcache.node.content.availability import explain_not_found, format_history_hint
+from gossipcache.node.content.fetch import fetch_blob, read_manifest, read_record, resolve
+from gossipcache.node.content.indexes import read_document, select_blob
+from gossipcache.node.content.publish import (
+    Publication,
+    build_condition,
+    build_result,
+    complete_copies,
+    publish,
+)
+from gossipcache.node.content.replication import request_copies
+from gossipcache.node.context import (
+    NodeContext,
+    ProgressTracker,
+    check_write_permission,
+    format_task_name,
+    not_found_error,
+)
+from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
+from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
+
+
+async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
+    """Give content another name, and with `request.move` delete the old one.
+
+    Raises:
+        TaskNotFound: The source does not exist.
+        NodeUnreachable: No online node has its content.
+        Conflict: The destination has other content, or the source of a move was replaced.
+        IntegrityError: The destination is a digest that the source only claims to have.
+        NotPermitted, UsageError, TimedOut
+    """
+    action, query = "move" if request.move else "copy", request.source
+    task_id = derive_task_id(request.cid, request.tag)
+    with _fail_after(request.timeout_s, action, query):
+        source = await read_manifest(services, query, LOOKUP_TIMEOUT_S)
+        old, record = source.manifest, services.records.get_cached(source.task_id)
+        if is_digest_cid(request.cid) and request.cid != old.digest:
+            raise UsageError(
+                f"cannot {action} to {request.cid}: the content's digest is {old.digest}"
+            )
+        if is_digest_cid(request.cid):
+            # The source's digest is only a claim, and we are about to sign it.
+            reference, _ = await resolve(services, select_blob(source))
+            await fetch_blob(services, reference, needs_digest=True)
+        if request.move:
+            if task_id == source.task_id or query.version is not None:
+                raise UsageError(
+                    f"cannot move {format_task_name(query.cid, query.tag)}: a move needs its"
+                    " current version and a different name"
+                )
+            check_write_permission(services, source, "move", request.user)
+        manifest = replace(
+            old,
+            task_id=task_id,
+            cid=request.cid,
+            tag=request.tag,
+            metadata=old.metadata if request.metadata is None else tuple(sorted(request.metadata)),
+            expires_at=old.expires_at if request.move else None,
+            retention=old.retention if request.move and old.retention == "cache" else "keep",
+        )
+        local = services.store.index.find_reference(source.task_id, source.blob_id)
+        item = Publication(
+            manifest=manifest,
+            content=source,
+            condition=build_condition(request.replace, request.if_digest, request.if_version),
+            pin=request.move and local is not None and local.is_pinned,
+            user=request.user,
+            action=action,
+        )
+        result = await _publish_existing(services, item)
+        if request.move:
+            await _add_name_to_holders(services, source, item.goal.signed)
+            if members := services.index_members.get(source.task_id):
+                services.index_members[task_id] = members  # The pin has moved too.
+            # A concurrent move to the source changes its version, even if the content is equal.
+            version = None if record is None else record.version
+            deletion = DeleteRequest(query, user=request.user, record_version=version)
+            try:
+                await delete_manifest(services, source, deletion)
+            except Conflict as error:
+                raise Conflict(
+                    f"copied to {format_task_name(request.cid, request.tag)}, but did not delete"
+                    f" {format_task_name(query.cid, query.tag)}: it was replaced in the meantime"
+                ) from error
+        return result
+
+
+async def rollback(
+    services: NodeContext, query: TaskQuery, user: int | None, timeout_s: float | None
+) -> ImportResult:
+    """Make a task's previous content current again. A second rollback undoes the first.
+
+    Raises:
+        TaskNotFound: The task does not exist, or has no previous version.
+        NodeUnreachable: No online node has that version any more.
+        Conflict: The task was replaced in the meantime, or is not at `query.version`.
+        NotPermitted, TimedOut
+    """
+    with _fail_after(timeout_s, "roll back", query):
+        record = await read_record(services, query, LOOKUP_TIMEOUT_S)
+        if record is None or record.manifest is None:
+            raise await explain_not_found(services, query, record)
+        if (previous := record.get_live_previous(services.records.clock.now())) is None:
+            raise not_found_error(query, "it has no previous version", format_history_hint(query))
+        expected = (
+            record.generation if query.version is None else record.get_generation(query.version)
+        )
+        item = Publication(
+            manifest=previous.manifest,
+            content=previous,
+            condition=str(expected),
+            user=user,
+            action="rollback",
+        )
+        return await _publish_existing(services, item)
+
+
+async def _publish_existing(services: NodeContext, item: Publication) -> ImportResult:
+    started_at, tracker = trio.current_time(), ProgressTracker()
+    async with AsyncExitStack() as stack:
+        if isinstance(item.content, SignedManifest) and item.manifest.kind == "index":
+            document = await read_document(services, select_blob(item.content))
+            await stack.enter_async_context(protect_members(services, document))
+        await publish(services, [item], tracker)
+        if item.error is not None:
+            raise item.error
+    await complete_copies(services, [item], tracker)
+    return build_result(services, item, started_at)
+
+
+async def _add_name_to_holders(
+    services: NodeContext, source: SignedManifest, destination: SignedManifest
+) -> None:
+    """Have the online holders of a move's source keep their copies under the new name.
+
+    Otherwise the deletion would free all but the wanted copies, which may be corrupt or faked.
+    """
+    found = await services.announcer.find_holders(source.task_id, RPC_TIMEOUT_S, source.blob_id)
+    request = partial(request_copies, services, manifests=[destination], mode="push", wait=False)
+    async with trio.open_nursery() as nursery:
+        for holder in found.online:
+            if holder.complete and holder.node_id != services.node_id:
+                nursery.start_soon(request, holder.node_id)
+
+
+@contextmanager
+def _fail_after(timeout_s: float | None, action: str, query: TaskQuery) -> Iterator[None]:
+    try:
+        with trio.fail_after(timeout_s or math.inf):
+            yield
+    except trio.TooSlowError:
+        raise TimedOut(
+            f"cannot {action} {format_task_name(query.cid, query.tag)}: timed out after"
+            f" {timeout_s:g} s",
+            "run 'gossipcache ls --all' to see whether it took effect",
+        ) from None

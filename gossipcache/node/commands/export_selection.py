@@ -1,0 +1,104 @@
+"""Export some files of a directory, downloading only the pieces that contain them.
+
+The selected files are written to a file of the client as a directory of their own, which the client
+unpacks like any other. They cannot be served from the store, because the blob stays incomplete.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from contextlib import aclosing
+from functools import partial
+
+from gossipcache.errors import NotFound, UsageError
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import FetchResult
+from gossipcache.node.commands.export import ExportHandle
+from gossipcache.node.commands.read import TaskReader, open_reader
+from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.requests import FetchRequest
+from gossipcache.system.filesystem import DiskFile, decode_path
+from gossipcache.transfer.files.listing import FileEntry, Listing, TreeEntry, encode_listing
+from gossipcache.transfer.files.materialize import ContentFile
+from gossipcache.transfer.files.mtimes import pack_mtimes, unpack_mtimes
+
+WRITE_BUFFER_BYTES = 4 * 2**20
+
+
+async def export_selection(
+    services: NodeContext, request: FetchRequest, file: DiskFile | None, tracker: ProgressTracker
+) -> ExportHandle:
+    """Write the files that `request` selects to the empty `file`.
+
+    Raises `NotFound` if no file matches, and otherwise the errors of `open_export`.
+    """
+    if file is None:
+        raise UsageError("cannot select files: no file descriptor was passed to write them to")
+    query, run = request.task, services.env.workers.run
+    async with open_reader(
+        services, query, prefetch=False, local=request.local, timeout_s=request.timeout_s
+    ) as reader:
+        manifest = reader.signed.manifest
+        request.path_filter.check_applicable(repr(query.cid), is_directory=reader.kind == "tree")
+        listing, times = await run(
+            partial(_select_entries, reader.entries, manifest.times, request.path_filter)
+        )
+        if not listing.entries:
+            tag = ["-t", query.tag] if query.tag else []
+            raise NotFound(
+                f"cannot select files in {query.cid!r}: no file matches",
+                f"run 'gossipcache ls {shlex.join([query.cid, *tag])} --files' to list them",
+            )
+        header = await run(partial(encode_listing, listing))
+        await run(partial(file.write_at, 0, header))
+        tracker.start_phase("export", listing.content_size)
+        await _copy_files(services, reader, listing, file, len(header), tracker)
+    size, sources = len(header) + listing.content_size, reader.tracker.bytes_by_source
+    result = FetchResult(
+        size=size,
+        resumed_bytes=max(0, size - sum(sources.values())),
+        digest=manifest.digest,
+        sources=services.describe_download_sources(sources),
+        listing_size=len(header),
+        times=times,
+        version=manifest.generation,
+        blob_id=reader.signed.blob_id.hex(),
+    )
+    content = ContentFile(file, size, len(header), is_tree=True, is_temporary=True, times=times)
+    return ExportHandle(content, result)
+
+
+def _select_entries(
+    entries: Sequence[TreeEntry], times: bytes, path_filter: PathFilter
+) -> tuple[Listing, bytes]:
+    """Return the listing of the selected entries, and their packed modification times."""
+    selected = tuple(entry for entry in entries if path_filter.is_selected(decode_path(entry.path)))
+    listing = Listing(1, selected)
+    paths = [entry.path for entry in entries if isinstance(entry, FileEntry)]
+    if not (mtimes_ns := unpack_mtimes(times, len(paths))):
+        return listing, b""
+    by_path = dict(zip(paths, mtimes_ns, strict=True))
+    return listing, pack_mtimes([by_path[entry.path] for entry in listing.files()])
+
+
+async def _copy_files(
+    services: NodeContext,
+    reader: TaskReader,
+    listing: Listing,
+    file: DiskFile,
+    offset: int,
+    tracker: ProgressTracker,
+) -> None:
+    buffer = bytearray()
+    for entry in listing.files():
+        reader.select_file(decode_path(entry.path))
+        async with aclosing(reader.iter_chunks()) as chunks:
+            async for chunk in chunks:
+                buffer += chunk
+                tracker.done_bytes += len(chunk)
+                tracker.sources = reader.tracker.sources
+                if len(buffer) >= WRITE_BUFFER_BYTES:
+                    await services.env.workers.run(partial(file.write_at, offset, buffer))
+                    offset, buffer = offset + len(buffer), bytearray()
+    await services.env.workers.run(partial(file.write_at, offset, buffer))

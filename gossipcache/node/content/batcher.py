@@ -1,0 +1,92 @@
+"""Combine concurrent requests into batches, as in the group commit of a database.
+
+A small import or lookup mostly waits for the disk and for other nodes, and a batch of 250 waits
+about as long. A request that arrives when the node is idle is not delayed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+import trio
+
+from gossipcache.errors import GossipcacheError, Interrupted
+from gossipcache.requests import MAX_BATCH_ENTRIES
+from gossipcache.system.concurrency import result_or_error, run_and_log_errors
+from gossipcache.system.metrics import Metrics
+
+MAX_BATCH_DELAY_S = 0.1
+"""How long a batch waits for its predecessor, which may be stuck on an unresponsive node."""
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@dataclass
+class _Batch(Generic[T, R]):
+    process: Callable[[list[T]], Awaitable[Sequence[R]]]
+    items: list[T] = field(default_factory=list)
+    has_started: bool = False
+    outcome: Sequence[R] | GossipcacheError | None = None
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+class Batcher:
+    """Runs batches in the background, so that cancelling one request does not affect the others."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+        self._latest: dict[Hashable, _Batch[Any, Any]] = {}
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Accept requests until cancelled."""
+        try:
+            async with trio.open_nursery() as self._nursery:
+                task_status.started()
+                await trio.sleep_forever()
+        finally:
+            self._nursery = None
+
+    async def submit(
+        self, key: Hashable, process: Callable[[list[T]], Awaitable[Sequence[R]]], item: T
+    ) -> R:
+        """Add `item` to the next batch for `key`, and return its result.
+
+        Calls with equal keys must pass equivalent functions, because a batch runs the `process` of
+        its first call, in the `contextvars` context of that call.
+        """
+        if self._nursery is None:
+            raise Interrupted("the node is not running")
+        batch: _Batch[T, R] | None = self._latest.get(key)
+        if batch is None or batch.has_started or len(batch.items) == MAX_BATCH_ENTRIES:
+            previous, batch = batch, _Batch(process)
+            self._latest[key] = batch
+            self._nursery.start_soon(
+                run_and_log_errors, self._metrics, "a batch", self._run_batch, key, batch, previous
+            )
+        position = len(batch.items)
+        batch.items.append(item)
+        await batch.done.wait()
+        if batch.outcome is None:
+            raise Interrupted("the request was interrupted", "try again")
+        if isinstance(batch.outcome, GossipcacheError):
+            raise batch.outcome
+        return batch.outcome[position]
+
+    async def _run_batch(
+        self, key: Hashable, batch: _Batch[T, R], previous: _Batch[T, R] | None
+    ) -> None:
+        try:
+            if previous is not None:
+                with trio.move_on_after(MAX_BATCH_DELAY_S):
+                    await previous.done.wait()
+            batch.has_started = True
+            batch.outcome = await result_or_error(partial(batch.process, batch.items))
+        finally:
+            batch.done.set()
+            if self._latest.get(key) is batch:
+                del self._latest[key]

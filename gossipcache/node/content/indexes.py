@@ -1,0 +1,193 @@
+"""Read indexes (`protocol.index`), and find, renew and download their members."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from functools import partial
+
+import trio
+
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotFound, TaskNotFound, TimedOut
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
+from gossipcache.node.content.fetch import fetch_blob, read_with_failover, resolve
+from gossipcache.node.content.inline_fetch import InlineContent
+from gossipcache.node.context import NodeContext
+from gossipcache.protocol.index import (
+    Index,
+    InvalidIndex,
+    check_index_size,
+    compute_sha256_cid,
+    decode_index,
+)
+from gossipcache.protocol.manifest import SignedManifest, renew_manifest
+from gossipcache.requests import TaskQuery
+from gossipcache.system.concurrency import map_concurrent
+from gossipcache.transfer.store.integrity import verify_digest
+from gossipcache.transfer.store.rows import Reference
+
+READ_TIMEOUT_S = 30.0
+MAX_CONCURRENT_MEMBERS = 16
+MAX_INLINE_DECODE_BYTES = 2**18
+
+
+class MissingMember(NotFound):
+    """An index lists a task that does not exist."""
+
+    def __init__(self, digest: str) -> None:
+        super().__init__(f"cannot find {digest}, which the index lists", "upload it again")
+        self.digest = digest
+
+
+async def read_document(services: NodeContext, query: TaskQuery, *, local: bool = False) -> bytes:
+    """Return the content of an index. Raises `InvalidIndex` if it is too large to be one."""
+
+    async def read(reference: Reference, inline: InlineContent | None) -> bytes:
+        check_index_size(reference.size)
+        if inline is not None:
+            return inline.data
+        with services.store.lease(reference.blob_id):
+            try:
+                await fetch_blob(services, reference, needs_sync=False)
+            except NoSpace:  # A sweep is needed most when the store is full.
+                return await _read_uncached(services, reference.signed)
+            return await services.env.workers.run(
+                partial(services.store.read_small, reference.blob_id)
+            )
+
+    with trio.move_on_after(READ_TIMEOUT_S):
+        return await read_with_failover(services, query, read, local=local, timeout_s=None)
+    raise TimedOut(f"cannot read the index {query.cid!r}: timed out after {READ_TIMEOUT_S:g} s")
+
+
+async def _read_uncached(services: NodeContext, signed: SignedManifest) -> bytes:
+    run, staging = services.env.workers.run, services.store.stage()
+    try:
+        with closing(await run(partial(services.env.disk.open, staging.path, "create"))) as file:
+            await services.downloads.download_uncached(signed, file)
+            if signed.manifest.is_content_addressed:
+                await run(partial(verify_digest, file, signed.manifest))
+            return await run(partial(file.read_at, 0, signed.manifest.size))
+    finally:
+        with trio.CancelScope(shield=True):
+            await run(staging.discard)
+
+
+async def parse_index(services: NodeContext, document: bytes) -> Index:
+    """Call `decode_index`, in a worker thread if that may take long."""
+    if len(document) <= MAX_INLINE_DECODE_BYTES:
+        return decode_index(document)
+    return await services.env.workers.run(partial(decode_index, document))
+
+
+async def read_index(services: NodeContext, query: TaskQuery, *, local: bool = False) -> Index:
+    return await parse_index(services, await read_document(services, query, local=local))
+
+
+async def list_members(
+    services: NodeContext, index: Index, *, with_history: bool = False, local: bool = False
+) -> list[str]:
+    """Return the members of an index and of all indexes that it lists, each once.
+
+    `with_history` includes the ancestors of a commit. A member that does not exist lists nothing.
+    """
+    members: dict[str, None] = {}
+    pending, visited = [index], set[str]()
+    while pending:
+        index = pending.pop()
+        nested = [*index.children, *([index.parent] if with_history and index.parent else ())]
+        members |= dict.fromkeys((*index.leaves, *nested))
+        for digest in nested:
+            if digest not in visited:
+                visited.add(digest)
+                if (child := await _find_nested_index(services, digest, local=local)) is not None:
+                    pending.append(child)
+    return list(members)
+
+
+async def _find_nested_index(services: NodeContext, digest: str, *, local: bool) -> Index | None:
+    """Read an index, or return None if it is certain that there is no such index."""
+    try:
+        reference, _ = await resolve(services, TaskQuery(digest), local=local)
+    except TaskNotFound:
+        return None
+    try:
+        return await read_index(services, select_blob(reference.signed), local=local)
+    except InvalidIndex:
+        return None
+
+
+async def list_current_members(
+    services: NodeContext, signed: SignedManifest, *, local: bool = False
+) -> list[str]:
+    """Return the members that make up the content of a task. A file or directory has none."""
+    if signed.manifest.kind != "index":
+        return []
+    index = await read_index(services, select_blob(signed), local=local)
+    return await list_members(services, index, local=local)
+
+
+async def list_dependencies(services: NodeContext, signed: SignedManifest) -> list[str]:
+    """Return every task that an index keeps from being swept, including its own digest."""
+    if signed.manifest.kind != "index":
+        return []
+    document = await read_document(services, select_blob(signed))
+    index = await parse_index(services, document)
+    return [compute_sha256_cid(document), *await list_members(services, index, with_history=True)]
+
+
+async def renew_member(services: NodeContext, digest: str) -> SignedManifest | None:
+    """Keep a task for an index, and return its manifest, or None if it does not exist.
+
+    The record always gets a new version, so a sweep that is already running cannot delete it.
+    """
+    records, task_id = services.records, derive_task_id(digest, "")
+    read = partial(records.read_manifest, task_id, timeout_s=LOOKUP_TIMEOUT_S)
+    current = await read()
+    while current is not None:
+        renewed = renew_manifest(current, None, 1, services.identity, "indexed", force=True)
+        try:
+            await records.renew(renewed, LOOKUP_TIMEOUT_S)
+        except Conflict:
+            failed, current = current, await read()
+            if current == failed:
+                raise
+        else:
+            return renewed
+    return None
+
+
+async def retain_members(services: NodeContext, reference: Reference) -> None:
+    """Download the members of an index, which then stay for as long as it is pinned or followed."""
+    if reference.signed.manifest.kind != "index":
+        return
+
+    async def fetch(digest: str) -> None:
+        member, _ = await resolve(services, TaskQuery(digest), fetch_inline=True)
+        await fetch_blob(services, member)
+
+    members = await _register_members(services, reference, local=False)
+    await map_concurrent(members, fetch, limit=MAX_CONCURRENT_MEMBERS)
+
+
+async def load_retained_members(services: NodeContext) -> None:
+    """Find the members of the pinned and followed indexes after a restart."""
+    for item in services.store.index.list_current():
+        is_kept = item.is_pinned or services.reconciler.is_followed(item)
+        if is_kept and item.signed.manifest.kind == "index":
+            with suppress(GossipcacheError):
+                await _register_members(services, item, local=True)
+
+
+async def _register_members(
+    services: NodeContext, reference: Reference, *, local: bool
+) -> list[str]:
+    members = await list_current_members(services, reference.signed, local=local)
+    task_ids = frozenset(derive_task_id(digest, "") for digest in members)
+    services.index_members[reference.task_id] = task_ids
+    return members
+
+
+def select_blob(signed: SignedManifest) -> TaskQuery:
+    """Return a query for exactly this content, even if its name is replaced meanwhile."""
+    return TaskQuery(signed.manifest.cid, signed.manifest.tag, blob_id=signed.blob_id.hex())

@@ -1,0 +1,577 @@
+"""The publish path of `import`, `cp`, `mv` and `rollback`. A single name is a batch of one.
+
+1. Check the condition and the permission.
+2. Create durable pending references, on a second node too if a replicated name is being replaced.
+3. Compare-and-swap the record.
+4. Have those nodes reconcile.
+
+The content is durable before the record names it, so any node may die at any point. If the outcome
+of step 3 is unknown, the references stay pending, and `Reconciler` finds out later.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from gossipcache.dht.records.client import ManifestWrite
+from gossipcache.dht.records.mutations import TaskRecord, check_condition
+from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NoSpace,
+    TimedOut,
+    normalize_error,
+)
+from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.results import ImportResult
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
+from gossipcache.node.audit import log_task_event
+from gossipcache.node.content.eviction import evict_for
+from gossipcache.node.content.reconciler import PENDING_TTL_S
+from gossipcache.node.content.replication import (
+    CopyGoal,
+    CopyProgressCallback,
+    ensure_copies,
+    request_copies,
+    request_reconcile,
+    track_copies,
+)
+from gossipcache.node.context import (
+    NodeContext,
+    ProgressTracker,
+    check_write_permission,
+    format_task_name,
+)
+from gossipcache.protocol.index import is_commit
+from gossipcache.protocol.manifest import (
+    Manifest,
+    SignedManifest,
+    renew_manifest,
+    sign_manifest,
+    sign_manifests,
+    validate_manifest,
+)
+from gossipcache.schedule.client import make_announce_timeout_error
+from gossipcache.system.concurrency import for_each_concurrent, result_or_error
+from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import NewBlob
+
+PUBLISH_TIMEOUT_S = 30.0
+ANNOUNCE_TIMEOUT_S = 5.0
+MAX_CONCURRENT_RENEWALS = 32
+
+
+@dataclass(eq=False, kw_only=True)
+class Publication:
+    """A name to write. `publish` fills in the outcome."""
+
+    manifest: Manifest
+    """The template of the manifest. Its generation and creation time are ignored."""
+    content: NewBlob | SignedManifest
+    """New content, or the manifest under which the cluster already has the blob."""
+    condition: str
+    """See `RecordChange.condition`."""
+    copies: int | None = None
+    """By default, the larger number of the template and of the content being replaced."""
+    ttl_s: float | None = None
+    pin: bool = False
+    user: int | None = None
+    no_wait: bool = False
+    action: str = "import"
+    """The command, for the audit log."""
+
+    error: GossipcacheError | None = None
+    is_redundant: bool = False
+    """Whether the name had this content already."""
+    record: TaskRecord | None = None
+    """The latest known record."""
+    goal: CopyGoal = field(init=False)
+    """The signed manifest, and the nodes that hold it."""
+
+    @property
+    def task_id(self) -> TaskId:
+        return TaskId(self.manifest.task_id)
+
+    @property
+    def record_version(self) -> int:
+        return 0 if self.record is None else self.record.version
+
+
+def build_condition(replace: bool, if_digest: str | None, if_version: int | None) -> str:
+    """Translate the options of a request to a `RecordChange.condition`."""
+    if if_version is not None:
+        return str(if_version)
+    if if_digest is None:
+        return "any" if replace else ""
+    # A malformed digest, such as an unset variable, must not turn into another kind of condition.
+    return if_digest if if_digest == "none" or ":" in if_digest else f"digest {if_digest!r}"
+
+
+def check_publishable(
+    services: NodeContext,
+    new: Manifest,
+    live: SignedManifest | None,
+    condition: str,
+    user: int | None,
+) -> bool:
+    """Return whether `new` differs from `live`. Raises `Conflict` or `NotPermitted`."""
+    name = format_task_name(new.cid, new.tag)
+    try:
+        is_change = check_condition(condition, live, new)
+    except Conflict:
+        if live is None:
+            raise Conflict(
+                f"cannot replace {name}: expected {condition}, but it does not exist"
+            ) from None
+        raise Conflict(
+            f"{name} already exists with content {live.manifest.digest}, published by"
+            f" {services.get_member_name(live.publisher)}",
+            None if condition else "use --replace to replace it",
+        ) from None
+    if is_change and live is not None:
+        check_write_permission(services, live, "replace", user)
+    return is_change
+
+
+async def publish(
+    services: NodeContext, publications: Sequence[Publication], tracker: ProgressTracker
+) -> None:
+    """Write each name, in order, and return once other nodes can find the new content.
+
+    A failure is stored in `Publication.error`. Call `complete_copies` next.
+    """
+    while publications:
+        first = {item.task_id: item for item in reversed(publications)}
+        batch = [item for item in publications if first[item.task_id] is item]
+        publications = [item for item in publications if first[item.task_id] is not item]
+        await _PublishBatch(services, batch, tracker).run()
+
+
+async def complete_copies(
+    services: NodeContext, publications: Sequence[Publication], tracker: ProgressTracker
+) -> None:
+    """Create the remaining copies of the successful publications, as far as nodes can take them."""
+    unfinished = [item for item in publications if not item.error and item.goal.missing_count]
+    if present := {item.task_id: item.goal for item in unfinished if item.is_redundant}:
+        copies = await services.announcer.find_copies(list(present), RPC_TIMEOUT_S)
+        for task_id, holders in copies.items():
+            present[task_id].preferred = holders
+    for wait in (False, True):
+        goals = [item.goal for item in unfinished if item.no_wait != wait]
+        await ensure_copies(services, goals, wait=wait, on_progress=_track_goals(tracker, goals))
+
+
+def build_result(
+    services: NodeContext, publication: Publication, started_at: float
+) -> ImportResult:
+    """Describe a successful publication that began at the Trio time `started_at`."""
+    goal = publication.goal
+    manifest, warnings = goal.signed.manifest, []
+    if goal.missing_count and not goal.is_obsolete:
+        warnings.append(
+            f"only {len(goal.holders)} of {goal.count} copies were created"
+            f" ({goal.explain_shortage(services)}); the rest will be added when more nodes are"
+            " available"
+        )
+    complete = set(goal.holders)
+    if publication.no_wait:  # The other nodes have only accepted the request.
+        complete &= {services.node_id, *goal.preferred}
+    return ImportResult(
+        cid=manifest.cid,
+        tag=manifest.tag,
+        task_id=manifest.task_id.hex(),
+        size=manifest.indexed_size if is_commit(manifest) else manifest.size,
+        digest=manifest.digest,
+        piece_size=manifest.piece_size,
+        pieces=manifest.piece_count,
+        publisher=goal.signed.publisher.hex(),
+        record_copies=services.records.write_quorum,
+        already_present=publication.is_redundant,
+        seconds=trio.current_time() - started_at,
+        warnings=tuple(warnings),
+        expires_at=manifest.expires_at,
+        copies=len(complete),
+        version=manifest.generation,
+    )
+
+
+def _track_goals(
+    tracker: ProgressTracker, goals: Sequence[CopyGoal]
+) -> CopyProgressCallback | None:
+    total_bytes = sum(goal.signed.manifest.size * goal.missing_count for goal in goals)
+    return track_copies(tracker, total_bytes) if goals else None
+
+
+def _is_disputed(live: Manifest, new: Manifest) -> bool:
+    return live.digest == new.digest and not live.is_equivalent(new)
+
+
+def _make_forgery_error(
+    services: NodeContext, forged: SignedManifest, cause: str = ""
+) -> IntegrityError:
+    return IntegrityError(
+        f"cannot import {forged.manifest.cid!r}: the existing entry has the same digest but"
+        f" different data ({services.get_member_name(forged.publisher)} published a forged"
+        f" manifest{cause})",
+        f"run 'gossipcache cluster revoke {forged.publisher.hex()}' on a scheduler, then delete"
+        " the entry and import it again",
+    )
+
+
+@contextmanager
+def _record_failure(publications: Iterable[Publication]) -> Iterator[None]:
+    try:
+        yield
+    except (GossipcacheError, OSError) as error:
+        for item in publications:
+            item.error = item.error or normalize_error(error)
+
+
+class _PublishBatch:
+    """The steps of publishing distinct tasks. Each step skips those that have failed."""
+
+    def __init__(
+        self, services: NodeContext, items: Sequence[Publication], tracker: ProgressTracker
+    ) -> None:
+        self._services = services
+        self._items = items
+        self._tracker = tracker
+        self._replaced: dict[Publication, SignedManifest] = {}
+        """The content that each publication found under its name."""
+        self._repaired: list[BlobId] = []
+        """The blobs that were stored incompletely, possibly under other names."""
+        self._held: list[Publication] = []
+        self._in_doubt: dict[Publication, None] = {}
+        """The publications whose record may or may not have been written."""
+
+    @property
+    def _active(self) -> list[Publication]:
+        return [item for item in self._items if item.error is None]
+
+    async def run(self) -> None:
+        services = self._services
+        async with AsyncExitStack() as locks:
+            for task_id in sorted(item.task_id for item in self._items):  # Prevents deadlocks.
+                await locks.enter_async_context(services.publish_lock(task_id))
+            try:
+                with _record_failure(self._items):
+                    await self._check_and_sign()
+                    await self._store_locally()
+                    await self._store_remotely()
+                    await self._write_records()
+                    await for_each_concurrent(
+                        [item for item in self._active if item.is_redundant],
+                        self._renew,
+                        limit=MAX_CONCURRENT_RENEWALS,
+                    )
+            except BaseException:
+                services.reconciler.schedule(item.task_id for item in self._held)
+                raise
+            finally:
+                self._release_holds()
+            await self._reconcile()
+        for item in self._active:
+            is_replace = item in self._replaced and not item.is_redundant
+            action = "replace" if is_replace and item.action == "import" else item.action
+            log_task_event(services, action, item.goal.signed.manifest)
+        held = {
+            item.task_id: item for item in self._active if services.node_id in item.goal.holders
+        }
+        for task_id in await services.announcer.flush_all(held, ANNOUNCE_TIMEOUT_S):
+            if services.store.index.find_current(task_id) is not None:
+                held[task_id].error = make_announce_timeout_error()
+
+    # Step 1
+
+    async def _check_and_sign(self) -> None:
+        services = self._services
+        await self._read_records()
+        unsigned: dict[Publication, Manifest] = {}
+        for item in self._active:
+            with _record_failure([item]):
+                live = services.get_live_manifest(item.record)
+                item.manifest = self._complete_manifest(item, live)
+                if live is not None:
+                    self._replaced[item] = live
+                if not self._is_forged(item):
+                    if live and not item.condition and _is_disputed(live.manifest, item.manifest):
+                        raise _make_forgery_error(services, live)
+                    item.is_redundant = not check_publishable(
+                        services, item.manifest, live, item.condition, item.user
+                    )
+                if live is not None and item.is_redundant:
+                    item.goal = CopyGoal(live, item.manifest.copies)
+                else:
+                    unsigned[item] = item.manifest
+        manifests = sign_manifests(list(unsigned.values()), services.identity)
+        for item, signed in zip(unsigned, manifests, strict=True):
+            item.goal = CopyGoal(signed, item.manifest.copies)
+
+    async def _read_records(self) -> None:
+        """Read the records, after restoring any that the schedulers have lost."""
+        services, index = self._services, self._services.store.index
+        read = partial(services.reconciler.reconcile, timeout_s=PUBLISH_TIMEOUT_S)
+        records = await read([item.task_id for item in self._items])
+        for task_id, record in list(records.items()):
+            current = index.find_current(task_id)
+            if current is None or current.generation <= (record.generation if record else 0):
+                continue
+            if current.signed.manifest.cluster_id == services.cluster.cluster_id:
+                await services.reconciler.restore(task_id)
+                records |= await read([task_id])
+        for item in self._items:
+            item.record = records.get(item.task_id)
+            if item.task_id not in records:
+                item.error = make_quorum_timeout_error()
+
+    def _complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
+        records, template = self._services.records, item.manifest
+        now_s = records.clock.upper_bound()
+        deleted = self._services.store.index.get_deleted_generation(item.task_id)
+        manifest = replace(
+            template,
+            generation=records.next_version(max(deleted, item.record_version)),
+            created_at=int(now_s),
+            expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
+            copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
+        )
+        validate_manifest(manifest)
+        return manifest
+
+    def _is_forged(self, item: Publication) -> bool:
+        """Return whether the name is the digest of our content, but refers to other bytes."""
+        live = self._replaced.get(item)
+        return (
+            live is not None
+            and item.manifest.is_content_addressed
+            and isinstance(item.content, NewBlob)
+            and not live.manifest.is_equivalent(item.manifest)
+        )
+
+    # Step 2
+
+    async def _store_locally(self) -> None:
+        services, index = self._services, self._services.store.index
+        self._held = self._active
+        for item in self._held:
+            services.reconciler.hold(item.goal.signed, services.node_id, math.inf)
+        local = [
+            item
+            for item in self._held
+            if isinstance(item.content, NewBlob)
+            or ((blob := index.find_blob(item.content.blob_id)) and blob.state == "complete")
+        ]
+        await self._commit(local)
+        # The batch as a whole may be too large for a store that can take some of its files.
+        refused_bytes = math.inf
+        for item in local if len(local) > 1 else ():
+            if isinstance(item.error, NoSpace) and item.manifest.size < refused_bytes:
+                item.error = None
+                await self._commit([item])
+                refused_bytes = item.manifest.size if item.error else refused_bytes
+        owners = {item.task_id: item.user for item in self._active if not item.is_redundant}
+        if any(user != index.get_owner(task_id) for task_id, user in owners.items()):
+            await services.env.workers.run(partial(services.store.set_owners, owners))
+
+    async def _commit(self, items: Sequence[Publication]) -> None:
+        if not items:
+            return
+        services, index = self._services, self._services.store.index
+        blobs = [item.content for item in items if isinstance(item.content, NewBlob)]
+        # A staged file has its space already, but may have used up part of `min_free`.
+        unwritten = {
+            new.info.blob_id: new.info.size for new in blobs if isinstance(new.content, bytes)
+        }
+        needed_bytes = sum(size for key, size in unwritten.items() if not index.find_blob(key))
+        await evict_for(services, needed_bytes, is_wanted=bool(needed_bytes))
+        self._repaired += [
+            key for new in blobs if (key := new.info.blob_id) in index.incomplete_blobs
+        ]
+        references = [
+            replace(
+                Reference.create(item.goal.signed, "unpublished", 0),
+                is_pending=True,
+                is_pinned=item.pin,
+            )
+            for item in items
+        ]
+        with _record_failure(items):
+            errors = await services.env.workers.run(
+                partial(services.store.commit, references, blobs)
+            )
+            for position, item in enumerate(items):
+                if position not in errors:
+                    item.goal.holders.append(services.node_id)
+                elif isinstance(item.content, NewBlob):
+                    item.error = errors[position]
+
+    async def _store_remotely(self) -> None:
+        for item in self._active:
+            if isinstance(item.content, SignedManifest):
+                with _record_failure([item]):
+                    await self._link_on_holders(item, item.content)
+        # Otherwise our death right after step 3 would leave the name without any content.
+        replacements = [
+            item
+            for item in self._active
+            if item in self._replaced and item.goal.count > 1 and isinstance(item.content, NewBlob)
+            if not (item.is_redundant or item.no_wait or self._is_forged(item))
+        ]
+        goals = [dataclasses.replace(item.goal, count=2) for item in replacements]
+        started_at = trio.current_time()
+        on_progress = _track_goals(self._tracker, goals)
+        await ensure_copies(self._services, goals, "pending", on_progress=on_progress)
+        if trio.current_time() > started_at + PENDING_TTL_S - PUBLISH_TIMEOUT_S:
+            for goal in goals:  # Those that completed early need a new deadline.
+                goal.preferred, goal.holders[1:] = goal.holders[1:], []
+            await ensure_copies(self._services, goals, "pending")
+
+    async def _link_on_holders(self, item: Publication, source: SignedManifest) -> None:
+        services, goal = self._services, item.goal
+        if goal.missing_count:
+            found = await services.announcer.find_holders(
+                source.task_id, RPC_TIMEOUT_S, source.blob_id
+            )
+            goal.preferred = [holder.node_id for holder in found.online if holder.complete]
+            # One slow holder must not outlast the pending references of the others.
+            with trio.move_on_after(PENDING_TTL_S - PUBLISH_TIMEOUT_S):
+                # A name that has this blob already may have no copy left after a `mv`.
+                await ensure_copies(services, [goal], "copy" if item.is_redundant else "link")
+        if not goal.holders:
+            name = format_task_name(source.manifest.cid, source.manifest.tag)
+            cause = goal.explain_shortage(services) if goal.failures else "no online node has it"
+            raise NodeUnreachable(
+                f"version {source.manifest.generation} of {name} is unavailable: {cause}",
+                "start a node that has it, or import it again",
+            )
+
+    # Step 3
+
+    async def _write_records(self) -> None:
+        services = self._services
+        for item in filter(self._is_forged, self._active):
+            self._in_doubt[item] = None
+            with _record_failure([item]):
+                await self._replace_forged_manifest(item)
+            del self._in_doubt[item]
+        items = [item for item in self._active if not (item.is_redundant or self._is_forged(item))]
+
+        def sign_for_version(item: Publication, version: int) -> SignedManifest:
+            manifest = replace(item.manifest, generation=version)
+            item.goal.signed = sign_manifest(manifest, services.identity)
+            return item.goal.signed
+
+        writes = [
+            ManifestWrite(
+                item.goal.signed,
+                partial(sign_for_version, item),
+                item.condition,
+                item.record_version,
+            )
+            for item in items
+        ]
+        self._in_doubt |= dict.fromkeys(items)
+        outcomes = await services.records.publish(writes, PUBLISH_TIMEOUT_S)
+        for item, outcome in zip(items, outcomes, strict=True):
+            if not isinstance(outcome, TimedOut):
+                del self._in_doubt[item]
+            if isinstance(outcome, GossipcacheError):
+                item.error = outcome
+            elif outcome.is_written:
+                item.record = dataclasses.replace(outcome.record, previous=self._replaced.get(item))
+            else:
+                self._adopt_record(item, outcome.record)
+
+    def _adopt_record(self, item: Publication, record: TaskRecord) -> None:
+        """Take over the record's manifest if another node published the same content first."""
+        item.record, current = record, record.manifest
+        if current is not None and current.manifest.is_equivalent(item.manifest):
+            item.is_redundant = current.hash != item.goal.signed.hash
+            item.goal.signed = current
+
+    async def _replace_forged_manifest(self, item: Publication) -> None:
+        """Have a scheduler download our content, verify its digest and correct the record."""
+        services, forged, cause = self._services, self._replaced[item], ""
+        for node in services.get_record_replicas(item.task_id):
+            failures = await request_copies(services, node, [item.goal.signed], "pending")
+            cause = "".join(f"; {error.message}" for error in failures.values())
+            if not failures and node not in item.goal.holders:
+                item.goal.holders.append(node)
+            record = await services.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
+            if record and record.manifest and record.manifest.manifest.is_equivalent(item.manifest):
+                self._adopt_record(item, record)
+                return
+        raise _make_forgery_error(services, forged, cause)
+
+    async def _renew(self, item: Publication) -> None:
+        """Raise the guarantees of content that was already published to those requested."""
+        services, wanted = self._services, item.manifest
+        with _record_failure([item]):
+            while True:
+                current = item.goal.signed
+                renewed = renew_manifest(
+                    current,
+                    wanted.expires_at,
+                    wanted.copies,
+                    services.identity,
+                    wanted.retention,
+                    force=item.action
+                    == "move",  # Otherwise opposite moves would delete both names.
+                )
+                if renewed is current:
+                    return
+                try:
+                    record = await services.records.renew(renewed, PUBLISH_TIMEOUT_S)
+                except Conflict:
+                    # If another renewal came first, ours has to include it.
+                    latest = await services.records.read_manifest(
+                        item.task_id, timeout_s=PUBLISH_TIMEOUT_S
+                    )
+                    if not latest or latest.hash != current.hash or latest == current:
+                        raise
+                    item.goal.signed = latest
+                    continue
+                item.record = dataclasses.replace(
+                    record, previous=item.record.previous if item.record else None
+                )
+                item.goal.signed = renewed
+                return
+
+    # Step 4
+
+    def _release_holds(self) -> None:
+        reconciler, node_id = self._services.reconciler, self._services.node_id
+        for item in self._held:
+            if item in self._in_doubt:
+                reconciler.hold(item.goal.signed, node_id)
+            else:
+                reconciler.release(item.task_id, node_id, item.goal.signed.blob_id)
+
+    async def _reconcile(self) -> None:
+        services = self._services
+        decided = [item for item in self._held if item not in self._in_doubt]
+        await services.reconciler.apply({item.task_id: item.record for item in decided})
+        services.reconciler.announce([item.task_id for item in decided])
+        for blob_id in self._repaired:
+            services.reconciler.announce_blob(blob_id)
+        services.reconciler.schedule(item.task_id for item in self._in_doubt)
+        by_node: dict[NodeId, list[TaskId]] = {}
+        for item in decided:
+            for node in item.goal.holders:
+                if node != services.node_id:
+                    by_node.setdefault(node, []).append(item.task_id)
+        async with trio.open_nursery() as nursery:
+            for node, task_ids in by_node.items():
+                request = partial(request_reconcile, services, node, task_ids, ends_publish=True)
+                nursery.start_soon(result_or_error, request)

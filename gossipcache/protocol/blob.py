@@ -1,0 +1,80 @@
+"""The identity of a blob, and its division into leaves and pieces.
+
+A blob is immutable content together with its Merkle tree (`transfer.merkle`). As in BitTorrent v2,
+the leaves of the tree have a fixed size, so a file and a stream of the same bytes get the same id.
+A piece, the unit of scheduling and transfer, consists of 1 to 16 leaves.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from functools import lru_cache
+
+from msgspec import Struct
+
+from gossipcache.model.ids import BlobId
+
+MAX_LEAVES = 2**24
+"""Allows 16 TiB, with a Merkle tree of 512 MiB."""
+MAX_PIECE_BYTES = 16 * 2**20
+MAX_LEAVES_PER_PIECE = 16
+MIN_PIECE_COUNT = 256
+"""Pieces grow only while at least this many remain, so that a swarm has enough to exchange."""
+HUGE_BLOB_BYTES = 64 * 2**30
+"""Smaller blobs use at most half of `MAX_PIECE_BYTES`, so that more pieces can be in flight."""
+MIN_SEGMENT_LEAVES = 16
+"""In a directory, a file of this many leaves starts and ends on a leaf boundary."""
+MAX_SEGMENTS = 250
+"""An export passes one descriptor for each, and sendmsg(2) takes at most 253."""
+
+_BLOB_ID_DOMAIN = b"gossipcache/blob/1"
+
+
+class BlobInfo(Struct, frozen=True, array_like=True, gc=False):
+    """What a node must know to download and verify a blob. Sizes are in bytes."""
+
+    size: int
+    leaf_size: int
+    root: bytes
+
+    @property
+    def blob_id(self) -> BlobId:
+        sizes = self.size.to_bytes(8, "big") + self.leaf_size.to_bytes(4, "big")
+        return BlobId(hashlib.blake2b(_BLOB_ID_DOMAIN + sizes + self.root, digest_size=32).digest())
+
+    @property
+    def leaf_count(self) -> int:
+        return -(-self.size // self.leaf_size)
+
+    @property
+    def piece_size(self) -> int:
+        return choose_piece_size(self.size, self.leaf_size)
+
+    @property
+    def piece_count(self) -> int:
+        """The number of pieces, which is 0 for an empty blob."""
+        return -(-self.size // self.piece_size)
+
+    def leaf_length(self, leaf: int) -> int:
+        """Return the length of a leaf. Only the last can be shorter than `leaf_size`."""
+        return min(self.leaf_size, self.size - leaf * self.leaf_size)
+
+    def piece_length(self, index: int) -> int:
+        """Return the length of a piece. Only the last can be shorter than `piece_size`."""
+        return min(self.piece_size, self.size - index * self.piece_size)
+
+    def get_leaves(self, index: int) -> range:
+        """Return the indexes of the leaves that make up piece `index`."""
+        count = self.piece_size // self.leaf_size
+        return range(index * count, min((index + 1) * count, self.leaf_count))
+
+
+@lru_cache(maxsize=256)
+def choose_piece_size(size: int, leaf_size: int) -> int:
+    """Return the piece size of a blob, which is `leaf_size` times a power of two."""
+    limit = MAX_PIECE_BYTES if size >= HUGE_BLOB_BYTES else MAX_PIECE_BYTES // 2
+    limit = min(limit, MAX_LEAVES_PER_PIECE * leaf_size, size // MIN_PIECE_COUNT)
+    piece_size = leaf_size
+    while 2 * piece_size <= limit:
+        piece_size *= 2
+    return piece_size

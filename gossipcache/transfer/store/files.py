@@ -1,0 +1,307 @@
+"""The files that hold the content of blobs.
+
+    content/N       a blob, a *segment* of one, or a *pack* of small blobs aligned to 4,096 bytes
+    content/N.meta  the sidecar of a blob or pack; see `sidecars`
+
+A file is created under its final name, and becomes part of the store when a row names its number.
+Startup removes all other files. Numbers are never reused, so a row cannot lead to the wrong content
+after a crash. Removing a packed blob punches a hole, and a pack is deleted with its last blob.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import PurePath
+
+from msgspec.structs import replace
+
+from gossipcache.errors import GossipcacheError, NoSpace
+from gossipcache.model.ids import BlobId
+from gossipcache.system.filesystem import (
+    Disk,
+    DiskFile,
+    FileStat,
+    OpenMode,
+    ReadOnlyFile,
+)
+from gossipcache.system.segmented_file import SegmentedFile
+from gossipcache.transfer.store.quota import SpaceQuota
+from gossipcache.transfer.store.rows import Blob, Location, Segment
+
+BLOCK_BYTES = 4096
+
+
+class ContentFiles:
+    """The `content` directory of a store. All methods block."""
+
+    def __init__(self, disk: Disk, directory: PurePath) -> None:
+        self.directory = directory
+        self._disk = disk
+        self._lock = threading.Lock()
+        self._last_number = max([0, *map(_parse_number, disk.list_dir(directory))])
+        self._blobs_per_pack: Counter[int] = Counter()
+        self._supports_holes: bool | None = None
+
+    def get_path(self, number: int) -> PurePath:
+        return self.directory / str(number)
+
+    def get_sidecar_path(self, number: int) -> PurePath:
+        return self.directory / f"{number}.meta"
+
+    def list_numbers(self) -> list[int]:
+        """Return the numbers of the content files on disk, whether or not a row names them."""
+        return [int(name) for name in self._disk.list_dir(self.directory) if name.isdecimal()]
+
+    def allocate_number(self) -> int:
+        with self._lock:
+            self._last_number += 1
+            return self._last_number
+
+    def remove_orphans(self, blobs: Collection[Blob]) -> list[Blob]:
+        """Free the space that none of `blobs` uses, and return the blobs whose file is missing.
+
+        Call this once, at startup.
+        """
+        blobs_by_file: defaultdict[int, list[Blob]] = defaultdict(list)
+        for blob in blobs:
+            blobs_by_file[blob.location.file_number].append(blob)
+        segments = [segment.file_number for blob in blobs for segment in blob.segments]
+        self._last_number = max([self._last_number, *blobs_by_file, *segments])
+        live = dict.fromkeys(number for number in self.list_numbers() if number in blobs_by_file)
+        names = {name for number in live for name in (f"{number}", f"{number}.meta")}
+        names.update(map(str, segments))
+        for name in self._disk.list_dir(self.directory):
+            if name not in names:
+                with suppress(OSError):
+                    self._disk.remove(self.directory / name)
+        for number in live:
+            if blobs_by_file[number][0].is_packed:
+                self._blobs_per_pack[number] = len(blobs_by_file[number])
+                self._punch_gaps(number, blobs_by_file[number])
+        return [blob for blob in blobs if blob.location.file_number not in live]
+
+    def _punch_gaps(self, number: int, blobs: list[Blob]) -> None:
+        """Punch the holes that a crash may have prevented."""
+        end, gaps = 0, []
+        for offset, size in sorted((blob.location.pack_offset or 0, blob.size) for blob in blobs):
+            if end < offset:
+                gaps.append((end, offset - end))
+            end = max(end, offset + round_up_to_block(size))
+        stat = self._disk.stat(self.get_path(number))
+        if stat is not None and end < stat.size:
+            gaps.append((end, stat.size - end))
+        self._punch_holes(number, gaps)
+
+    def _punch_holes(self, number: int, ranges: Collection[tuple[int, int]]) -> None:
+        if not ranges:
+            return
+        with (
+            suppress(OSError, GossipcacheError),  # The next start tries again.
+            closing(self._disk.open(self.get_path(number), "write")) as file,
+        ):
+            for offset, size in ranges:
+                file.punch_hole(offset, size)
+
+    def write_packs(
+        self, contents: Mapping[BlobId, bytes], quota: SpaceQuota, cleanup: ExitStack
+    ) -> dict[BlobId, tuple[Staging, Location] | NoSpace]:
+        """Stage blobs that are in memory. `cleanup` discards the files that are not committed.
+
+        They share one file if the file system can punch holes, because creating a file costs more
+        than all other work on a small blob.
+        """
+        remaining = list(contents.items())[::-1]
+        results: dict[BlobId, tuple[Staging, Location] | NoSpace] = {}
+        while remaining:
+            staging, offsets, end = Staging(self, quota), dict[BlobId, int](), 0
+            cleanup.callback(staging.discard)
+            with closing(self._disk.open(staging.path, "create")) as file:
+                if self._supports_holes is None:
+                    self._supports_holes = file.punch_hole(0, 1)
+                while remaining and (self._supports_holes or not offsets):
+                    (blob_id, data), offset = remaining.pop(), round_up_to_block(end)
+                    try:
+                        staging.reserve(len(data))
+                        file.write_at(offset, data)
+                    except NoSpace as error:
+                        results[blob_id] = error
+                    else:
+                        offsets[blob_id], end = offset, offset + len(data)
+                file.truncate(end)  # A failed write may have left part of its data.
+            if is_pack := len(offsets) > 1:
+                self._blobs_per_pack[staging.number] = len(offsets)
+            for blob_id, offset in offsets.items():
+                results[blob_id] = staging, Location(staging.number, offset if is_pack else None)
+        return results
+
+    def stat(self, blob: Blob) -> FileStat | None:
+        """Return the metadata of a blob's file. For a packed blob, the size is that of the blob."""
+        stat = self._disk.stat(self.get_path(blob.location.file_number))
+        offset = blob.location.pack_offset
+        if stat is None or offset is None:
+            return stat
+        return dataclasses.replace(stat, size=max(0, min(stat.size - offset, blob.size)))
+
+    def stat_segment(self, segment: Segment) -> FileStat | None:
+        return self._disk.stat(self.get_path(segment.file_number))
+
+    def create(self, number: int, size: int) -> DiskFile:
+        """Create a sparse file.
+
+        On some file systems, fallocate(2) takes as long as a copy. The quota accounts for the
+        unallocated space instead.
+        """
+        file = self._disk.open(self.get_path(number), "create")
+        try:
+            file.truncate(size)
+        except BaseException:
+            file.close()
+            raise
+        return file
+
+    def open(self, blob: Blob, mode: OpenMode) -> DiskFile:
+        """Open a blob's content. A packed blob is always read-only."""
+        file = self._disk.open(self.get_path(blob.location.file_number), mode)
+        if (offset := blob.location.pack_offset) is not None:
+            return PackedContent(file, offset, blob.size)
+        return self.attach_segments(file, blob.size, blob.segments, mode)
+
+    def attach_segments(
+        self, base: DiskFile, size: int, segments: Sequence[Segment], mode: OpenMode
+    ) -> DiskFile:
+        """Combine `base` with `segments`. Writes to a segment that has a stamp are ignored."""
+        if not segments:
+            return base
+        frozen = {at for at, item in enumerate(segments) if item.stamp and mode == "write"}
+
+        def open_segment(position: int) -> DiskFile:
+            path = self.get_path(segments[position].file_number)
+            if mode == "write" and position not in frozen:
+                with suppress(PermissionError):  # It has been completed and linked by now.
+                    return self._disk.open(path, mode)
+            return self._disk.open(path, "read")
+
+        extents = [(item.offset, item.size) for item in segments]
+        return SegmentedFile(base, size, extents, open_segment, frozen)
+
+    def sync(self, blobs: Collection[Blob], *others: PurePath) -> None:
+        """Make the files of `blobs` durable, along with their sidecars and directory entries."""
+        numbers = dict.fromkeys(blob.location.file_number for blob in blobs)
+        segments = dict.fromkeys(item.file_number for blob in blobs for item in blob.segments)
+        if numbers:
+            extras = (*map(self.get_path, segments), *map(self.get_sidecar_path, numbers))
+            existing = filter(self._disk.stat, extras)  # A damaged blob may lack some.
+            self._disk.sync_all([*map(self.get_path, numbers), *existing, self.directory, *others])
+
+    def free(self, blob: Blob) -> None:
+        """Release the space of a removed blob, except for its segments. Raises `OSError`."""
+        number, offset = blob.location.file_number, blob.location.pack_offset
+        if offset is not None and self._blobs_per_pack[number] > 1:
+            self._blobs_per_pack[number] -= 1
+            self._punch_holes(number, [(offset, round_up_to_block(blob.size))] if blob.size else [])
+        else:
+            self.remove(number)
+
+    def remove(self, number: int) -> None:
+        """Delete a file and its sidecar, if they exist."""
+        self._disk.remove(self.get_path(number))
+        self._blobs_per_pack.pop(number, None)
+        with suppress(OSError):
+            self._disk.remove(self.get_sidecar_path(number))
+
+
+class PackedContent(ReadOnlyFile):
+    """A packed blob as a read-only file. It has no descriptor, because its offsets are shifted."""
+
+    def __init__(self, pack: DiskFile, offset: int, size: int) -> None:
+        self.file = pack
+        self.start = offset
+        self._size = size
+
+    def read_at(self, offset: int, count: int) -> bytes:
+        return self.file.read_at(self.start + offset, max(0, min(count, self._size - offset)))
+
+    def read_into(self, offset: int, buffer: memoryview) -> int:
+        return self.file.read_into(self.start + offset, buffer[: max(0, self._size - offset)])
+
+    def size(self) -> int:
+        return max(0, min(self.file.size() - self.start, self._size))
+
+    def stat(self) -> FileStat:
+        return dataclasses.replace(self.file.stat(), size=self.size())
+
+    def sync(self) -> None:
+        self.file.sync()
+
+    def close(self) -> None:
+        self.file.close()
+
+
+class Staging:
+    """A content file that no row names yet, and the space reserved for it.
+
+    The caller creates the file at `path` or calls `create`, and must call `discard` whether or not
+    it is committed.
+    """
+
+    def __init__(self, files: ContentFiles, quota: SpaceQuota) -> None:
+        self._files = files
+        self._quota = quota
+        self._reserved_bytes = 0
+        self.is_committed = False
+        self.number = files.allocate_number()
+        self.path = files.get_path(self.number)
+        self.segments: tuple[Segment, ...] = ()
+        self._uncommitted = [self.number]
+
+    def create(self, size: int, segments: Sequence[Segment]) -> DiskFile:
+        """Create the file and those of `segments` that have none, and open them as one."""
+        files, created = self._files, []
+        for segment in segments:
+            if not (number := segment.file_number):
+                self._uncommitted.append(number := files.allocate_number())
+                files.create(number, segment.size).close()
+            created.append(replace(segment, file_number=number))
+        self.segments = tuple(created)
+        base = files.create(self.number, size - sum(segment.size for segment in segments))
+        return files.attach_segments(base, size, self.segments, "write")
+
+    def reserve(self, size_bytes: int) -> None:
+        """Reserve space for `size_bytes` more, or raise `NoSpace`."""
+        self._quota.reserve(size_bytes)
+        self._reserved_bytes += size_bytes
+
+    def release_space(self) -> None:
+        self._quota.release(self._reserved_bytes)
+        self._reserved_bytes = 0
+
+    def mark_committed(self, blob: Blob) -> None:
+        """Record that the row `blob` names the files now, and accounts for their space."""
+        self.is_committed = True
+        named = {self.number, *(segment.file_number for segment in blob.segments)}
+        self._uncommitted = [number for number in self._uncommitted if number not in named]
+        self.release_space()
+
+    def discard(self) -> None:
+        """Delete the files that were not committed. Safe to call more than once."""
+        self.release_space()
+        for number in self._uncommitted:
+            self._files.remove(number)
+
+
+def round_up_to_block(size_bytes: int) -> int:
+    return size_bytes + -size_bytes % BLOCK_BYTES
+
+
+def may_be_linked(stat: FileStat) -> bool:
+    """Return whether a content file may have links. We make it read-only before linking it."""
+    return stat.links > 1 or not stat.mode & 0o200
+
+
+def _parse_number(name: str) -> int:
+    stem = name.partition(".")[0]
+    return int(stem) if stem.isdecimal() else 0

@@ -1,0 +1,167 @@
+"""Check content against its Merkle tree, and against the digest that a manifest claims."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+from collections.abc import Iterable
+from itertools import count
+
+from blake3 import blake3
+
+from gossipcache.errors import IntegrityError
+from gossipcache.protocol.blob import BlobInfo
+from gossipcache.protocol.manifest import Manifest
+from gossipcache.system.env import SerialWorkerFactory
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.files.chunks import (
+    CHUNK_BYTES,
+    MULTITHREADING_THRESHOLD_BYTES,
+    ByteProgressCallback,
+    ignore_progress,
+    inline_worker,
+    read_chunks,
+    write_sparse,
+)
+from gossipcache.transfer.files.listing import read_listing
+from gossipcache.transfer.merkle import DigestTree, hash_leaves
+
+HASH_BUFFER_BYTES = 2**18
+"""Small enough to stay in the CPU cache between reading and hashing."""
+
+
+def find_corrupt_pieces(
+    file: DiskFile, info: BlobInfo, tree: DigestTree, pieces: Iterable[int]
+) -> tuple[int, ...]:
+    """Return those of `pieces` that are unreadable or do not match `tree`."""
+    buffer, corrupt = _allocate_buffer(info), []
+    for index in pieces:
+        try:
+            if not _is_piece_intact(file, info, tree, index, buffer):
+                corrupt.append(index)
+        except (IntegrityError, OSError) as error:
+            raise_unless_corruption(error)
+            corrupt.append(index)
+    return tuple(corrupt)
+
+
+def copy_readable_pieces(
+    source: DiskFile, target: DiskFile, info: BlobInfo, pieces: Iterable[int]
+) -> None:
+    """Copy `pieces` to a new file without verifying them, skipping those that are unreadable."""
+    for index in pieces:
+        offset = index * info.piece_size
+        try:
+            data = source.read_at(offset, info.piece_length(index))
+        except OSError as error:
+            raise_unless_corruption(error)
+        else:
+            write_sparse(target.write_at, offset, memoryview(data))
+
+
+def verify_all_pieces(
+    file: DiskFile,
+    info: BlobInfo,
+    tree: DigestTree,
+    new_worker: SerialWorkerFactory = inline_worker,
+    progress: ByteProgressCallback = ignore_progress,
+) -> None:
+    """Raise `IntegrityError` at the first corrupt piece. Large blobs are read by two threads."""
+    remaining, done = iter(range(info.piece_count)), count(1)
+
+    def verify_remaining() -> None:
+        buffer = _allocate_buffer(info)
+        for index in remaining:
+            if not _is_piece_intact(file, info, tree, index, buffer):
+                raise make_corruption_error(f"piece {index}")
+            progress(min(next(done) * info.piece_size, info.size))
+
+    with (new_worker if info.size >= MULTITHREADING_THRESHOLD_BYTES else inline_worker)() as worker:
+        worker.submit(verify_remaining)
+        verify_remaining()
+        worker.wait()
+
+
+def read_leaf(file: DiskFile, info: BlobInfo, tree: DigestTree, leaf: int) -> bytes:
+    """Read one leaf, raising `IntegrityError` if it is corrupt."""
+    data = file.read_at(leaf * info.leaf_size, info.leaf_length(leaf))
+    if blake3(data).digest() != tree.get_leaf_digest(leaf):
+        raise make_corruption_error(f"the data at offset {leaf * info.leaf_size}")
+    return data
+
+
+def compute_tree(file: DiskFile, info: BlobInfo) -> DigestTree:
+    """Hash every leaf of `file`. Raises `IntegrityError` if the file is too short."""
+    buffer = _allocate_buffer(info)
+    leaves = range(info.leaf_count)
+    return DigestTree(b"".join(_hash_leaf(file, info, leaf, buffer) for leaf in leaves))
+
+
+def match_content(info: BlobInfo, data: bytes) -> DigestTree | None:
+    """Return the tree of `data` if it is the blob that `info` describes, or else None."""
+    tree = hash_leaves(data, info.leaf_size)
+    return tree if len(data) == info.size and tree.root == info.root else None
+
+
+def verify_digest(file: DiskFile, manifest: Manifest) -> None:
+    """Raise `IntegrityError` unless the content has the digest that its manifest claims.
+
+    The Merkle tree proves only that the bytes are those that the publisher signed. This check
+    detects a publisher who lied about their digest.
+    """
+    scheme, _, expected = manifest.digest.partition(":")
+    buffer = memoryview(bytearray(min(CHUNK_BYTES, max(manifest.size, 1))))
+    if scheme == "tree":
+        _verify_listed_files(file, manifest, buffer)
+        return
+    hasher = hashlib.sha256() if scheme == "sha256" else blake3()
+    for chunk in read_chunks(file, 0, manifest.size, buffer):
+        hasher.update(chunk)
+    if hasher.hexdigest() != expected:
+        raise IntegrityError(
+            f"content does not match the digest in its manifest ({manifest.digest})",
+            "the publisher signed an incorrect digest; import the genuine file again",
+        )
+
+
+def raise_unless_corruption(error: IntegrityError | OSError) -> None:
+    """Re-raise `error` unless it indicates damaged or missing data on the disk."""
+    if isinstance(error, OSError) and error.errno not in (errno.EIO, errno.ENOENT):
+        raise error
+
+
+def make_corruption_error(subject: str) -> IntegrityError:
+    return IntegrityError(
+        f"{subject} is corrupt in this node's cache",
+        "run 'gossipcache verify' to repair it from another node",
+    )
+
+
+def _verify_listed_files(file: DiskFile, manifest: Manifest, buffer: memoryview) -> None:
+    listing = read_listing(file, manifest)
+    for entry, offset in listing.locate_files(manifest.listing_size, manifest.leaf_size):
+        hasher = blake3()
+        for chunk in read_chunks(file, offset, entry.size, buffer):
+            hasher.update(chunk)
+        if hasher.digest() != entry.digest:
+            raise IntegrityError(f"{entry.path!r} does not match the directory listing")
+
+
+def _allocate_buffer(info: BlobInfo) -> memoryview:
+    return memoryview(bytearray(min(HASH_BUFFER_BYTES, max(info.size, 1))))
+
+
+def _is_piece_intact(
+    file: DiskFile, info: BlobInfo, tree: DigestTree, index: int, buffer: memoryview
+) -> bool:
+    return all(
+        _hash_leaf(file, info, leaf, buffer) == tree.get_leaf_digest(leaf)
+        for leaf in info.get_leaves(index)
+    )
+
+
+def _hash_leaf(file: DiskFile, info: BlobInfo, leaf: int, buffer: memoryview) -> bytes:
+    hasher = blake3()
+    for chunk in read_chunks(file, leaf * info.leaf_size, info.leaf_length(leaf), buffer):
+        hasher.update(chunk)
+    return hasher.digest()

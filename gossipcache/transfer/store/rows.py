@@ -1,0 +1,279 @@
+"""The rows of the store's index.
+
+As in Git, content is immutable and addressed by its hash (`Blob`), and a name only points to it
+(`Reference`). Rows are immutable snapshots. Sizes are in bytes and times are Unix timestamps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gossipcache.model.ids import BlobId, TaskId
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.blob import BlobInfo
+from gossipcache.protocol.codec import decode_noncanonical
+from gossipcache.protocol.manifest import (
+    Manifest,
+    SignedManifest,
+    apply_renewal,
+    hash_manifest,
+)
+from gossipcache.protocol.signing import Signed
+from gossipcache.requests import Retention
+from gossipcache.system.filesystem import FileStat
+
+BlobState = Literal["partial", "written", "complete", "suspect"]
+"""How much of a blob can be trusted.
+
+partial   Only the checkpointed pieces are present.
+written   Every piece is verified and readable, but may not survive a power loss.
+complete  Every piece is durable.
+suspect   The file may have been modified. No piece counts until the blob is verified again.
+"""
+
+ReferenceState = Literal["unpublished", "current", "previous", "superseded"]
+"""The role of a blob in its task's record, as of the last reconciliation."""
+
+RemovalReason = Literal[
+    "deleted",
+    "expired",
+    "superseded",
+    "unpublished",
+    "incomplete",
+    "forged",
+    "cache",
+    "publisher_quota",
+    "spare",
+]
+"""Why a reference is removed. Every reason but `spare` is written to the audit log.
+
+deleted          A user deleted the task, or this copy of it.
+expired          The schedulers confirmed that its TTL has passed.
+superseded       The name refers to other content now.
+unpublished      No record names it, because its import failed.
+incomplete       It lacks pieces, and the space is needed.
+forged           Its manifest claims a digest that the content does not have.
+cache            It was published with `retention="cache"`, and the space is needed.
+publisher_quota  Its publisher exceeds its quota (`PeerQuotas`), and the space is needed.
+spare            Enough other nodes have a copy.
+"""
+
+
+class LinkStamp(Struct, frozen=True, array_like=True, gc=False):
+    """The state of a hard-linked file when it was last verified."""
+
+    inode: int
+    size: int
+    mtime_ns: int
+
+    @classmethod
+    def from_stat(cls, stat: FileStat) -> LinkStamp:
+        """Extract the fields that a write changes, but a new link or mode does not."""
+        return cls(stat.inode, stat.size, stat.mtime_ns)
+
+
+class Location(Struct, frozen=True, array_like=True, gc=False):
+    """The position of a blob's content on disk."""
+
+    file_number: int
+    pack_offset: int | None = None
+    """The offset within a pack, or None if the blob has a file of its own."""
+
+
+class Segment(Struct, frozen=True, array_like=True, gc=False):
+    """A large file of a directory, stored in a file of its own that several blobs may share."""
+
+    offset: int
+    size: int
+    file_number: int = 0
+    """0 until the file has been created."""
+    key: bytes = b""
+    """The hash of the size and the leaf digests."""
+    disk_bytes: int = 0
+    """The space charged to the store's quota, once for each file."""
+    stamp: LinkStamp | None = None
+    """The state of the file, unless a download may be writing to it."""
+
+
+class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """Content that is stored, or being downloaded."""
+
+    blob_id: BlobId
+    info: BlobInfo
+    location: Location
+    state: BlobState
+    disk_bytes: int
+    """The space charged to the store's quota apart from `segments`, or 0 if `is_borrowed`."""
+    last_use: float
+    """The last saved use. `StoreIndex.get_last_use` includes more recent ones."""
+    verified_at: float
+    checkpoint: bytes = b""
+    """The bitmap of durable pieces, unless the blob is complete."""
+    digests: tuple[str, ...] = ()
+    """The content digests that this node has computed. A manifest's digest is only a claim."""
+    link: LinkStamp | None = None
+    """Set if the file has hard links outside the store."""
+    is_borrowed: bool = False
+    """Whether the file is a user's own, linked by `import --link`."""
+    has_lost_pieces: bool = False
+    """Whether the blob is partial because pieces were found to be corrupt."""
+    segments: tuple[Segment, ...] = ()
+
+    @property
+    def size(self) -> int:
+        return self.info.size
+
+    @property
+    def base_size(self) -> int:
+        """The size of the content at `location`, which omits the segments."""
+        return self.size - sum(segment.size for segment in self.segments)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every piece is readable, though not necessarily durable."""
+        return self.state in ("written", "complete")
+
+    @property
+    def is_packed(self) -> bool:
+        return self.location.pack_offset is not None
+
+    @property
+    def have(self) -> PieceSet:
+        """The readable pieces."""
+        return PieceSet.full(self.info.piece_count) if self.is_complete else self.durable
+
+    @property
+    def durable(self) -> PieceSet:
+        """The pieces that would survive a power loss."""
+        if self.state == "complete":
+            return PieceSet.full(self.info.piece_count)
+        return PieceSet.from_bytes(self.checkpoint, self.info.piece_count)
+
+
+class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """The binding of a task to a blob. A task has at most one current reference."""
+
+    task_id: TaskId
+    blob_id: BlobId
+    state: ReferenceState
+    version: int
+    """The version of the task's record from which `state` was derived."""
+    payload: bytes
+    key: bytes
+    signature: bytes
+    renewal: Signed | None
+    # Copied from the manifest, which takes several times more memory once it is decoded.
+    size: int
+    generation: int
+    expires_at: int | None
+    copies: int
+    retention: Retention
+    is_pending: bool = False
+    """Whether a publish is in progress. If so, the reference stays whatever the record says."""
+    is_pinned: bool = False
+    invite: bytes | None = None
+    """The publisher's invite, if this copy is charged to the publisher (see `PeerQuotas`)."""
+
+    @classmethod
+    def create(cls, signed: SignedManifest, state: ReferenceState, version: int) -> Reference:
+        """Create a reference to the blob of a verified manifest."""
+        manifest = signed.manifest
+        return cls(
+            task_id=signed.task_id,
+            blob_id=signed.blob_id,
+            state=state,
+            version=version,
+            payload=signed.signed.payload,
+            key=signed.signed.key,
+            signature=signed.signed.signature,
+            renewal=signed.renewal,
+            size=manifest.size,
+            generation=manifest.generation,
+            expires_at=manifest.expires_at,
+            copies=manifest.copies,
+            retention=manifest.retention,
+        )
+
+    @property
+    def signed(self) -> SignedManifest:
+        """The manifest, decoded on demand."""
+        return _decode_manifest(Signed(self.payload, self.key, self.signature), self.renewal)
+
+    @property
+    def manifest_hash(self) -> bytes:
+        return hash_manifest(Signed(self.payload, self.key, self.signature))
+
+    @property
+    def is_current(self) -> bool:
+        return self.state == "current"
+
+    def is_expired(self, now_s: float) -> bool:
+        return self.expires_at is not None and self.expires_at <= now_s
+
+    def with_manifest(self, signed: SignedManifest, state: ReferenceState) -> Reference:
+        """Return this reference under `signed`, which must describe the same blob.
+
+        A renewal is never undone, because `signed` may come from a record that was restored
+        without it.
+        """
+        if signed.signed.payload == self.payload and (
+            signed.renewal == self.renewal or not signed.manifest.outlasts(self.signed.manifest)
+        ):
+            return self.with_state(state)
+        return replace(
+            Reference.create(signed, state, self.version),
+            task_id=self.task_id,  # Shared with the keys of the index, to save memory.
+            blob_id=self.blob_id,
+            is_pending=self.is_pending,
+            is_pinned=self.with_state(state).is_pinned,
+            invite=self.invite,
+        )
+
+    def with_state(self, state: ReferenceState) -> Reference:
+        """Return this reference in another state. A pin ends when the content is replaced."""
+        if state == self.state:
+            return self
+        return replace(self, state=state, is_pinned=self.is_pinned and state == "current")
+
+
+class Deletion(Struct, frozen=True, array_like=True):
+    """The latest deleted generation of a task."""
+
+    generation: int
+    deleted_at: float
+    proof: tuple[Signed, Signed] | None = None
+    """The tombstone and the deleted manifest, until they are compacted."""
+
+
+def merge_reference(existing: Sequence[Reference], new: Reference) -> list[Reference]:
+    """Return a task's references after adding `new`."""
+    if new.is_current and any(
+        item.version > new.version or (item.is_current and item.generation > new.generation)
+        for item in existing
+    ):
+        new = new.with_state("superseded")  # The record has changed since the caller read it.
+    others = [item for item in existing if item.blob_id != new.blob_id]
+    if old := next((item for item in existing if item.blob_id == new.blob_id), None):
+        is_own_publish = new.is_pending and new.invite is None
+        is_recharged = new.is_current and (new.invite is not None or new.key != old.key)
+        new = replace(
+            old.with_manifest(new.signed, "current") if new.is_current else old,
+            version=max(old.version, new.version) if new.is_current else old.version,
+            is_pending=old.is_pending or new.is_pending,
+            is_pinned=old.is_pinned or new.is_pinned,
+            invite=new.invite if is_own_publish or is_recharged else old.invite,
+        )
+    if new.is_current:
+        others = [item.with_state("superseded") if item.is_current else item for item in others]
+    return [new, *others]
+
+
+@lru_cache(maxsize=1024)
+def _decode_manifest(signed: Signed, renewal: Signed | None) -> SignedManifest:
+    manifest = SignedManifest(signed, decode_noncanonical(signed.payload, Manifest))
+    return manifest if renewal is None else apply_renewal(manifest, renewal)

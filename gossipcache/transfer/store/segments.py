@@ -1,0 +1,108 @@
+"""Share the large files of directories between blobs.
+
+Only complete blobs lend their segments, and a segment that is shared or linked is never written
+to. To repair one, a blob replaces it with a file of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import ExitStack, closing
+
+from blake3 import blake3
+from msgspec.structs import replace
+
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.blob import BlobInfo
+from gossipcache.system.filesystem import Disk
+from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree, hash_leaf
+from gossipcache.transfer.store.files import ContentFiles, may_be_linked
+from gossipcache.transfer.store.index import StoreIndex
+from gossipcache.transfer.store.rows import Blob, LinkStamp, Segment
+
+
+class Segments:
+    """The segments of a store. All methods block, and none changes the index."""
+
+    def __init__(self, disk: Disk, files: ContentFiles, index: StoreIndex) -> None:
+        self._disk = disk
+        self._files = files
+        self._index = index
+
+    def share(
+        self, segment: Segment, info: BlobInfo, tree: DigestTree, leases: ExitStack, *, verify: bool
+    ) -> Segment:
+        """Return `segment` with its key, and with the file of an equal one if that is stored.
+
+        `leases` keeps that file until a row names it. Without `verify`, only the last leaf is read,
+        to make sure that its padding consists of zeros.
+        """
+        leaves = _get_leaves(segment, info)
+        digests = tree.digests[leaves.start * DIGEST_BYTES : leaves.stop * DIGEST_BYTES]
+        key = blake3(b"%d,%d," % (segment.size, info.leaf_size) + digests).digest()
+        disk_bytes = max(0, segment.size - tree.count_zero_leaves(info, leaves) * info.leaf_size)
+        segment = replace(segment, key=key, disk_bytes=disk_bytes)
+        for blob_id in self._index.list_segment_holders(key):
+            leases.enter_context(self._index.lease(blob_id))
+            blob = self._index.find_blob(blob_id)
+            for stored in blob.segments if blob and blob.state == "complete" else ():
+                if stored.key == key and self.is_unmodified(stored):
+                    shared = replace(stored, offset=segment.offset)
+                    if self._has_leaves(shared, info, tree, leaves if verify else leaves[-1:]):
+                        return shared
+        return segment
+
+    def stamp(self, segment: Segment) -> Segment:
+        """Return `segment` with the current state of its file, which freezes it."""
+        stat = self._files.stat_segment(segment)
+        return replace(segment, stamp=stat and LinkStamp.from_stat(stat))
+
+    def has_right_size(self, segment: Segment) -> bool:
+        stat = self._files.stat_segment(segment)
+        return stat is not None and stat.kind == "file" and stat.size == segment.size
+
+    def is_unmodified(self, segment: Segment) -> bool:
+        is_stamp_valid = segment.stamp is None or segment == self.stamp(segment)
+        return is_stamp_valid and self.has_right_size(segment)
+
+    def is_private(self, segment: Segment) -> bool:
+        """Return whether a segment may be written to."""
+        stat = self._files.stat_segment(segment)
+        return not (stat is None or may_be_linked(stat) or self._index.is_shared(segment))
+
+    def can_keep(self, segment: Segment, blob: Blob, tree: DigestTree) -> bool:
+        """Return whether a download can complete `blob` without replacing `segment`."""
+        info, have = blob.info, blob.have
+        leaves_per_piece = info.piece_size // info.leaf_size
+        unknown = (n for n in _get_leaves(segment, info) if n // leaves_per_piece not in have)
+        return self.has_right_size(segment) and (
+            self.is_private(segment) or self._has_leaves(segment, info, tree, unknown)
+        )
+
+    def _has_leaves(
+        self, segment: Segment, info: BlobInfo, tree: DigestTree, leaves: Iterable[int]
+    ) -> bool:
+        try:
+            with closing(
+                self._disk.open(self._files.get_path(segment.file_number), "read")
+            ) as file:
+                for leaf in leaves:
+                    data = file.read_at(leaf * info.leaf_size - segment.offset, info.leaf_size)
+                    if hash_leaf(data.ljust(info.leaf_size, b"\0")) != tree.get_leaf_digest(leaf):
+                        return False
+        except OSError:
+            return False
+        return True
+
+
+def find_covered_pieces(info: BlobInfo, segments: Iterable[Segment]) -> PieceSet:
+    """Return the pieces that consist entirely of `segments` and their padding."""
+    leaves = {leaf for segment in segments for leaf in _get_leaves(segment, info)}
+    pieces = range(info.piece_count if leaves else 0)
+    covered = [index for index in pieces if leaves.issuperset(info.get_leaves(index))]
+    return PieceSet.empty(info.piece_count).with_pieces(covered)
+
+
+def _get_leaves(segment: Segment, info: BlobInfo) -> range:
+    end = segment.offset + segment.size
+    return range(segment.offset // info.leaf_size, -(-end // info.leaf_size))

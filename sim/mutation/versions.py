@@ -1,0 +1,83 @@
+"""Mutants of the guarantees about names and their versions.
+
+There is at least one for each invariant in docs/how-to/simulator.md, in the same order.
+"""
+
+from __future__ import annotations
+
+from sim.mutation.mutant import Mutant
+
+VERSION_MUTANTS = (
+    Mutant(
+        name="cached-name-not-resolved",
+        breaks="a read returns the cached version after the name has been replaced",
+        module="gossipcache.node.content.fetch",
+        old="    task_ids = [item.task_id for item in unresolved]\n",
+        new="    task_ids = [r.task_id for r in unresolved if not index.find_current(r.task_id)]\n",
+        scenarios=("replace-storm",),
+    ),
+    Mutant(
+        name="replace-interrupts-reads",
+        breaks="a replace removes the old content from under its readers",
+        module="gossipcache.node.content.reconciler",
+        old='return old.with_manifest(previous, "previous"), None',
+        new='return old, "superseded"',
+        scenarios=("replace-storm",),
+    ),
+    Mutant(
+        name="replace-without-second-copy",
+        breaks="a name has no readable content if its publisher dies during a replace",
+        module="gossipcache.node.content.publish",
+        old="dataclasses.replace(item.goal, count=2)",
+        new="dataclasses.replace(item.goal, count=1)",
+        scenarios=("replace-kill",),
+    ),
+    Mutant(
+        name="wanted-copy-evicted",
+        breaks="eviction leaves one copy of a file that should have two",
+        module="gossipcache.node.content.eviction",
+        old='("spare", reference.copies)',
+        new='("spare", 1)',
+        scenarios=("replace-storm",),
+    ),
+    Mutant(
+        name="linked-import-shared",
+        breaks="editing a file that was imported with --link damages its other names",
+        module="gossipcache.transfer.store.store",
+        old="if blob.is_borrowed and self._has_many_names(blob, added):",
+        new="if False:",
+        scenarios=("shared-blob",),
+    ),
+    Mutant(
+        name="orphan-file-kept",
+        breaks="a crash leaves files that take up space outside the quota",
+        module="gossipcache.transfer.store.files",
+        old="if name not in names:",
+        new="if False:",
+        scenarios=("replace-storm",),
+    ),
+    Mutant(
+        name="pending-reference-kept",
+        breaks="the content of an interrupted import can never be evicted",
+        module="gossipcache.node.content.reconciler",
+        old="PENDING_TTL_S = 60.0\n",
+        new="PENDING_TTL_S = 1e9\n",
+        scenarios=("replace-kill",),
+    ),
+    Mutant(
+        name="sweep-ignores-unavailable-index",
+        breaks="an image loses its layers while the holder of its manifest is down",
+        module="gossipcache.node.commands.sweep",
+        old="            self.unreadable[publisher] = task.name\n",
+        new="",
+        scenarios=("sweep-storm",),
+    ),
+    Mutant(
+        name="sweep-ignores-renewal",
+        breaks="an image that is pushed during a sweep loses its layers",
+        module="gossipcache.dht.records.mutations",
+        old='if self.change.condition not in ("", str(value.version)):',
+        new="if False:",
+        scenarios=("sweep-storm",),
+    ),
+)

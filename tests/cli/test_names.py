@@ -1,0 +1,246 @@
+"""Tests for the commands that work with names, versions and selected files, on real nodes."""
+
+from __future__ import annotations
+
+import io
+import os
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache import open_node
+from gossipcache.client.api import ControlClient
+from gossipcache.daemon import api
+from gossipcache.direct.sender import SendSource
+from gossipcache.errors import NotPermitted, PartialFailure, TaskNotFound, TimedOut, UsageError
+from gossipcache.home.directory import Home
+from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.testing import LocalNode, cluster
+from tests.cli.conftest import FakeTerminal, RunCli
+
+
+@pytest.fixture(scope="module")
+def nodes() -> Iterator[list[LocalNode]]:
+    with cluster(nodes=2) as started:
+        yield started
+
+
+@pytest.fixture
+def publisher(nodes: list[LocalNode]) -> LocalNode:
+    return nodes[0]
+
+
+@pytest.fixture
+def home(nodes: list[LocalNode]) -> Home:
+    """Run the commands on the node that has no content."""
+    return Home(nodes[1].home)
+
+
+def list_names(node: LocalNode, prefix: str) -> list[str]:
+    return [task.cid for task in node.list_all(prefix).tasks]
+
+
+def list_files(directory: Path) -> list[str]:
+    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
+
+
+def test_cp_and_mv_transfer_no_content(run: RunCli, publisher: LocalNode) -> None:
+    digest = publisher.import_bytes(os.urandom(2**21), "copy/a", "v1").digest
+    assert run("--json", "cp", "copy/a", "copy/b", "-t", "v1").json["tag"] == "v1"
+    assert run("mv", "copy/b", "copy/c", "-t", "v1", "--to-tag", "").code == 0
+    assert run("--json", "ls", "copy/").json["tasks"] == []
+    assert list_names(publisher, "copy/") == ["copy/a", "copy/c"]
+    assert publisher.stat("copy/c").digest == digest
+
+
+def test_cp_requires_replace_when_destination_exists(run: RunCli, publisher: LocalNode) -> None:
+    publisher.import_bytes(b"a", "conflict/a")
+    publisher.import_bytes(b"b", "conflict/b")
+    assert run("cp", "conflict/none", "conflict/b").code == 3
+    assert run("cp", "conflict/a", "conflict/b").code == 8
+    publisher.copy("conflict/a", "conflict/b", replace=True)
+    assert publisher.read("conflict/b") == b"a"
+
+
+def test_previous_version_can_be_exported_and_restored(
+    run: RunCli, nodes: list[LocalNode], tmp_path: Path
+) -> None:
+    node = nodes[1]
+    node.import_bytes(b"old", "versions", copies=2)
+    assert run("rollback", "versions").code == 3
+    assert node.import_bytes(b"new", "versions", replace=True).copies == 2
+    old, _new = (line.split()[0] for line in run("history", "versions").out.splitlines())
+    assert run("export", "versions", f"{tmp_path}/", "--version", old).code == 0
+    assert (tmp_path / "versions").read_bytes() == b"old"
+    assert nodes[0].get("versions", version=int(old)).read_bytes() == b"old"
+    assert run("export", "versions", "-", "--version", "1").code == 3
+    assert run("rollback", "versions").code == 0
+    assert nodes[0].read("versions") == b"old"
+    node.rollback("versions")
+    assert nodes[0].read("versions") == b"new"
+
+
+def test_get_returns_resolved_version_when_replaced_before_download(
+    nodes: list[LocalNode], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publisher, reader = nodes
+    content, fetch = os.urandom(2**21), ControlClient.fetch
+
+    def replace_and_fetch(*args: Any, **options: Any) -> Any:
+        for version in (b"second", b"third"):
+            publisher.import_bytes(version, "race", replace=True)
+        return fetch(*args, **options)
+
+    publisher.import_bytes(content, "race")
+    monkeypatch.setattr(ControlClient, "fetch", replace_and_fetch)
+    assert reader.get("race").read_bytes() == content
+
+
+def test_delete_prefix_keeps_most_recently_written(
+    run: RunCli, nodes: list[LocalNode], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, command = nodes[1], ("--json", "delete", "--prefix", "run/", "--keep-last")
+    for cid in ("run/8", "run/9", "run/10", "run/11", "run2"):
+        node.import_bytes(b"weights", cid)
+    checkout = node.get("run/8")
+    assert run(*command, "5").json["deleted"] == []
+    planned = run(*command, "2", "--dry-run").json
+    assert [task["cid"] for task in planned["deleted"]] == ["run/8", "run/9"]
+    monkeypatch.setattr("sys.stdin", FakeTerminal("n\n"))
+    assert run(*command, "2").code == 130
+    assert len(list_names(node, "run/")) == 4
+    assert run(*command, "2", "-y").code == 0
+    assert list_names(node, "run") == ["run/10", "run/11", "run2"]
+    assert not checkout.exists()
+
+
+def test_delete_prefix_keeps_entry_when_replaced_after_listing(
+    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delete = ControlClient.delete
+
+    def replace_and_delete(*args: Any) -> Any:
+        publisher.import_bytes(b"new", "late/a", replace=True)
+        return delete(*args)
+
+    publisher.import_bytes(b"old", "late/a")
+    monkeypatch.setattr(ControlClient, "delete", replace_and_delete)
+    assert [task.cid for task in publisher.delete_prefix("late/").kept] == ["late/a"]
+    assert publisher.read("late/a") == b"new"
+
+
+def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(
+    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publisher.import_bytes(b"data", "incomplete/a")
+    listing = publisher.client.list_cluster_tasks("incomplete/")
+    listing["silent"] = [{"node": "00", "name": "c"}]
+    monkeypatch.setattr(ControlClient, "list_cluster_tasks", lambda *_: listing)
+    with pytest.raises(TimedOut):
+        publisher.delete_prefix("incomplete/")
+    assert publisher.exists("incomplete/a")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("--prefix", ""),
+        ("x", "--prefix", "x"),
+        ("--prefix", "x", "--local"),
+        ("x", "--dry-run"),
+        (),
+    ],
+)
+def test_delete_rejects_ambiguous_arguments(run: RunCli, arguments: tuple[str, ...]) -> None:
+    assert run("delete", *arguments).code == 2
+
+
+def test_reserved_names_and_fields_are_rejected(publisher: LocalNode) -> None:
+    internal = f"{INTERNAL_PREFIX}x"
+    publisher.import_bytes(b"data", "reserved")
+    with pytest.raises(NotPermitted):
+        publisher.import_bytes(b"data", internal)
+    for source, destination in (("reserved", internal), (internal, "other")):
+        with pytest.raises(NotPermitted):
+            publisher.move(source, destination)
+    for method in (publisher.delete, publisher.rollback):
+        with pytest.raises(NotPermitted):
+            method(internal)
+    for query in ({"retention": "cache"}, {"indexed_size": 1}):
+        with pytest.raises(UsageError):
+            publisher.client.upload("/v1/tasks", query=query, parts=[b"data"])
+
+
+async def test_user_may_copy_but_not_modify_names_of_other_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_node(tmp_path / "shared") as cache:
+        monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1000)
+        for content in (b"old", b"new"):
+            await cache.import_bytes(content, "run/theirs", replace=True)
+        monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1001)
+        await cache.copy("run/theirs", "run/mine")
+        await cache.import_bytes(b"mine", "run/mine", replace=True)
+        with pytest.raises(NotPermitted):
+            await cache.move("run/theirs", "run/other")
+        with pytest.raises(NotPermitted):
+            await cache.copy("run/mine", "run/theirs", replace=True)
+        with pytest.raises(NotPermitted):
+            await cache.rollback("run/theirs")
+        with pytest.raises(PartialFailure):
+            await cache.delete_prefix("run/")
+        assert [task.cid for task in (await cache.list_all()).tasks] == ["run/theirs"]
+        assert await cache.read("run/theirs") == b"new"
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    source = tmp_path / "source"
+    for name in ("logs", "sub", "empty"):
+        (source / name).mkdir(parents=True)
+    for name in ("a.json", "logs/b.json", "sub/c.json", "sub/d.txt"):
+        (source / name).write_text(name)
+    return source
+
+
+def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
+    (source / "logs" / "outside").symlink_to("/etc")
+    filters = ("--include", "*.json", "--exclude", "logs")
+    assert run("import", "-i", "filtered", str(source), *filters).code == 0
+    files = run("--json", "ls", "filtered", "--files").json["files"]
+    assert [(file["path"], file["size"]) for file in files] == [("a.json", 6), ("sub/c.json", 10)]
+    assert run("import", str(source), "--include", "*.none").code == 2
+    assert run("import", str(source / "a.json"), *filters).code == 2
+
+
+def test_send_offers_only_selected_files(source: Path) -> None:
+    sent = SendSource(str(source), follow_links=False, path_filter=PathFilter(("sub",), ("*.txt",)))
+    assert [path.name for path, _ in sent.files] == ["c.json"]
+
+
+def test_export_downloads_only_selected_files(
+    run: RunCli, publisher: LocalNode, source: Path, tmp_path: Path
+) -> None:
+    (source / "big.bin").write_bytes(os.urandom(8 * 2**20))
+    (source / "link.json").symlink_to("a.json")
+    (source / "sub" / "c.json").chmod(0o755)
+    os.utime(source / "sub" / "c.json", (1000, 1000))
+    publisher.import_file(source, "model")
+    out, filters = tmp_path / "out", ("--include", "*.json", "--exclude", "logs")
+    result = run("--json", "export", "model", str(out), "--times", *filters).json
+    assert 0 < sum(result["bytes_by_source"].values()) <= 2 * 2**20
+    assert list_files(out) == ["a.json", "link.json", "sub", "sub/c.json"]
+    assert (out / "link.json").read_text() == "a.json"
+    status = (out / "sub" / "c.json").stat()
+    assert (status.st_mode & 0o100, status.st_mtime) == (0o100, 1000)
+
+    archive = run("export", "model", "-", "--include", "*.txt").out.encode()
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        assert tar.getnames() == ["sub/d.txt"]
+    with pytest.raises(TaskNotFound):
+        publisher.export("model", tmp_path / "none", include="*.none")
+    assert not (tmp_path / "none").exists()

@@ -1,0 +1,123 @@
+"""Tests that gateway traffic does not fill the store, and evicts only what is disposable."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from gossipcache.gateway.objects import HOLDER_PROBE_DELAY_S
+from gossipcache.testing import cluster
+from tests.e2e.cluster import wait_until
+from tests.gateway.conftest import GatewayClient
+from tests.gateway.test_oci import digest_of
+
+Gateways = tuple[GatewayClient, GatewayClient]
+MIB = 2**20
+SETTINGS = {"gateway.listen": "127.0.0.1:0", "gateway.copies": 1, "store.quota_bytes": 16 * MIB}
+
+
+@pytest.fixture(scope="module")
+def small_gateways() -> Iterator[Gateways]:
+    with cluster(nodes=2, settings=SETTINGS) as (one, two):
+        yield GatewayClient(one), GatewayClient(two)
+
+
+@pytest.fixture
+def gateways(small_gateways: Gateways) -> Gateways:
+    """Return two empty nodes with small stores."""
+    node = small_gateways[0].node
+    for task in node.list_all().tasks:
+        node.delete(task.cid)
+    return small_gateways
+
+
+def test_put_never_fills_store_when_path_is_replaced_often(gateways: Gateways) -> None:
+    one, _ = gateways
+    kept = os.urandom(2 * MIB)
+    assert one("PUT", "/cache/kept", kept).status == 201
+    one.node.import_bytes(kept[:MIB], digest_of(kept[:MIB]))
+    for is_chunked in (False, True):
+        for _ in range(6):
+            data = os.urandom(4 * MIB)
+            assert one("PUT", "/cache/replaced", iter([data]) if is_chunked else data).status == 201
+    assert one("GET", "/cache/replaced").body == data
+    assert one("GET", "/cache/kept").body == kept
+    assert one.node.read(digest_of(kept[:MIB])) == kept[:MIB]
+
+
+def test_get_evicts_superseded_content_when_store_is_full(gateways: Gateways) -> None:
+    one, two = gateways
+    data = os.urandom(6 * MIB)
+    assert one("PUT", "/cache/file", data).status == 201
+    for _ in range(3):
+        assert two("PUT", "/cache/replaced", os.urandom(6 * MIB)).status == 201
+    assert two("GET", "/cache/file").body == data
+
+
+def test_content_stays_until_its_last_name_is_deleted(gateways: Gateways) -> None:
+    one, _ = gateways
+    data = os.urandom(7 * MIB)
+    for name in ("one", "two"):
+        assert one("PUT", f"/cache/{name}", data).status == 201
+    assert one("DELETE", "/cache/one").status == 204
+    for _ in range(4):
+        assert one("PUT", "/cache/replaced", os.urandom(3 * MIB)).status == 201
+    assert one("GET", "/cache/two").body == data
+    assert one("DELETE", "/cache/two").status == 204
+    assert one("PUT", "/cache/large", os.urandom(10 * MIB)).status == 201
+
+
+def test_build_results_are_evicted_least_recently_used_first(gateways: Gateways) -> None:
+    one, _ = gateways
+    wheel, used = os.urandom(MIB), os.urandom(MIB)
+    assert one("PUT", "/cache/wheels/a.whl", wheel).status == 201
+    assert one("PUT", "/cache/ccache/ab/used", used).status == 201
+    assert one("PUT", "/cache/ccache/ab/unused", os.urandom(MIB)).status == 201
+    for number in range(10):
+        data = os.urandom(2 * MIB)
+        assert one("PUT", f"/cache/cas/{digest_of(data)[7:]}", data).status == 201
+        assert one("PUT", f"/cache/ac/{number}", os.urandom(MIB)).status == 201
+        assert one("GET", "/cache/ccache/ab/used").body == used
+    assert one("GET", f"/cache/cas/{digest_of(data)[7:]}").body == data
+    assert one("GET", "/cache/ccache/ab/unused").status == 404
+    wait_until(lambda: b"unused" not in one("GET", "/cache/ccache/ab/").body, "it is not listed")
+    assert one("GET", "/cache/wheels/a.whl").body == wheel
+
+
+@pytest.mark.parametrize("size", [100, 2 * MIB])
+def test_get_misses_promptly_when_build_result_was_evicted(gateways: Gateways, size: int) -> None:
+    one, two = gateways
+    data = os.urandom(size)
+    assert one("PUT", "/cache/ac/result", data).status == 201
+    one.node.delete("ac/result", local=True, force=True)
+    for gateway in gateways:  # A miss takes longer while the record or the cluster is new.
+        assert gateway("GET", "/cache/ac/result").status == 404
+    for gateway in gateways:
+        for method in ("GET", "HEAD"):
+            started_at = time.monotonic()
+            assert gateway(method, "/cache/ac/result").status == 404
+            assert time.monotonic() - started_at < HOLDER_PROBE_DELAY_S
+    assert two("PUT", "/cache/ac/result", data).status == 201
+    assert one("GET", "/cache/ac/result").body == data
+
+
+def test_get_evicts_build_result_when_another_copy_exists() -> None:
+    with cluster(nodes=2, settings=SETTINGS | {"gateway.copies": 2}) as nodes:
+        one, two = map(GatewayClient, nodes)
+        assert two("PUT", "/cache/ac/result", os.urandom(10 * MIB)).status == 201
+        data = os.urandom(4 * MIB)
+        one.node.import_bytes(data, "file")
+        two.node.import_bytes(os.urandom(4 * MIB), "filler")
+        assert two("GET", "/cache/file").body == data
+
+
+def test_get_keeps_only_copy_of_build_result_when_store_is_full(gateways: Gateways) -> None:
+    one, two = gateways
+    result = os.urandom(10 * MIB)
+    assert two("PUT", "/cache/ac/result", result).status == 201
+    assert one("PUT", "/cache/file", os.urandom(10 * MIB)).status == 201
+    assert two("GET", "/cache/file").status == 507
+    assert two("GET", "/cache/ac/result").body == result

@@ -1,0 +1,175 @@
+"""Tests that the library, plain HTTP and S3 all see the same names."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.testing import cluster
+from tests.gateway.conftest import GatewayClient
+from tests.gateway.s3.test_api import xml_texts
+
+Gateways = tuple[GatewayClient, GatewayClient]
+FILES = {"a.txt": b"a", "empty": b"", "sub/b": os.urandom(2**20 + 1), "sub/deep/c": b"c"}
+
+
+@pytest.fixture(scope="module")
+def directory(gateways: Gateways, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Import `FILES` as `trees/model`, between two files whose names sort around it."""
+    root = tmp_path_factory.mktemp("model")
+    for name, data in FILES.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_bytes(data)
+    gateways[0].node.import_file(root, "trees/model")
+    for name in ("model.txt", "model0"):
+        gateways[0].node.import_bytes(b"data", f"trees/{name}")
+    return root
+
+
+def list_keys(gateway: GatewayClient, query: str) -> list[str]:
+    """List the keys and common prefixes of the bucket `trees`, one per page."""
+    found = [""]
+    while True:
+        page = gateway("GET", f"/s3/trees?max-keys=1&marker={quote(found[-1])}&{query}")
+        found += xml_texts(page, "Key") + xml_texts(page, "Prefix")[1:]
+        if xml_texts(page, "IsTruncated") == ["false"]:
+            return found[1:]
+
+
+@pytest.mark.parametrize("writer", ["import", "cache", "s3"])
+def test_file_is_readable_through_every_interface(gateways: Gateways, writer: str) -> None:
+    one, two = gateways
+    cid, data = f"everywhere/{writer}", os.urandom(1000)
+    if writer == "import":
+        one.node.import_bytes(data, cid)
+    else:
+        assert one("PUT", f"/{writer}/{cid}", data).status in (200, 201)
+    plain, s3 = two("GET", f"/cache/{cid}"), two("GET", f"/s3/{cid}")
+    assert two.node.read(cid) == plain.body == s3.body == data
+    listed = two("GET", f"/s3/everywhere?prefix={writer}")
+    assert xml_texts(listed, "ETag") == [plain.headers["etag"]] == [s3.headers["etag"]]
+    assert s3.headers["etag"].endswith('-1"') == (writer != "s3")
+    assert [task.size for task in two.node.list_all(cid).tasks] == [len(data)]
+
+
+@pytest.mark.usefixtures("directory")
+@pytest.mark.parametrize("frontend", ["cache", "s3"])
+def test_get_serves_file_inside_directory(gateways: Gateways, frontend: str) -> None:
+    _, two = gateways
+    base = f"/{frontend}/trees/model"
+    for name, data in FILES.items():
+        assert two("GET", f"{base}/{name}").body == data
+        assert two("HEAD", f"{base}/{name}").headers["content-length"] == str(len(data))
+    assert two("GET", f"{base}/sub/b", headers={"Range": "bytes=-5"}).body == FILES["sub/b"][-5:]
+    assert two("GET", f"{base}/missing").status == 404
+    assert two("DELETE", f"{base}/a.txt").status == 403
+    for path in (base, f"{base}/sub"):
+        assert two("GET", path).status == (301 if frontend == "cache" else 404)
+
+
+@pytest.mark.usefixtures("directory")
+def test_listing_expands_directory_only_when_prefix_is_inside(gateways: Gateways) -> None:
+    _, two = gateways
+    assert list_keys(two, "") == list_keys(two, "delimiter=/") == ["model.txt", "model/", "model0"]
+    assert list_keys(two, "prefix=model/") == [f"model/{name}" for name in FILES]
+    assert list_keys(two, "prefix=model/sub/&delimiter=/") == ["model/sub/b", "model/sub/deep/"]
+    (etag,) = xml_texts(two("GET", "/s3/trees?prefix=model/a"), "ETag")
+    assert two("HEAD", "/s3/trees/model/a.txt").headers["etag"] == etag
+    assert b'href="./deep/"' in two("GET", "/cache/trees/model/sub/").body
+
+
+def test_get_serves_file_inside_uploaded_model(gateways: Gateways) -> None:
+    one, two = gateways
+    one("POST", "/api/repos/create", b'{"name": "uploaded", "organization": "team"}')
+    commit = {"key": "file", "value": {"path": "sub/a", "content": b64encode(b"data").decode()}}
+    url = "/api/models/team/uploaded/commit/main"
+    assert one("POST", url, json.dumps(commit).encode()).status == 200
+    for frontend in ("cache", "s3"):
+        assert two("GET", f"/{frontend}/team/uploaded/sub/a").body == b"data"
+    assert xml_texts(two("GET", "/s3/team?prefix=uploaded/"), "Key") == ["uploaded/sub/a"]
+
+
+def test_task_shadows_file_inside_directory(gateways: Gateways, directory: Path) -> None:
+    one, two = gateways
+    one.node.import_file(directory, "shadowed")
+    assert one("PUT", "/s3/shadowed/a.txt", b"newer").status == 200
+    assert two("GET", "/cache/shadowed/a.txt").body == b"newer"
+    assert xml_texts(two("GET", "/s3/shadowed?prefix=a"), "Size") == ["5"]
+
+
+@pytest.mark.usefixtures("directory")
+def test_copy_extracts_file_from_directory(gateways: Gateways) -> None:
+    one, two = gateways
+    copied = two("PUT", "/s3/extracted/s3", headers={"x-amz-copy-source": "trees/model/sub/b"})
+    assert xml_texts(copied, "ETag") == [f'"{hashlib.md5(FILES["sub/b"]).hexdigest()}"']
+    destination = {"Destination": "/cache/extracted/dav"}
+    assert two("COPY", "/cache/trees/model/sub/b", headers=destination).status == 201
+    assert one.node.read("extracted/s3") == one.node.read("extracted/dav") == FILES["sub/b"]
+
+
+def test_listing_succeeds_when_entry_has_no_copy(gateways: Gateways, directory: Path) -> None:
+    one, two = gateways
+    one.node.import_bytes(os.urandom(10), "lost/file")
+    one.node.import_file(directory / "sub", "lost/directory")
+    for cid in ("lost/file", "lost/directory"):
+        one.node.delete(cid, local=True, force=True)
+    listed = two("GET", "/s3/lost")
+    assert xml_texts(listed, "Key") + xml_texts(listed, "Prefix")[1:] == ["file", "directory/"]
+
+
+def test_internal_tasks_are_inaccessible(gateways: Gateways) -> None:
+    one, _ = gateways
+    assert one("PUT", "/s3/marked").status == 200
+    assert one("PUT", "/cache/public", b"").status == 201
+    marker = f"{INTERNAL_PREFIX}s3/buckets/marked"
+    for method in ("GET", "PUT", "DELETE", "PROPFIND"):
+        for path in (marker, quote(marker, safe=""), INTERNAL_PREFIX):
+            assert one(method, f"/cache/{path}").status == 403
+    assert one("COPY", "/cache/public", headers={"Destination": f"/cache/{marker}"}).status == 403
+    assert one("GET", f"/s3/{marker}").status == 400
+    assert one("PUT", "/s3/marked/key", headers={"x-amz-copy-source": marker}).status == 400
+    assert INTERNAL_PREFIX.encode() not in one("GET", "/cache/").body
+
+
+def test_get_returns_one_version_when_path_is_replaced_concurrently(gateways: Gateways) -> None:
+    one, two = gateways
+
+    def put(version: int) -> None:
+        data = bytes([version]) * (10, 100_000, 2**21)[version % 3]
+        assert one("PUT", "/s3/racing/key", data, {"x-amz-meta-v": str(version)}).status == 200
+
+    put(0)
+    with ThreadPoolExecutor(1) as pool:
+        puts, latest = [pool.submit(put, version) for version in range(1, 20)], 0
+        while not puts[-1].done():
+            got = two("GET", "/s3/racing/key")
+            assert got.status == 200, got.body
+            assert got.headers["etag"] == f'"{hashlib.md5(got.body).hexdigest()}"'
+            assert int(got.headers["x-amz-meta-v"]) == got.body[0] >= latest
+            latest = got.body[0]
+    for future in puts:
+        future.result()
+
+
+def test_gateway_changes_only_its_own_files_when_node_is_shared(tmp_path: Path) -> None:
+    settings = {"gateway.listen": "127.0.0.1:0", "shared_socket": str(tmp_path / "shared.sock")}
+    with cluster(nodes=1, settings=settings) as (node,):
+        gateway = GatewayClient(node)
+        node.import_bytes(b"imported", "bucket/imported")
+        for method in ("PUT", "DELETE"):
+            assert gateway(method, "/s3/bucket/imported", b"").status == 403
+        destination = {"Destination": "/cache/bucket/moved"}
+        assert gateway("MOVE", "/cache/bucket/imported", headers=destination).status == 403
+        assert node.read("bucket/imported") == b"imported"
+        for data in (b"first", b"second"):
+            assert gateway("PUT", "/s3/bucket/uploaded", data).status == 200
+        assert gateway("DELETE", "/cache/bucket/uploaded").status == 204
+        assert gateway("POST", "/s3/bucket/large?uploads").status == 200

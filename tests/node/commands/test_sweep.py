@@ -1,0 +1,298 @@
+"""Tests for indexes and the sweep, in a simulated cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache.errors import Busy, NotFound
+from gossipcache.model.config import Role
+from gossipcache.node.commands import sweep
+from gossipcache.node.content.indexes import MissingMember
+from gossipcache.node.node import Node
+from gossipcache.protocol.index import COMMIT_MEDIA_TYPE, compute_sha256_cid
+from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
+from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, PushRequest, TaskQuery
+from gossipcache.system.concurrency import result_or_error
+from gossipcache.system.filesystem import BytesFile
+from tests.node.harness import SimCluster, run_in_cluster
+
+GRACE_S = 20.0
+PEER: frozenset[Role] = frozenset(["peer"])
+
+
+@pytest.fixture(autouse=True)
+def short_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweep, "GRACE_PERIOD_S", GRACE_S)
+
+
+async def put(
+    world: SimCluster, on: str, data: bytes, cid: str | None = None, **options: Any
+) -> str:
+    request = ImportRequest(None, cid, **options)
+    return (
+        await world.run_on_node(on, lambda node: node.import_file(request, BytesFile(data)))
+    ).cid
+
+
+async def put_member(world: SimCluster, on: str, data: bytes) -> str:
+    return await put(world, on, data, retention="indexed")
+
+
+def encode_commit(*contents: bytes) -> bytes:
+    files = {
+        f"file-{number}": {"size": len(data), "digest": compute_sha256_cid(data)}
+        for number, data in enumerate(contents)
+    }
+    return json.dumps({"files": files}).encode()
+
+
+async def publish(node: Node, cid: str, document: bytes, delay_s: float = 0.0) -> None:
+    async with sweep.protect_members(node.services, document) as size:
+        await trio.sleep(delay_s)
+        metadata = (("content-type", COMMIT_MEDIA_TYPE),)
+        request = ImportRequest(None, cid, replace=True, metadata=metadata, indexed_size=size)
+        await node.import_file(request, BytesFile(document))
+
+
+async def put_model(world: SimCluster, on: str, cid: str, *contents: bytes) -> list[str]:
+    digests = [await put_member(world, on, data) for data in contents]
+    await world.run_on_node(on, partial(publish, cid=cid, document=encode_commit(*contents)))
+    return digests
+
+
+async def run_sweep(world: SimCluster, on: str = "n0") -> int:
+    return await world.run_on_node(on, lambda node: sweep.sweep(node.services))
+
+
+async def list_members(world: SimCluster) -> set[str]:
+    page = await world.run_on_node("n0", lambda node: node.list_cluster_tasks("sha256:"))
+    return {task.cid for task in page.tasks}
+
+
+async def start_peer(world: SimCluster) -> str:
+    name = world.add_machine(admitted=tuple(PEER), roles=PEER).name
+    await world.start(name)
+    await world.wait_converged(len(world.machines))
+    return name
+
+
+def test_sweep_deletes_only_old_members_that_no_index_lists() -> None:
+    async def test(world: SimCluster) -> None:
+        listed = await put_model(world, "n1", "model", b"listed")
+        await put_member(world, "n1", b"abandoned")
+        imported = await put(world, "n1", b"imported")
+        await put_member(world, "n2", b"imported")
+        await trio.sleep(2 * GRACE_S)
+        fresh = await put_member(world, "n1", b"fresh")
+        assert await run_sweep(world) == 1
+        assert await list_members(world) == {*listed, imported, fresh}
+
+    run_in_cluster(test, write="publisher")
+
+
+def test_delete_frees_unshared_members_promptly() -> None:
+    async def test(world: SimCluster) -> None:
+        await put_model(world, "n1", "one", b"shared", b"first")
+        kept = await put_model(world, "n1", "two", b"shared", b"second")
+        for cid, remaining in (("one", set(kept)), ("two", set())):
+            request = DeleteRequest(TaskQuery(cid))
+            await world.run_on_node("n2", partial(Node.delete, request=request))
+            await trio.sleep(2)
+            assert await list_members(world) == remaining
+        assert world.node("n1").services.store.index.used_bytes == 0
+
+    run_in_cluster(test)
+
+
+def test_sweep_keeps_members_of_previous_version() -> None:
+    async def test(world: SimCluster) -> None:
+        _, *kept = [(await put_model(world, "n1", "model", data))[0] for data in (b"1", b"2", b"3")]
+        await trio.sleep(2 * GRACE_S)
+        await run_sweep(world)
+        assert await list_members(world) == set(kept)
+
+    run_in_cluster(test)
+
+
+def test_sweep_keeps_members_while_their_index_is_being_published() -> None:
+    async def test(world: SimCluster) -> None:
+        kept = await put_model(world, "n1", "one", b"shared")
+        slow = partial(publish, cid="two", document=encode_commit(b"shared"), delay_s=10)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.run_on_node, "n2", slow)
+            await trio.sleep(2)
+            await world.run_on_node("n1", lambda node: node.delete(DeleteRequest(TaskQuery("one"))))
+        assert await list_members(world) == set(kept)
+
+    run_in_cluster(test)
+
+
+@pytest.mark.parametrize("action", ["publish", "move"])
+def test_sweep_keeps_members_when_index_appears_after_its_listing(
+    monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    async def test(world: SimCluster) -> None:
+        work: Callable[[Node], Awaitable[object]]
+        if action == "publish":
+            kept = [await put_member(world, "n1", b"weights")]
+            work = partial(publish, cid="new", document=encode_commit(b"weights"))
+        else:
+            kept = await put_model(world, "n1", "old", b"weights")
+            work = partial(Node.copy, request=CopyRequest(TaskQuery("old"), "new", move=True))
+        await trio.sleep(2 * GRACE_S)
+        list_tasks, pending = sweep._list_tasks, [work]
+
+        async def list_then_publish(services: Any, prefix: str, is_wanted: Any) -> object:
+            found = await list_tasks(services, prefix, is_wanted)
+            if not prefix and pending:
+                await world.run_on_node("n1", pending.pop())
+            return found
+
+        monkeypatch.setattr(sweep, "_list_tasks", list_then_publish)
+        assert await run_sweep(world) == 0
+        assert not pending
+        assert await list_members(world) == set(kept)
+
+    run_in_cluster(test)
+
+
+def test_publish_names_missing_member() -> None:
+    async def test(world: SimCluster) -> None:
+        work = partial(publish, cid="model", document=encode_commit(b"missing"))
+        error = await result_or_error(partial(world.run_on_node, "n1", work))
+        assert isinstance(error, MissingMember)
+        assert (error.code, error.digest) == (NotFound.code, compute_sha256_cid(b"missing"))
+
+    run_in_cluster(test)
+
+
+def test_sweep_aborts_when_listing_is_incomplete() -> None:
+    async def test(world: SimCluster) -> None:
+        await put_member(world, "n0", b"abandoned")
+        await trio.sleep(2 * GRACE_S)
+        records = world.node("n0").services.records
+        list_tasks = records.list_tasks
+
+        async def lose_roots(prefix: str, after: Any) -> Any:
+            page = await list_tasks(prefix, after)
+            return page if prefix else type(page)((), None, (world.node("n1").node_id,))
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(records, "list_tasks", lose_roots)
+            assert isinstance(await result_or_error(partial(run_sweep, world)), Busy)
+        assert await list_members(world)
+
+    run_in_cluster(test)
+
+
+@pytest.mark.parametrize("is_peer", [True, False])
+def test_unreadable_index_blocks_sweep_for_limited_time_only_if_from_peer(
+    monkeypatch: pytest.MonkeyPatch, is_peer: bool
+) -> None:
+    monkeypatch.setattr(sweep, "MAX_BLOCKED_S", 60.0)
+
+    async def test(world: SimCluster) -> None:
+        publisher = await start_peer(world) if is_peer else "n2"
+        own = await put_model(world, publisher, "model", b"own")
+        abandoned = await put_member(world, "n1", b"abandoned")
+        await world.kill(publisher)
+        await trio.sleep(2 * GRACE_S)
+        assert isinstance(await result_or_error(partial(run_sweep, world)), Busy)
+        assert await list_members(world) == {*own, abandoned}
+        await trio.sleep(sweep.MAX_BLOCKED_S)
+        await result_or_error(partial(run_sweep, world))
+        assert await list_members(world) == ({*own} if is_peer else {*own, abandoned})
+
+    run_in_cluster(test, write="publisher")
+
+
+def test_sweep_aborts_when_nested_index_is_unreadable() -> None:
+    async def test(world: SimCluster) -> None:
+        layer = await put_member(world, "n1", b"layer")
+        image = await put_member(world, "n2", json.dumps({"layers": [{"digest": layer}]}).encode())
+        document = json.dumps({"manifests": [{"digest": image}]}).encode()
+        await put(world, "n1", document, "oci/app", indexed_size=1)
+        await world.kill("n2")
+        await trio.sleep(2 * GRACE_S)
+        assert isinstance(await result_or_error(partial(run_sweep, world)), Busy)
+        assert await list_members(world) == {layer, image}
+
+    run_in_cluster(test)
+
+
+def test_sweep_reads_index_that_does_not_fit_in_store() -> None:
+    async def test(world: SimCluster) -> None:
+        kept = await put_member(world, "n1", b"kept")
+        await put_member(world, "n1", b"abandoned")
+        document = encode_commit(b"kept").ljust(MAX_INLINE_CONTENT_BYTES + 1)
+        await world.run_on_node("n1", partial(publish, cid="model", document=document))
+        await trio.sleep(2 * GRACE_S)
+        world.node("n0").services.store.set_quota(1)
+        assert await run_sweep(world) == 1
+        assert await list_members(world) == {kept}
+
+    run_in_cluster(test)
+
+
+def test_sweep_ignores_malformed_index() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n2", b'{"files":' + b"[" * 5000, "garbage", indexed_size=1)
+        await put_member(world, "n1", b"abandoned")
+        await trio.sleep(2 * GRACE_S)
+        assert await run_sweep(world) == 1
+
+    run_in_cluster(test)
+
+
+@pytest.mark.parametrize("has_members", [True, False])
+def test_periodic_sweep_runs_only_when_cluster_has_members(
+    monkeypatch: pytest.MonkeyPatch, has_members: bool
+) -> None:
+    monkeypatch.setattr(sweep, "FIRST_SWEEP_DELAY_S", 3 * GRACE_S)
+    list_tasks, prefixes = sweep._list_tasks, []
+
+    async def record_listing(services: Any, prefix: str, is_wanted: Any) -> object:
+        prefixes.append(prefix)
+        return await list_tasks(services, prefix, is_wanted)
+
+    monkeypatch.setattr(sweep, "_list_tasks", record_listing)
+
+    async def test(world: SimCluster) -> None:
+        await put(world, "n1", b"content", retention="indexed" if has_members else "keep")
+        await trio.sleep(4 * GRACE_S)
+        assert bool(prefixes) == has_members
+        assert bool(await list_members(world)) != has_members
+
+    run_in_cluster(test)
+
+
+@pytest.mark.parametrize("command", ["push", "pin", "follow"])
+def test_command_on_index_covers_its_members(command: str) -> None:
+    async def test(world: SimCluster) -> None:
+        members = await put_model(world, "n0", "model", b"a" * 5000, b"b" * 5000)
+        query = TaskQuery("model")
+        if command == "follow":
+            await world.run_on_node("n1", lambda node: node.follow(query))
+            await trio.sleep(5)
+        else:
+            await world.run_on_node("n0", lambda node: node.push(PushRequest(query, ("n1",))))
+        if command == "pin":
+            await world.run_on_node("n1", lambda node: node.pin(query, True))
+        assert {task.cid for task in world.node("n1").list_tasks()} == {"model", *members}
+
+        await world.kill("n1")
+        await world.start("n1")
+        await world.wait_converged(3)
+        await trio.sleep(5)
+        world.node("n1").services.store.set_quota(1)
+        await world.run_on_node("n1", lambda node: node.gc())
+        kept = {task.cid for task in world.node("n1").list_tasks()}
+        assert kept == (set() if command == "push" else {"model", *members})
+
+    run_in_cluster(test)

@@ -1,0 +1,72 @@
+"""Helpers for inspecting and changing the content of simulated nodes."""
+
+from __future__ import annotations
+
+from pathlib import PurePath
+
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import ImportResult
+from gossipcache.requests import CopyRequest
+from gossipcache.transfer.store.rows import Reference
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    make_export_request,
+    make_import_request,
+    query,
+    read,
+)
+
+
+def make_content(number: int, size: int = 3 * PIECE_BYTES) -> bytes:
+    """Return content that begins with `number`."""
+    return (b"%08d" % number).ljust(size, b"%d" % (number % 10))
+
+
+async def import_latest(
+    world: SimCluster, machine: str, data: bytes, **options: object
+) -> ImportResult:
+    """Create or replace the name `latest`, without telling the oracle."""
+    path = world.machines[machine].write_user_file(f"in-{data[:8].decode()}", data)
+    request = make_import_request(path, "latest", **({"replace": True} | options))
+    return await world.run_on_node(machine, lambda node: node.import_file(request))
+
+
+async def export_content(world: SimCluster, machine: str, cid: str = "latest") -> bytes | None:
+    """Export a name that the oracle does not know, and return its content."""
+    world.machines[machine].write_user_file("out", b"")
+    request = make_export_request(cid, "out", overwrite=True, sync=True)
+    await world.run_on_node(machine, lambda node: node.export(request))
+    return read(world, machine, "out")
+
+
+async def copy_name(world: SimCluster, machine: str, source: str, cid: str) -> ImportResult:
+    return await world.run_on_node(machine, lambda node: node.copy(CopyRequest(query(source), cid)))
+
+
+def list_complete(world: SimCluster, machine: str) -> list[str]:
+    """Return the names whose current content is complete on a machine."""
+    return [task.cid for task in world.node(machine).list_tasks() if task.complete]
+
+
+def list_states(world: SimCluster, machine: str, cid: str = "latest") -> list[str]:
+    """Return the states of a name's references on a machine, newest first."""
+    index = world.node(machine).services.store.index
+    return [item.state for item in index.get_references(derive_task_id(cid, ""))]
+
+
+def get_current(world: SimCluster, machine: str, cid: str, tag: str = "") -> Reference:
+    current = world.node(machine).services.store.index.find_current(derive_task_id(cid, tag))
+    assert current is not None
+    return current
+
+
+def get_content_path(world: SimCluster, machine: str, cid: str, tag: str = "") -> PurePath:
+    store = world.node(machine).services.store
+    blob = store.index.get_blob(get_current(world, machine, cid, tag).blob_id)
+    return store.files.get_path(blob.location.file_number)
+
+
+def flip_bit(world: SimCluster, machine: str, cid: str, offset: int, tag: str = "") -> None:
+    """Corrupt a machine's copy without its node noticing."""
+    world.machines[machine].disk.flip_bit(get_content_path(world, machine, cid, tag), offset)

@@ -1,0 +1,10 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.transfer.store.support import SimHarness
+
+
+@pytest.fixture
+def sim() -> SimHarness:
+    return SimHarness.create()

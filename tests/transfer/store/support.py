@@ -1,0 +1,170 @@
+"""Helpers that damage a store, and check its invariants."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import PurePath
+from typing import Any
+
+from msgspec.structs import replace
+
+from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import NewBlob
+from sim.storage.disk import SimDisk
+from tests.fakes.manifests import (
+    PIECE,
+    TASK,
+    build_digest_tree,
+    make_reference,
+    manifest_for,
+    random_content,
+)
+from tests.transfer.samples import StoreHarness
+
+HOME = PurePath("/home")
+OLD = random_content(2 * PIECE + 7, seed=1)
+NEW = random_content(3 * PIECE, seed=2)
+OTHER = derive_task_id("other", "")
+MODEL = {
+    "a.bin": random_content(16 * PIECE + 1, seed=3),
+    "b.bin": random_content(17 * PIECE, seed=4),
+    "config": b"small",
+}
+TUNED_MODEL = MODEL | {"README": b"shifts the offsets", "b.bin": random_content(16 * PIECE, seed=5)}
+
+
+class SimHarness(StoreHarness):
+    """A store on a simulated disk."""
+
+    disk: SimDisk
+
+    @classmethod
+    def create(cls) -> SimHarness:
+        disk = SimDisk()
+        disk.make_dirs(HOME)
+        disk.sync_dir(HOME.parent)
+        return cls(disk, HOME)
+
+    def crash(self, *, power_loss: bool = True, rng: random.Random | None = None) -> None:
+        self.disk = self.disk.crash(power_loss=power_loss, rng=rng)
+        self.reopen()
+
+    def run_during(self, operation: str, action: Callable[[], object]) -> None:
+        """Run `action` just before the next disk operation of a kind, as another thread might."""
+
+        def observe(kind: str, *_: object) -> None:
+            if kind == operation:
+                self.disk.medium.observer = None
+                action()
+
+        self.disk.medium.observer = observe
+
+    def leave_free(self, size_bytes: int) -> None:
+        """Resize the disk so that it has `size_bytes` of free space."""
+        self.disk.medium.capacity_bytes = self.disk.used_bytes + size_bytes
+
+
+def make_blob(content: bytes) -> NewBlob:
+    return NewBlob(manifest_for(content).manifest.blob, build_digest_tree(content), content)
+
+
+def refer_to(content: bytes, **options: Any) -> Reference:
+    return make_reference(manifest_for(content, **options))
+
+
+def make_pending(content: bytes, **options: Any) -> Reference:
+    return replace(
+        Reference.create(manifest_for(content, **options), "unpublished", 0), is_pending=True
+    )
+
+
+def import_pack(harness: StoreHarness, contents: dict[str, bytes]) -> list[TaskId]:
+    references = [refer_to(content, cid=cid) for cid, content in contents.items()]
+    harness.commit(references, [make_blob(content) for content in contents.values()])
+    return [item.task_id for item in references]
+
+
+def write_download(harness: StoreHarness, content: bytes, signed: SignedManifest) -> None:
+    """Start or resume a download and write all missing pieces, without syncing them."""
+    blob = harness.begin_download(content, signed)
+    harness.write(content, signed, blob.have.missing())
+    harness.store.finish_download(signed.blob_id)
+
+
+def complete_download(harness: StoreHarness, content: bytes, signed: SignedManifest) -> None:
+    with harness.store.lease(signed.blob_id):
+        write_download(harness, content, signed)
+        harness.store.sync_download(signed.blob_id)
+    harness.store.collect_garbage()
+
+
+def build_directory(files: dict[str, bytes], cid: str) -> tuple[bytes, SignedManifest]:
+    """Return the blob and the manifest of a directory, as another node would serve them."""
+    source = SimHarness.create()
+    signed = source.import_directory(cid, files)
+    return source.content(signed.task_id), signed
+
+
+def get_segment_path(harness: StoreHarness, position: int, task_id: TaskId = TASK) -> PurePath:
+    return harness.store.files.get_path(harness.blob(task_id).segments[position].file_number)
+
+
+def pin(harness: StoreHarness, task_id: TaskId = TASK) -> None:
+    harness.store.update_references(
+        [task_id], lambda _, items: [replace(item, is_pinned=True) for item in items], "required"
+    )
+
+
+def overwrite(harness: StoreHarness, path: PurePath, offset: int, data: bytes = b"bad") -> None:
+    with closing(harness.disk.open(path, "write")) as file:
+        file.write_at(offset, data)
+        file.sync()
+
+
+def truncate(harness: StoreHarness, path: PurePath, size: int) -> None:
+    with closing(harness.disk.open(path, "write")) as file:
+        file.truncate(size)
+
+
+def corrupt_index(harness: StoreHarness) -> None:
+    harness.store.close()
+    overwrite(harness, harness.root / "store" / "index", 0)
+
+
+def list_files(harness: StoreHarness) -> list[str]:
+    return harness.disk.list_dir(harness.store.files.directory)
+
+
+def check_invariants(sim: SimHarness) -> None:
+    """Check that every claim of the index is true, and that the quota matches the disk."""
+    store, index = sim.store, sim.store.index
+    store.collect_garbage()
+    for task_id in index.list_task_ids():
+        references = index.get_references(task_id)
+        assert sum(item.is_current for item in references) <= 1
+        for item in references:
+            assert index.find_blob(item.blob_id) is not None
+            assert item.is_pending or item.generation > index.get_deleted_generation(task_id)
+    for blob in index.list_blobs():
+        assert index.is_referenced(blob.blob_id)
+        if blob.is_complete:
+            assert store.load_tree(blob.blob_id).root == blob.info.root
+        if blob.have.count:
+            assert store.verify(blob.blob_id) == ()
+    blobs = index.list_blobs()
+    charged = {blob.location.file_number for blob in blobs if not blob.is_borrowed}
+    segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}
+    numbers = {blob.location.file_number for blob in blobs}
+    names = set(list_files(sim))
+    assert {str(number) for number in numbers} <= names
+    assert names <= {*map(str, (*numbers, *segments)), *(f"{number}.meta" for number in numbers)}
+    paths = filter(sim.disk.stat, map(store.files.get_path, (*charged, *segments)))
+    allocated_bytes = sum(map(sim.disk.room, paths))
+    assert index.used_bytes == sum(blob.disk_bytes for blob in blobs) + sum(segments.values())
+    assert allocated_bytes <= index.used_bytes
+    if all(blob.is_complete for blob in blobs):
+        assert index.used_bytes <= allocated_bytes + 4096 * len(blobs)
