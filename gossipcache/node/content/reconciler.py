@@ -53,12 +53,14 @@ class _Hold:
 
     def is_fulfilled(self, record: TaskRecord | None) -> bool:
         """Return whether the record shows this write, which matters if its publisher has died."""
-        current = None if record is None else record.manifest
-        return (
-            current is not None
-            and self.deadline < math.inf
-            and (current.blob_id, current.publisher) == (self.blob_id, self.publisher)
-            and current.manifest.generation >= self.generation
+        if record is None or self.deadline == math.inf:
+            return False
+        deleted = None if record.tombstone is None else record.tombstone.manifest
+        return any(
+            (signed.blob_id, signed.publisher) == (self.blob_id, self.publisher)
+            and signed.manifest.generation >= self.generation
+            for signed in (record.manifest, record.previous, deleted)
+            if signed is not None
         )
 
 
