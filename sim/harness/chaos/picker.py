@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TypeVar
 
 from sim.cluster.cluster import SimCluster
+from sim.harness.chaos import replace_workload
 
 T = TypeVar("T")
 
@@ -108,9 +109,14 @@ class FaultPicker:
         return tuple(self._eligible_nodes())
 
     def pick_data_file(self, name: str) -> str:
-        """Pick a data file from the named node's store."""
+        """Pick a data file whose name does not move, because replaced content may never be read."""
         store = self._cluster.node(name).services.store
-        blobs = [blob for blob in store.index.list_blobs() if blob.link is None]
+        blobs = [
+            store.index.get_blob(item.blob_id)
+            for item in store.index.list_current()
+            if item.signed.manifest.cid not in replace_workload.NAMES
+        ]
+        blobs = [blob for blob in blobs if blob.link is None]
         paths = [str(store.files.get_path(blob.location.file_number)) for blob in blobs]
         return self._choose(paths)
 

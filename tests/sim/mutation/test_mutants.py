@@ -42,7 +42,7 @@ def test_mutants_are_detected_and_control_runs_pass() -> None:
 
 @pytest.mark.soak
 def test_run_mutants_shrinks_failing_run() -> None:
-    (result,) = run_mutants([MUTANTS["conflict-not-seen"]], [1], jobs=1, shrink_s=2.0)
+    (result,) = run_mutants([MUTANTS["replace-without-second-copy"]], [1], jobs=1, shrink_s=2.0)
     assert result.detecting_run is not None
     stats = result.detecting_run.shrinkage
     assert stats is not None
