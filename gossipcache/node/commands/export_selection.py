@@ -6,7 +6,6 @@ unpacks like any other. They cannot be served from the store, because the blob s
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from contextlib import aclosing
 from functools import partial
@@ -16,6 +15,7 @@ from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import FetchResult
 from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.read import TaskReader, open_reader
+from gossipcache.node.content.availability import format_name_arguments
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.requests import FetchRequest
 from gossipcache.system.filesystem import DiskFile, decode_path
@@ -45,10 +45,9 @@ async def export_selection(
             partial(_select_entries, reader.entries, manifest.times, request.path_filter)
         )
         if not listing.entries:
-            tag = ["-t", query.tag] if query.tag else []
             raise NotFound(
                 f"cannot select files in {query.cid!r}: no file matches",
-                f"run 'gossipcache ls {shlex.join([query.cid, *tag])} --files' to list them",
+                f"run 'gossipcache ls {format_name_arguments(query)} --files' to list them",
             )
         header = await run(partial(encode_listing, listing))
         await run(partial(file.write_at, 0, header))

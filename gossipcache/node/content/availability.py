@@ -129,9 +129,13 @@ async def explain_not_found(
     )
 
 
+def format_name_arguments(query: TaskQuery) -> str:
+    """Return the command-line arguments that select a task, quoted for a shell."""
+    return shlex.join([query.cid, *(["-t", query.tag] if query.tag else [])])
+
+
 def format_history_hint(query: TaskQuery) -> str:
-    arguments = shlex.join([query.cid, *(["-t", query.tag] if query.tag else [])])
-    return f"run 'gossipcache history {arguments}' to list its versions"
+    return f"run 'gossipcache history {format_name_arguments(query)}' to list its versions"
 
 
 async def _explain_missing_record(services: NodeContext, query: TaskQuery) -> GossipcacheError:

@@ -517,6 +517,8 @@ class _PublishBatch:
     async def _renew(self, item: Publication) -> None:
         """Raise the guarantees of content that was already published to those requested."""
         services, wanted = self._services, item.manifest
+        # A move always changes the record, or else opposite moves would delete both names.
+        is_move = item.action == "move"
         with _record_failure([item]):
             while True:
                 current = item.goal.signed
@@ -526,8 +528,7 @@ class _PublishBatch:
                     wanted.copies,
                     services.identity,
                     wanted.retention,
-                    force=item.action
-                    == "move",  # Otherwise opposite moves would delete both names.
+                    force=is_move,
                 )
                 if renewed is current:
                     return
