@@ -134,7 +134,7 @@ class NodeContext:
     def list_unexpired(self) -> list[Reference]:
         """Return the current references that have not expired by the schedulers' clock."""
         now_s = self.records.clock.confirmed_time()
-        return [item for item in self.store.index.list_current() if not item.is_expired(now_s)]
+        return [item for item in self.store.index.iter_current() if not item.is_expired(now_s)]
 
     def get_live_manifest(self, record: TaskRecord | None) -> SignedManifest | None:
         """Return a record's current manifest, unless the task is missing, deleted or expired."""

@@ -50,7 +50,10 @@ class MapRecord(msgspec.Struct, frozen=True):
 
 
 class CompactRecord(msgspec.Struct, frozen=True, array_like=True):
-    """Base class for untagged structures that are encoded as an array to save space."""
+    """Base class for untagged structures that are encoded as an array to save space.
+
+    A later version may append fields, which this one ignores.
+    """
 
 
 def _reject_tag(*_args: object) -> NoReturn:

@@ -38,7 +38,7 @@ from gossipcache.protocol.blob import (
     BlobInfo,
     choose_piece_size,
 )
-from gossipcache.protocol.codec import MapRecord, decode, encode
+from gossipcache.protocol.codec import CompactRecord, MapRecord, decode, encode
 from gossipcache.protocol.signing import Identity, Signed, verify, verify_batched
 from gossipcache.requests import Retention
 
@@ -68,7 +68,7 @@ _MetadataText = Annotated[str, Meta(max_length=MAX_METADATA_BYTES)]
 _RETENTION_ORDER = get_args(Retention)
 
 
-class Manifest(MapRecord, frozen=True, kw_only=True):
+class Manifest(CompactRecord, frozen=True, kw_only=True):
     """The binding of a task to a blob. Sizes are in bytes and times are Unix timestamps."""
 
     version: Literal[1] = 1

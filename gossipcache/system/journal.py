@@ -11,14 +11,15 @@ had been synced when the entry was written. It distinguishes a torn tail, which 
 and which is discarded, from corruption: an unreadable entry is corrupt if a later entry shows that
 it had already been synced.
 
-Only keys and offsets are kept in memory. All methods block and none is thread-safe.
+All live entries are kept in memory, so the file is read only when it is opened. Lookups never block
+and may run concurrently with a write. The other methods block, and must be serialized.
 """
 
 from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from hashlib import blake2b
 from pathlib import PurePath
@@ -46,7 +47,6 @@ _ENTRY_PREFIX_BYTES = _ENTRY_PREFIX.size
 _BODY_HEADER = struct.Struct(">BH")
 _BODY_HEADER_BYTES = _BODY_HEADER.size
 _MAX_BODY_BYTES = _BODY_HEADER.size + MAX_KEY_BYTES + MAX_VALUE_BYTES
-_SPAN_LENGTH_BITS = (_ENTRY_PREFIX_BYTES + _MAX_BODY_BYTES).bit_length()
 _PUT, _DELETE = 0, 1
 MAX_READ_ATTEMPTS = 3
 """The log is treated as corrupt after this many reads fail with EIO."""
@@ -57,12 +57,7 @@ JournalChange = tuple[bytes, bytes | None]
 """A key and its new value, or None to delete the key."""
 
 
-def _ignore_change(_key: bytes, _value: bytes | None) -> None:
-    pass
-
-
 class _Entry(NamedTuple):
-    offset: int
     end: int
     durable: int
     kind: int
@@ -79,8 +74,7 @@ class Journal:
         self._file = file
         self._end = len(_FILE_HEADER)
         self._durable = len(_FILE_HEADER)
-        self._spans: dict[bytes, int] = {}
-        """The span of each key's latest entry (see `_pack_span`), in file order."""
+        self._values: dict[bytes, bytes] = {}
         self._live_bytes = 0
         self._must_rewrite = False
         """Set when a failed sync has left the on-disk state unknown."""
@@ -90,19 +84,10 @@ class Journal:
         self._has_reserve = False
 
     @classmethod
-    def open(
-        cls,
-        disk: Disk,
-        path: PurePath,
-        on_change: Callable[[bytes, bytes | None], None] = _ignore_change,
-        *,
-        reserve: bool = False,
-    ) -> Journal:
+    def open(cls, disk: Disk, path: PurePath, *, reserve: bool = False) -> Journal:
         """Open the journal at `path`, creating it and its parent directories if necessary.
 
-        `on_change` is called for every replayed change (with None for a deletion), which saves
-        callers that need all values a second pass through `items`. With `reserve`, disk space is
-        held back so that some writes still succeed on a full disk.
+        With `reserve`, disk space is held back so that some writes still succeed on a full disk.
 
         Raises:
             UnsupportedVersion: The file has a newer format.
@@ -114,7 +99,7 @@ class Journal:
         if disk.stat(path) is None:
             journal = cls(disk, path, _create_empty_log(disk, path))
         else:
-            journal = cls._open_existing(disk, path, on_change, MAX_READ_ATTEMPTS)
+            journal = cls._open_existing(disk, path, MAX_READ_ATTEMPTS)
         if reserve:
             journal._reserve_path = _append_suffix(path, ".reserve")
             journal._has_reserve = disk.stat(journal._reserve_path) is not None
@@ -122,13 +107,7 @@ class Journal:
         return journal
 
     @classmethod
-    def _open_existing(
-        cls,
-        disk: Disk,
-        path: PurePath,
-        on_change: Callable[[bytes, bytes | None], None],
-        attempts: int,
-    ) -> Journal:
+    def _open_existing(cls, disk: Disk, path: PurePath, attempts: int) -> Journal:
         try:
             journal = cls(disk, path, disk.open(path, "write"))
         except OSError as error:
@@ -137,42 +116,31 @@ class Journal:
             journal = cls(disk, path, disk.open(path, "read"))
             journal._must_rewrite = True
         try:
-            journal._replay_log(on_change)
+            journal._replay_log()
         except OSError as error:
             journal._file.close()
             if error.errno != errno.EIO:
                 raise
             if attempts == 1:
                 raise journal._quarantine_corrupt_file(journal._end) from error
-            return cls._open_existing(disk, path, on_change, attempts - 1)
+            return cls._open_existing(disk, path, attempts - 1)
         except BaseException:
             journal._file.close()
             raise
         return journal
 
     def __len__(self) -> int:
-        return len(self._spans)
-
-    def __contains__(self, key: bytes) -> bool:
-        return key in self._spans
+        return len(self._values)
 
     def get(self, key: bytes) -> bytes | None:
-        """Read the value of `key` from disk, raising `IntegrityError` if it is corrupt."""
-        span = self._spans.get(key)
-        if span is None:
-            return None
-        offset, end = _unpack_span(span)
-        return self._parse_entry_or_raise(
-            self._file.read_at(offset, end - offset), offset, key
-        ).value
+        return self._values.get(key)
 
-    def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all (key, value) pairs, least recently written first.
+    def list_keys(self) -> list[bytes]:
+        return list(self._values)
 
-        Do not write while iterating. Raises `IntegrityError` if an entry is corrupt.
-        """
-        for entry, _ in self._iter_live_entries():
-            yield entry.key, entry.value
+    def items(self) -> Iterable[tuple[bytes, bytes]]:
+        """Return all (key, value) pairs, oldest key first. Do not write while iterating."""
+        return self._values.items()
 
     def put(self, key: bytes, value: bytes, sync: bool = True) -> None:
         """Set `key` to `value`. With `sync=False`, this is not durable until the next sync."""
@@ -192,7 +160,7 @@ class Journal:
         if self._must_rewrite:
             self.compact()
         batch = self._drop_noop_deletes(changes)
-        blob, spans = self._encode_batch(batch)
+        blob = b"".join(_encode_entry(key, value, self._durable) for key, value in batch)
         end = self._end + len(blob)
         if batch:
             self._append(blob)
@@ -205,8 +173,8 @@ class Journal:
                     self._file.truncate(self._end)
                 raise
         self._end = end
-        for (key, value), (offset, entry_end) in zip(batch, spans, strict=True):
-            self._update_index(key, None if value is None else (offset, entry_end))
+        for key, value in batch:
+            self._apply_change(key, value)
         if self._end > max(
             self._compaction_threshold_bytes, 2 * (self._live_bytes + len(_FILE_HEADER))
         ):
@@ -278,7 +246,7 @@ class Journal:
         self._disk.remove(new_path)
         file = self._disk.open(new_path, "create")
         try:
-            spans, end = self._copy_live_entries(file)
+            end = self._write_live_entries(file)
             file.sync()
             self._disk.rename(new_path, self._path)
         except BaseException:
@@ -288,9 +256,8 @@ class Journal:
             raise
         # The rename is the commit point: use the new file even if a later step fails.
         self._file.close()
-        self._file, self._spans = file, spans
+        self._file = file
         self._end = self._durable = end
-        self._live_bytes = end - len(_FILE_HEADER)
         self._must_rewrite = True
         self._disk.sync_dir(self._path.parent)
         self._must_rewrite = False
@@ -307,19 +274,10 @@ class Journal:
         batch: list[JournalChange] = []
         touched: set[bytes] = set()
         for key, value in changes:
-            if value is not None or key in self._spans or key in touched:
+            if value is not None or key in self._values or key in touched:
                 batch.append((key, value))
                 touched.add(key)
         return batch
-
-    def _encode_batch(self, batch: list[JournalChange]) -> tuple[bytes, list[tuple[int, int]]]:
-        parts, spans, offset = [], [], self._end
-        for key, value in batch:
-            entry = _encode_entry(key, value, self._durable)
-            parts.append(entry)
-            spans.append((offset, offset + len(entry)))
-            offset += len(entry)
-        return b"".join(parts), spans
 
     def _sync_to(self, end: int) -> None:
         try:
@@ -329,17 +287,17 @@ class Journal:
             raise
         self._durable = end
 
-    def _update_index(self, key: bytes, span: tuple[int, int] | None) -> None:
-        # Pop before inserting so that the dict stays in file order.
-        old = self._spans.pop(key, None)
-        if old is not None:
-            offset, end = _unpack_span(old)
-            self._live_bytes -= end - offset
-        if span is not None:
-            self._spans[key] = _pack_span(*span)
-            self._live_bytes += span[1] - span[0]
+    def _apply_change(self, key: bytes, value: bytes | None) -> None:
+        overhead_bytes = _ENTRY_PREFIX_BYTES + _BODY_HEADER_BYTES + len(key)
+        if (old := self._values.get(key)) is not None:
+            self._live_bytes -= overhead_bytes + len(old)
+        if value is None:
+            self._values.pop(key, None)
+        else:
+            self._values[key] = value
+            self._live_bytes += overhead_bytes + len(value)
 
-    def _replay_log(self, on_change: Callable[[bytes, bytes | None], None]) -> None:
+    def _replay_log(self) -> None:
         header = self._file.read_at(0, len(_FILE_HEADER))
         if not header.startswith(_MAGIC) or len(header) < len(_FILE_HEADER):
             raise self._quarantine_corrupt_file(0)
@@ -349,9 +307,7 @@ class Journal:
                 f"(the maximum is {FORMAT_VERSION})"
             )
         for entry in _scan_entries(self._file, len(_FILE_HEADER)):
-            is_put = entry.kind == _PUT
-            self._update_index(entry.key, (entry.offset, entry.end) if is_put else None)
-            on_change(entry.key, entry.value if is_put else None)
+            self._apply_change(entry.key, entry.value if entry.kind == _PUT else None)
             self._end = entry.end
         if self._must_rewrite:
             return
@@ -381,45 +337,16 @@ class Journal:
             f"the file was moved to {bad}; its contents will be rebuilt where possible",
         )
 
-    def _parse_entry_or_raise(self, data: bytes, offset: int, key: bytes) -> _Entry:
-        entry = _parse_entry(data, 0, offset)
-        if entry is None or entry.key != key:
-            raise IntegrityError(f"{self._path} is corrupt at byte {offset}")
-        return entry
-
-    def _iter_live_entries(self) -> Iterator[tuple[_Entry, bytes]]:
-        window, base = b"", 0
-        for key, span in self._spans.items():
-            offset, end = _unpack_span(span)
-            if end > base + len(window):
-                window = self._file.read_at(offset, max(_IO_CHUNK_BYTES, end - offset))
-                base = offset
-            raw = window[offset - base : end - base]
-            yield self._parse_entry_or_raise(raw, offset, key), raw
-
-    def _copy_live_entries(self, file: DiskFile) -> tuple[dict[bytes, int], int]:
-        spans: dict[bytes, int] = {}
+    def _write_live_entries(self, file: DiskFile) -> int:
+        """Write a log that holds only the current values, and return its size."""
         pending, start = bytearray(_FILE_HEADER), 0
-        for key, (entry, _) in zip(self._spans, self._iter_live_entries(), strict=True):
-            offset = start + len(pending)
-            # Re-encode the entry because `durable` is an offset into the old file.
-            pending += _encode_entry(entry.key, entry.value, 0)
-            spans[key] = _pack_span(offset, start + len(pending))
+        for key, value in self._values.items():
+            pending += _encode_entry(key, value, 0)
             if len(pending) >= _IO_CHUNK_BYTES:
                 file.write_at(start, pending)
                 start, pending = start + len(pending), bytearray()
         file.write_at(start, pending)
-        return spans, start + len(pending)
-
-
-def _pack_span(offset: int, end: int) -> int:
-    """Combine two offsets into one integer, which takes a quarter of the memory of a tuple."""
-    return offset << _SPAN_LENGTH_BITS | end - offset
-
-
-def _unpack_span(span: int) -> tuple[int, int]:
-    offset, length = divmod(span, 2**_SPAN_LENGTH_BITS)
-    return offset, offset + length
+        return start + len(pending)
 
 
 def _append_suffix(path: PurePath, suffix: str) -> PurePath:
@@ -471,7 +398,7 @@ def _parse_entry(window: bytes, at: int, offset: int) -> _Entry | None:
     kind, key_length = _BODY_HEADER.unpack_from(body)
     value_at = _BODY_HEADER_BYTES + key_length
     return _Entry(
-        offset, offset - at + end, durable, kind, body[_BODY_HEADER_BYTES:value_at], body[value_at:]
+        offset - at + end, durable, kind, body[_BODY_HEADER_BYTES:value_at], body[value_at:]
     )
 
 

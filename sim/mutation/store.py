@@ -33,8 +33,8 @@ STORE_MUTANTS = (
         name="unpublished-shown",
         breaks="an interrupted import is listed as a task",
         module="gossipcache.transfer.store.index",
-        old="for item in references if item.is_current]",
-        new="for item in references]",
+        old="for item in references if item.is_current)",
+        new="for item in references)",
         scenarios=("import-cut-off",),
     ),
     Mutant(

@@ -12,7 +12,7 @@ PACKAGE = Path(gossipcache.__file__).parent
 NEW_FIELDS = {
     "protocol/messages/membership.py": "    digest: Annotated",
     "protocol/messages/records.py": "    task_ids: TaskIdBatch",
-    "protocol/manifest.py": "    kind: Literal",
+    "protocol/manifest.py": "\n    @property\n    def blob(",  # An array grows only at its end.
 }
 """The simulated next version adds a field before each of these lines."""
 
@@ -25,7 +25,7 @@ def build_next_version(folder: Path) -> Path:
         path = folder / "gossipcache" / name
         text = path.read_text()
         assert line in text
-        path.write_text(text.replace(line, f'    mood: str = "new"\n{line}', 1))
+        path.write_text(text.replace(line, f'    mood: str = "new mood"\n{line}', 1))
     return folder
 
 

@@ -39,7 +39,7 @@ def test_equal_content_is_stored_once(size: int) -> None:
             for cid in ("a", "b"):
                 await world.export(name, cid)
             store = world.node(name).services.store
-            (blob,) = store.index.list_blobs()
+            (blob,) = list(store.index.iter_blobs())
             assert store.index.used_bytes == blob.disk_bytes
             assert len(set(store.files.list_numbers())) == 1
             assert len(world.node(name).list_tasks()) == 2

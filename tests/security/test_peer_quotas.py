@@ -57,7 +57,7 @@ async def replicate_tasks(
 
 
 def count_tasks_from(cluster: AttackScenario, node: str, publisher: str) -> int:
-    tasks = cluster.world.node(node).services.store.index.list_current()
+    tasks = list(cluster.world.node(node).services.store.index.iter_current())
     return sum(one.signed.publisher == cluster.node_id(publisher) for one in tasks)
 
 

@@ -12,7 +12,7 @@ ring changes.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, NamedTuple
@@ -29,7 +29,6 @@ from gossipcache.protocol.codec import (
     decode,
     decode_noncanonical,
     encode,
-    encode_builtins,
     encode_unchecked,
     take_response_page,
 )
@@ -65,6 +64,9 @@ NEXT_RING_KEY = TaskId(b"")
 """The key of the register that holds the next ring. Every ring member is a replica of it."""
 _STATE_KEY = b"state"
 _MAX_STATE_BYTES = 2**20
+
+_encode_register = msgspec.msgpack.Encoder().encode
+_decode_register = msgspec.msgpack.Decoder(Register).decode
 
 
 @lru_cache(maxsize=32)
@@ -115,7 +117,7 @@ def decode_value(register: Register) -> RecordValue | None:
 
 def encode_value(value: RecordValue) -> bytes:
     """Encode a record for storage in a register."""
-    return encode_builtins(msgspec.to_builtins(value, builtin_types=(bytes,)))
+    return encode_unchecked(value)
 
 
 class AcceptorState(CompactRecord, frozen=True):
@@ -145,7 +147,26 @@ class PendingWrite(NamedTuple):
     key: bytes
     value: bytes | None
     """The new value, or None to delete the key."""
-    previous: AcceptorState | Register | None
+    previous: AcceptorState | bytes | None
+
+
+class RegisterTable(Mapping[TaskId, Register]):
+    """Registers that are decoded on access, so that they share their memory with the journal."""
+
+    def __init__(self) -> None:
+        self.encoded: dict[TaskId, bytes] = {}
+
+    def __getitem__(self, key: TaskId) -> Register:
+        return _decode_register(self.encoded[key])
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.encoded
+
+    def __iter__(self) -> Iterator[TaskId]:
+        return iter(self.encoded)
+
+    def __len__(self) -> int:
+        return len(self.encoded)
 
 
 class Acceptor:
@@ -154,9 +175,9 @@ class Acceptor:
     def __init__(self, me: NodeId) -> None:
         self.me = me
         self.state = AcceptorState()
-        self.registers: dict[TaskId, Register] = {}
+        self.registers = RegisterTable()
         self.unindexed_keys: dict[TaskId, None] = {}
-        """The keys written since `NameIndex` last processed them."""
+        """The keys written since `RecordIndex` last processed them."""
         self.wiped_members: set[NodeId] = set()
         """The ring members known to have lost their data."""
         self.max_loaded_version = 0
@@ -179,11 +200,8 @@ class Acceptor:
         if key == _STATE_KEY:
             self.state = decode(value, AcceptorState, _MAX_STATE_BYTES)
         else:
-            stored = decode_noncanonical(value, Register)
-            promised, accepted = _intern_ballot(stored.promised), _intern_ballot(stored.accepted)
-            register = Register(promised, accepted, stored.version, stored.value)
-            self.max_loaded_version = max(self.max_loaded_version, register.version)
-            self._set_in_memory(TaskId(key), register)
+            self.max_loaded_version = max(self.max_loaded_version, _decode_register(value).version)
+            self._set_in_memory(TaskId(key), value)
 
     def pop_pending_writes(self) -> list[PendingWrite]:
         """Return and clear the changes that have yet to be persisted."""
@@ -208,26 +226,25 @@ class Acceptor:
         if key == NEXT_RING_KEY:
             self._update_state(next_ring=register)
             return
-        self._pending_writes.append(
-            PendingWrite(key, encode_unchecked(register), self.registers.get(key))
-        )
-        self._set_in_memory(key, register)
+        encoded = _encode_register(register)
+        self._pending_writes.append(PendingWrite(key, encoded, self.registers.encoded.get(key)))
+        self._set_in_memory(key, encoded)
 
     def _delete_register(self, key: TaskId) -> None:
         if (before := self._remove_from_memory(key)) is not None:
             self._pending_writes.append(PendingWrite(key, None, before))
 
-    def _set_in_memory(self, key: TaskId, register: Register) -> None:
-        known = self.registers.get(key)
+    def _set_in_memory(self, key: TaskId, encoded: bytes) -> None:
+        known, value = self.registers.get(key), _decode_register(encoded).value
         if known is None:
             self._is_sorted = False
-        if register.value and (known is None or known.value != register.value):
+        if value and (known is None or known.value != value):
             self.unindexed_keys[key] = None
-        self.registers[key] = register
+        self.registers.encoded[key] = encoded
 
-    def _remove_from_memory(self, key: TaskId) -> Register | None:
+    def _remove_from_memory(self, key: TaskId) -> bytes | None:
         self.unindexed_keys.pop(key, None)
-        return self.registers.pop(key, None)
+        return self.registers.encoded.pop(key, None)
 
     # Paxos
 
@@ -516,12 +533,6 @@ def _merge_registers(registers: Sequence[Register]) -> Register:
     ordered = sorted(revisions.values(), key=lambda revision: revision.version)
     history = tuple(ordered[-MAX_HISTORY_ENTRIES:])
     return replace(best, value=encode_value(replace(value, history=history)))
-
-
-@lru_cache(maxsize=1024)
-def _intern_ballot(ballot: Ballot) -> Ballot:
-    """Return a shared instance, because the records of a batch have the same ballot."""
-    return ballot
 
 
 def _estimate_row_size(result: RegisterResult) -> int:

@@ -45,7 +45,6 @@ from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
-from gossipcache.protocol.codec import encode_builtins
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
 from gossipcache.protocol.messages.records import (
@@ -209,14 +208,7 @@ class RecordClient:
 
     def has_local_members(self) -> bool:
         """Return whether the local replica has a live task with the retention "indexed"."""
-        registers = () if self._server is None else self._server.acceptor.registers.values()
-        # A substring search is far cheaper than decoding every record.
-        marker = encode_builtins("indexed")
-        records = (decode_record(item.value) for item in registers if marker in item.value)
-        return any(
-            record and record.manifest and record.manifest.manifest.retention == "indexed"
-            for record in records
-        )
+        return self._server is not None and self._server.has_index_members
 
     def list_local_tags(self, cid: str) -> tuple[str, ...]:
         """Return the tags of `cid` found in the local replica."""

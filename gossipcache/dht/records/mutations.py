@@ -6,7 +6,7 @@ records without verifying their signatures again.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value, get_replicas
 from gossipcache.errors import ClockSkew, Conflict, NotPermitted, StaleVersion, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.codec import decode, decode_noncanonical, encode_builtins
+from gossipcache.protocol.codec import decode, decode_noncanonical
 from gossipcache.protocol.manifest import (
     MAX_RENEWAL_BYTES,
     MAX_TOMBSTONE_BYTES,
@@ -42,8 +42,6 @@ MAX_CLOCK_SKEW_MS = 300_000
 """How far a publisher's clock may run ahead. If it lags by more than this, the record is given a
 higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
-_NO_EXPIRY_MARKER = b"expires_at" + encode_builtins(None)
-"""A byte string found in the encoded manifest of every task that has no TTL."""
 MAX_COPIES_BY_NON_PUBLISHER = 3
 """The maximum copy count that a node other than the publisher may request."""
 
@@ -318,16 +316,13 @@ def get_required_policy_number(change: RecordChange) -> int:
     return decode(change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES).policy_number
 
 
-def find_purgeable(acceptor: Acceptor, cutoff_s: float) -> list[TaskId]:
-    """Return the records that we own and that were deleted or expired before `cutoff_s`."""
-    members = acceptor.ring.members
+def find_purgeable(acceptor: Acceptor, keys: Iterable[TaskId], cutoff_s: float) -> list[TaskId]:
+    """Return those of `keys` that we own and that were deleted or expired before `cutoff_s`."""
     return [
         key
-        for key, register in acceptor.registers.items()
-        if register.version < cutoff_s * 1000  # Two cheap filters first, to avoid decoding.
-        and (b"tombstone" in register.value or _NO_EXPIRY_MARKER not in register.value)
-        and get_replicas(members, key)[:1] == (acceptor.me,)
-        and is_purgeable(register, cutoff_s)
+        for key in keys
+        if get_replicas(acceptor.ring.members, key)[:1] == (acceptor.me,)
+        and is_purgeable(acceptor.get_register(key), cutoff_s)
     ]
 
 

@@ -40,9 +40,9 @@ from gossipcache.dht.records.mutations import (
     get_required_policy_number,
     is_purgeable,
 )
-from gossipcache.dht.records.name_index import NameIndex
 from gossipcache.dht.records.proposer import Proposer, RegisterResults, ResponsesByNode
 from gossipcache.dht.records.reconfiguration import Reconfigurer
+from gossipcache.dht.records.record_index import RecordIndex
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
@@ -196,7 +196,7 @@ class RecordServer:
 
     def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self._me)
-        self._name_index = NameIndex(self.acceptor)
+        self._index = RecordIndex(self.acceptor)
         self._log = WriteAheadLog(self._env, self._path, self._metrics, self.acceptor)
         self._proposer = Proposer(self.acceptor, self, self._env.rng)
         self._transferred: list[TaskId] = []
@@ -210,14 +210,13 @@ class RecordServer:
 
         Raises:
             UnsupportedVersion: The journal was written by a newer release.
-            OSError: The journal is unreadable or corrupt. After corruption, the next run copies the
-                records from the other schedulers.
+            OSError: The journal is unreadable.
         """
         self._reset_paxos_state()
         try:
             self.is_loading = True
             await self._log.open()
-            await self._update_name_index()
+            await self._update_index()
             self.is_loading = False
             async with trio.open_nursery() as self._nursery:
                 task_status.started()
@@ -226,8 +225,6 @@ class RecordServer:
                     ("ring reconfiguration loop", self._reconfigure_loop),
                 ):
                     self._nursery.start_soon(supervise, self._metrics, name, loop)
-                await self._log.corrupted.wait()
-                raise OSError("record journal is corrupt")
         finally:
             self._nursery, self.is_loading = None, False
             await self._log.close()
@@ -357,7 +354,7 @@ class RecordServer:
         """Index the names of new records, and rewrite queued records to all their replicas."""
         while True:
             await trio.sleep(REPAIR_INTERVAL_S)
-            await self._update_name_index()
+            await self._update_index()
             if not self._reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
             keys = tuple(islice(self._repair_queue, MAX_TASKS_PER_MESSAGE))
@@ -367,8 +364,8 @@ class RecordServer:
             # Failed repairs go to the back of the queue.
             self._enqueue_repairs(key for key in keys if key not in repaired)
 
-    async def _update_name_index(self) -> None:
-        while self._name_index.index_next_batch():
+    async def _update_index(self) -> None:
+        while self._index.index_next_batch():
             await trio.lowlevel.checkpoint()
 
     async def _purge_old_records(self) -> None:
@@ -380,7 +377,8 @@ class RecordServer:
                 self._quota_window_start = now
                 self._created_by_node.clear()
                 self._created_by_invite.clear()
-            keys = find_purgeable(self.acceptor, self._env.wall_time() - TOMBSTONE_RETENTION_S)
+            cutoff_s = self._env.wall_time() - TOMBSTONE_RETENTION_S
+            keys = find_purgeable(self.acceptor, self._index.list_ended(cutoff_s), cutoff_s)
             for start in range(0, len(keys), MAX_TASKS_PER_MESSAGE):
                 # Check again with the cluster time, because our own clock may be ahead.
                 await self._proposer.purge(
@@ -402,8 +400,8 @@ class RecordServer:
     async def _handle_list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
         if self._nursery is None or not self.acceptor.state.is_ready:
             raise NotReady("scheduler is still loading its records")
-        await self._update_name_index()
-        return self._name_index.list_page(
+        await self._update_index()
+        return self._index.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
 
@@ -437,15 +435,20 @@ class RecordServer:
                 name = TaskName(signed.manifest.cid, signed.manifest.tag)
                 yield ChangedTask(name, value.history)
 
+    @property
+    def has_index_members(self) -> bool:
+        """Whether the local replica has a task with the retention "indexed"."""
+        return self._index.has_index_members
+
     def list_tags(self, cid: str) -> tuple[str, ...]:
         """Return the tags of `cid` in the local replica.
 
         To avoid blocking, this indexes only one batch. After a burst of writes, it may therefore
         miss some tasks.
         """
-        self._name_index.index_next_batch()
+        self._index.index_next_batch()
         message = ListTasksRequest(prefix=cid, after=None)
-        page = self._name_index.list_page(
+        page = self._index.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
         return tuple(task.name.tag for task in page.tasks if task.name.cid == cid)

@@ -32,8 +32,6 @@ class WriteAheadLog:
         self._journal: Journal | None = None
         self._open_batch = _CommitBatch()
         self._lock = trio.Lock()
-        self.corrupted = trio.Event()
-        """Set when the journal is found to be corrupt. The next `open` moves it aside."""
 
     async def open(self) -> None:
         """Load the journal into the acceptor, starting with an empty one if it is corrupt."""
@@ -82,8 +80,6 @@ class WriteAheadLog:
                 batch.error = later.error = error
                 dependent = [*later.changes, *self._acceptor.pop_pending_writes()]
                 self._acceptor.roll_back([*batch.changes, *dependent])
-                if isinstance(error, IntegrityError):
-                    self.corrupted.set()
 
     async def close(self) -> None:
         """Close the journal after any write in progress has finished."""

@@ -206,12 +206,12 @@ def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId,
 
 
 async def _restore_lost_tombstones(services: NodeContext) -> None:
-    deleted_generations = services.store.index.list_deleted_generations()
-    latest = list(deleted_generations)[-MAX_TOMBSTONES_CHECKED:]
+    index = services.store.index
+    latest = index.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
     records = await services.records.read_many(latest) if latest else {}
     for task_id, record in records.items():
         current = None if record is None else record.manifest
-        if current is None or current.manifest.generation > deleted_generations[task_id]:
+        if current is None or current.manifest.generation > index.get_deleted_generation(task_id):
             continue
         tombstone = await services.env.workers.run(
             partial(services.store.read_tombstone, task_id, services.cluster.cluster_id)

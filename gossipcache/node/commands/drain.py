@@ -119,7 +119,7 @@ class _DrainOperation:
         # An import can add or replace a task during a pass.
         while references := [
             item
-            for item in index.list_current()
+            for item in index.iter_current()
             if index.has_complete_blob(item.blob_id)
             and self.released.get(item.task_id) != item.generation
         ]:

@@ -172,7 +172,7 @@ async def retain_members(services: NodeContext, reference: Reference) -> None:
 
 async def load_retained_members(services: NodeContext) -> None:
     """Find the members of the pinned and followed indexes after a restart."""
-    for item in services.store.index.list_current():
+    for item in services.store.index.iter_current():
         is_kept = item.is_pinned or services.reconciler.is_followed(item)
         if is_kept and item.signed.manifest.kind == "index":
             with suppress(GossipcacheError):

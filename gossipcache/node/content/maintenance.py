@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import logging
 import math
 from collections.abc import Iterable, Sequence
@@ -29,6 +30,7 @@ from gossipcache.node.context import NodeContext, check_local_owner
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, log_errors, result_or_error
 from gossipcache.transfer.store.rows import Blob, Reference
+from gossipcache.transfer.store.store import Store
 
 _log = logging.getLogger(__name__)
 
@@ -38,6 +40,7 @@ DELETION_PROOF_TTL_S = 30 * 24 * 3600.0
 POLL_INTERVAL_S = 2.0
 """How often to check for released, unsynced and suspect blobs."""
 SCRUB_SCAN_INTERVAL_S = 3600.0
+MAX_SCRUBBED_PER_SCAN = 50_000
 SCRUB_BYTES_PER_S = 2**20
 """The average rate of scrubbing, at which 2.5 TiB can be verified in 30 days."""
 
@@ -216,13 +219,18 @@ async def scrub_loop(services: NodeContext) -> None:
     scan_interval_s = max(config.gc_interval_s, min(SCRUB_SCAN_INTERVAL_S, config.scrub_age_s / 10))
     while True:
         before_s = services.records.clock.now() - config.scrub_age_s
-        blobs = services.store.index.list_blobs()
-        due = [blob for blob in blobs if blob.verified_at < before_s and blob.state != "suspect"]
-        del blobs
-        for blob in sorted(due, key=attrgetter("verified_at")):
+        find_due = partial(_find_unverified_blobs, services.store, before_s)
+        for blob in await services.env.workers.run(find_due):
             await _scrub(services, blob)
             await trio.sleep(min(config.gc_interval_s, max(1.0, blob.size / SCRUB_BYTES_PER_S)))
         await trio.sleep(scan_interval_s)
+
+
+def _find_unverified_blobs(store: Store, before_s: float) -> list[Blob]:
+    """Return the blobs that were last verified before `before_s`, oldest first. This blocks."""
+    blobs = store.index.iter_blobs()
+    due = (blob for blob in blobs if blob.verified_at < before_s and blob.state != "suspect")
+    return heapq.nsmallest(MAX_SCRUBBED_PER_SCAN, due, key=attrgetter("verified_at"))
 
 
 async def _scrub(services: NodeContext, blob: Blob) -> None:

@@ -35,7 +35,7 @@ async def migrate_local_tasks(services: NodeContext) -> list[SignedManifest]:
         return []
     # Searching the encoded manifest is much faster than decoding it.
     foreign = [
-        item.task_id for item in store.index.list_current() if cluster_id not in item.payload
+        item.task_id for item in store.index.iter_current() if cluster_id not in item.payload
     ]
     if not foreign:
         return []

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Literal, TypeVar
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES, CompactRecord, MapRecord, Message
@@ -32,7 +32,7 @@ from gossipcache.requests import Retention
 
 MAX_TASKS_PER_MESSAGE = 128
 MAX_RECORD_BYTES = 48 * 1024
-"""The size limit of an encoded record. A typical one is about 700 bytes."""
+"""The size limit of an encoded record. A typical one is about 600 bytes."""
 MAX_HISTORY_ENTRIES = 8
 WRITE_ID_BYTES = 8
 
@@ -78,10 +78,10 @@ class RecordRevision(CompactRecord, frozen=True):
     """The generation of the manifest that was published or renewed, or 0 for a deletion."""
 
 
-class RecordValue(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RecordValue(CompactRecord, frozen=True, kw_only=True):
     """A task's record: either a manifest, or a tombstone and the deleted manifest.
 
-    Unknown fields are ignored for forward compatibility.
+    Additional fields are ignored for forward compatibility.
     """
 
     version: Count

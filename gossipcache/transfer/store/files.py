@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import dataclasses
 import threading
+from array import array
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import PurePath
 
@@ -61,17 +62,21 @@ class ContentFiles:
             self._last_number += 1
             return self._last_number
 
-    def remove_orphans(self, blobs: Collection[Blob]) -> list[Blob]:
-        """Free the space that none of `blobs` uses, and return the blobs whose file is missing.
+    def remove_orphans(self, blobs: Iterable[Blob]) -> set[int]:
+        """Free the space that none of `blobs` uses, and return the numbers of their missing files.
 
         Call this once, at startup.
         """
-        blobs_by_file: defaultdict[int, list[Blob]] = defaultdict(list)
+        # Keeping the rows themselves would double the memory use of a large store.
+        extents: defaultdict[int, array[int]] = defaultdict(lambda: array("Q"))
+        segments: list[int] = []
         for blob in blobs:
-            blobs_by_file[blob.location.file_number].append(blob)
-        segments = [segment.file_number for blob in blobs for segment in blob.segments]
-        self._last_number = max([self._last_number, *blobs_by_file, *segments])
-        live = dict.fromkeys(number for number in self.list_numbers() if number in blobs_by_file)
+            pack = extents[blob.location.file_number]
+            if blob.location.pack_offset is not None:
+                pack.extend((blob.location.pack_offset, blob.size))
+            segments += (segment.file_number for segment in blob.segments)
+        self._last_number = max([self._last_number, *extents, *segments])
+        live = dict.fromkeys(number for number in self.list_numbers() if number in extents)
         names = {name for number in live for name in (f"{number}", f"{number}.meta")}
         names.update(map(str, segments))
         for name in self._disk.list_dir(self.directory):
@@ -79,15 +84,15 @@ class ContentFiles:
                 with suppress(OSError):
                     self._disk.remove(self.directory / name)
         for number in live:
-            if blobs_by_file[number][0].is_packed:
-                self._blobs_per_pack[number] = len(blobs_by_file[number])
-                self._punch_gaps(number, blobs_by_file[number])
-        return [blob for blob in blobs if blob.location.file_number not in live]
+            if pack := extents[number]:
+                self._blobs_per_pack[number] = len(pack) // 2
+                self._punch_gaps(number, zip(pack[::2], pack[1::2], strict=True))
+        return extents.keys() - live.keys()
 
-    def _punch_gaps(self, number: int, blobs: list[Blob]) -> None:
+    def _punch_gaps(self, number: int, extents: Iterable[tuple[int, int]]) -> None:
         """Punch the holes that a crash may have prevented."""
         end, gaps = 0, []
-        for offset, size in sorted((blob.location.pack_offset or 0, blob.size) for blob in blobs):
+        for offset, size in sorted(extents):
             if end < offset:
                 gaps.append((end, offset - end))
             end = max(end, offset + round_up_to_block(size))

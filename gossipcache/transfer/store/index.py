@@ -1,4 +1,7 @@
-"""The store's rows, kept in memory and in a journal.
+"""The store's rows, kept in a journal.
+
+Rows stay encoded in memory, where they take less than half of the space of Python objects, and are
+decoded on each lookup. All references of a task share one journal entry, so they change atomically.
 
 Lookups never block, so the event loop may call them. Changes are made by `Store`, which serializes
 them and runs in worker threads.
@@ -19,7 +22,7 @@ from pathlib import PurePath
 from typing import Literal, TypeVar
 
 import msgspec
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.ids import BlobId, TaskId
@@ -31,7 +34,7 @@ from gossipcache.transfer.store.quota import PeerQuotas
 from gossipcache.transfer.store.rows import Blob, Deletion, Reference, Segment
 
 # The first byte of a journal key.
-_BLOB, _REFERENCE, _DELETION, _OWNER, _INITIALIZED = b"b", b"r", b"d", b"u", b"i"
+_BLOB, _TASK, _DELETION, _OWNER, _INITIALIZED = b"b", b"t", b"d", b"u", b"i"
 
 Durability = Literal["required", "best_effort", "lazy"]
 """How a change is written.
@@ -45,7 +48,7 @@ _K = TypeVar("_K")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_blob = msgspec.msgpack.Decoder(Blob).decode
-_decode_reference = msgspec.msgpack.Decoder(Reference).decode
+_decode_references = msgspec.msgpack.Decoder(tuple[Reference, ...]).decode
 _decode_deletion = msgspec.msgpack.Decoder(Deletion).decode
 
 
@@ -57,7 +60,7 @@ class StoreIndex:
 
     Attributes:
         used_bytes: The space that is charged to all blobs.
-        is_initialized: False for a new journal, which may lack content that is on disk.
+        task_count: The number of tasks with a reference.
         incomplete_blobs: The blobs in any state but "complete".
         large_blobs: The blobs with more than one leaf.
         superseded_tasks: The tasks with a reference that is pending or not current.
@@ -68,7 +71,7 @@ class StoreIndex:
     def __init__(self, disk: Disk, path: PurePath) -> None:
         """Load or create the journal at `path`. Raises the errors of `Journal.open`."""
         self.used_bytes = 0
-        self.is_initialized = False
+        self.task_count = 0
         self.peer_quotas = PeerQuotas()
         self.incomplete_blobs: dict[BlobId, None] = {}
         self.large_blobs: dict[BlobId, None] = {}
@@ -77,10 +80,8 @@ class StoreIndex:
         self.indexed_tasks: dict[TaskId, None] = {}
         self._expiring_tasks: dict[int, dict[TaskId, None]] = {}
         """The tasks with a TTL, grouped by `_get_expiry_bucket`."""
-        self._blobs: dict[BlobId, Blob] = {}
-        self._references: dict[TaskId, tuple[Reference, ...]] = {}
-        self._referrers: dict[BlobId, TaskId | dict[TaskId, None]] = {}
-        """Most blobs have one name, which is stored bare because a dict costs 200 bytes."""
+        self._referrers: dict[bytes, bytes | dict[bytes, None] | None] = {}
+        """The tasks of each blob, as journal keys. Most have one, and a dict costs 200 bytes."""
         self._unreferenced: dict[BlobId, None] = {}
         self._segment_holders: dict[bytes, dict[BlobId, None]] = {}
         self._blobs_per_segment_file: Counter[int] = Counter()
@@ -89,31 +90,12 @@ class StoreIndex:
         self.revocable_leases: dict[BlobId, list[Callable[[], None]]] = {}
         """The functions that end each blob's revocable leases. For the event loop only."""
         self._unsaved_uses: dict[BlobId, float] = {}
-        self._deleted_generations: dict[TaskId, int] = {}
-        self._owners: dict[TaskId, int] = {}
-        self._publisher_keys: dict[bytes, bytes] = {}
         self._deferred: dict[bytes, bytes | None] = {}
         """Changes that the journal could not take."""
         self._path = path
-        self._journal = Journal.open(disk, path, self._replay_change, reserve=True)
-
-    def _replay_change(self, key: bytes, value: bytes | None) -> None:
-        kind, task_id = key[:1], TaskId(key[1:33])
-        if kind == _BLOB:
-            self._set_blob(BlobId(key[1:]), None if value is None else _decode_blob(value))
-        elif kind == _REFERENCE:
-            reference = None if value is None else _decode_reference(value)
-            self._set_reference(task_id, BlobId(key[33:]), reference)
-        elif kind == _INITIALIZED:
-            self.is_initialized = True
-        else:
-            table = self._owners if kind == _OWNER else self._deleted_generations
-            if value is None:
-                table.pop(task_id, None)
-            else:
-                table[task_id] = (
-                    int(value) if kind == _OWNER else _decode_deletion(value).generation
-                )
+        self._journal = Journal.open(disk, path, reserve=True)
+        for key, value in self._journal.items():
+            self._update_indexes(key, None, value)
 
     def close(self) -> None:
         try:
@@ -123,25 +105,32 @@ class StoreIndex:
 
     # Lookups
 
+    @property
+    def is_initialized(self) -> bool:
+        """False for a new journal, which may lack content that is on disk."""
+        return self._get_value(_INITIALIZED) is not None
+
     def find_blob(self, blob_id: BlobId) -> Blob | None:
-        return self._blobs.get(blob_id)
+        value = self._get_value(_BLOB + blob_id)
+        return None if value is None else _decode_blob(value)
 
     def get_blob(self, blob_id: BlobId) -> Blob:
         """Return a blob, or raise `TaskNotFound`."""
-        if (blob := self._blobs.get(blob_id)) is None:
+        if (blob := self.find_blob(blob_id)) is None:
             raise TaskNotFound("the content is not cached on this node")
         return blob
 
     def has_complete_blob(self, blob_id: BlobId) -> bool:
-        blob = self._blobs.get(blob_id)
+        blob = self.find_blob(blob_id)
         return blob is not None and blob.is_complete
 
-    def list_blobs(self) -> list[Blob]:
-        return list(self._blobs.values())
+    def iter_blobs(self) -> Iterator[Blob]:
+        return filter(None, (self.find_blob(BlobId(key)) for key in self._list_ids(_BLOB)))
 
     def get_references(self, task_id: TaskId) -> tuple[Reference, ...]:
         """Return a task's references, newest generation first."""
-        return self._references.get(task_id, ())
+        value = self._get_value(_TASK + task_id)
+        return () if value is None else _decode_references(value)
 
     def find_reference(self, task_id: TaskId, blob_id: BlobId) -> Reference | None:
         return next(
@@ -157,12 +146,12 @@ class StoreIndex:
         return max((item.version for item in self.get_references(task_id)), default=0)
 
     def list_task_ids(self) -> list[TaskId]:
-        return list(self._references)
+        return list(map(TaskId, self._list_ids(_TASK)))
 
-    def list_current(self) -> list[Reference]:
-        """Return the current reference of every task that has one."""
-        groups = list(self._references.values())
-        return [item for references in groups for item in references if item.is_current]
+    def iter_current(self) -> Iterator[Reference]:
+        """Yield the current reference of every task that has one."""
+        groups = map(self.get_references, self.list_task_ids())
+        return (item for references in groups for item in references if item.is_current)
 
     @property
     def has_expiring_tasks(self) -> bool:
@@ -173,27 +162,26 @@ class StoreIndex:
         due = [bucket for bucket in list(self._expiring_tasks) if bucket <= now_s]
         return [task_id for bucket in due for task_id in list(self._expiring_tasks.get(bucket, ()))]
 
-    @property
-    def task_count(self) -> int:
-        return len(self._references)
-
     def is_referenced(self, blob_id: BlobId, task_id: TaskId | None = None) -> bool:
         """Return whether the given task refers to a blob, or by default whether any task does."""
         if task_id is None:
-            return blob_id in self._referrers
+            return self._referrers.get(_BLOB + blob_id) is not None
         return self.find_reference(task_id, blob_id) is not None
 
     def list_referrers(self, blob_id: BlobId) -> list[Reference]:
         """Return all references to a blob."""
-        referrers = self._referrers.get(blob_id, {})
-        task_ids = list(referrers) if isinstance(referrers, dict) else [referrers]
+        task_ids = self._list_referring_tasks(blob_id, None)
         return [item for task_id in task_ids if (item := self.find_reference(task_id, blob_id))]
 
     def find_referrer(self, blob_id: BlobId) -> Reference | None:
         """Return any one reference to a blob."""
-        referrers = self._referrers.get(blob_id, {})
-        task_ids = list(islice(referrers, 1)) if isinstance(referrers, dict) else [referrers]
+        task_ids = self._list_referring_tasks(blob_id, 1)
         return self.find_reference(task_ids[0], blob_id) if task_ids else None
+
+    def _list_referring_tasks(self, blob_id: BlobId, limit: int | None) -> list[TaskId]:
+        referrers = self._referrers.get(_BLOB + blob_id) or {}
+        keys = list(islice(referrers, limit)) if isinstance(referrers, dict) else [referrers]
+        return [TaskId(key[1:]) for key in keys]
 
     def list_segment_holders(self, key: bytes) -> list[BlobId]:
         return list(self._segment_holders.get(key, ()))
@@ -208,20 +196,23 @@ class StoreIndex:
 
     def count_own_bytes(self, blob: Blob) -> int:
         """Return the space that removing `blob` would free, or has freed."""
-        is_kept = self.is_shared if blob.blob_id in self._blobs else self.is_stored
+        is_kept = self.is_shared if self.find_blob(blob.blob_id) else self.is_stored
         own = {item.file_number: item.disk_bytes for item in blob.segments if not is_kept(item)}
         return blob.disk_bytes + sum(own.values())
 
     def get_owner(self, task_id: TaskId) -> int | None:
         """Return the uid of the local user who last published a task. None is the administrator."""
-        return self._owners.get(task_id)
+        value = self._get_value(_OWNER + task_id)
+        return None if value is None else int(value)
 
     def get_deleted_generation(self, task_id: TaskId) -> int:
         """Return the latest generation of a task that is known to be deleted, or 0."""
-        return self._deleted_generations.get(task_id, 0)
+        deletion = self._find_deletion(task_id)
+        return 0 if deletion is None else deletion.generation
 
-    def list_deleted_generations(self) -> dict[TaskId, int]:
-        return dict(self._deleted_generations)
+    def list_deleted_tasks(self) -> list[TaskId]:
+        """Return the tasks with a known deletion, in the order of their first deletion."""
+        return list(map(TaskId, self._list_ids(_DELETION)))
 
     # Leases and uses, which the event loop may change
 
@@ -262,7 +253,7 @@ class StoreIndex:
 
     def touch(self, blob_id: BlobId, now_s: float) -> None:
         """Record a use of a blob. It is saved by the next `flush`."""
-        blob = self._blobs.get(blob_id)
+        blob = self.find_blob(blob_id)
         if blob is not None and now_s > self.get_last_use(blob):
             self._unsaved_uses[blob_id] = now_s
 
@@ -285,19 +276,18 @@ class StoreIndex:
         removed: Collection[Reference] = (),
     ) -> None:
         """Add or replace `blobs` and `references`, and remove the references in `removed`."""
-        # A crash keeps a prefix of the changes. In this order, every reference has its blob, and
-        # a task has a current reference throughout.
-        references = sorted(references, key=lambda item: not item.is_current)
-        changes: dict[bytes, bytes | None] = {_BLOB + blob.blob_id: _encode(blob) for blob in blobs}
-        changes |= {_get_key(item): _encode(item) for item in references}
-        changes |= {_get_key(item): None for item in removed}
-        self._write_journal(changes, durability)
-        for blob in blobs:
-            self._set_blob(blob.blob_id, blob)
+        updates: dict[TaskId, dict[BlobId, Reference | None]] = {}
         for item in references:
-            self._set_reference(item.task_id, item.blob_id, item)
+            updates.setdefault(item.task_id, {})[item.blob_id] = item
         for item in removed:
-            self._set_reference(item.task_id, item.blob_id, None)
+            updates.setdefault(item.task_id, {})[item.blob_id] = None
+        # A crash keeps a prefix of the changes. In this order, every reference has its blob.
+        changes: dict[bytes, bytes | None] = {_BLOB + blob.blob_id: _encode(blob) for blob in blobs}
+        for task_id, update in updates.items():
+            unchanged = [old for old in self.get_references(task_id) if old.blob_id not in update]
+            rows = sorted([*filter(None, update.values()), *unchanged], key=lambda r: -r.generation)
+            changes[_TASK + task_id] = _encode(rows) if rows else None
+        self._apply_changes(changes, durability)
 
     @contextmanager
     def sync_externally(self, lock: AbstractContextManager[object]) -> Iterator[PurePath]:
@@ -318,25 +308,25 @@ class StoreIndex:
     def remove_garbage(self) -> list[Blob]:
         """Remove and return the blobs that have neither a reference nor a lease."""
         with self._lease_lock:  # A reader that has a lease and sees the row can rely on it.
-            garbage = [self._blobs[key] for key in self._unreferenced if key not in self._leases]
+            garbage = [self.get_blob(key) for key in self._unreferenced if key not in self._leases]
             for blob in garbage:
-                self._set_blob(blob.blob_id, None)
+                self._deferred[_BLOB + blob.blob_id] = None
+                self._index_blob(_BLOB + blob.blob_id, blob, None)
         if garbage:
-            self._write_journal({_BLOB + blob.blob_id: None for blob in garbage}, "best_effort")
+            self._write_journal({}, "best_effort")
         return garbage
 
     def mark_initialized(self) -> None:
         self._write_journal({_INITIALIZED: b""}, "best_effort")
-        self.is_initialized = True
 
     def set_owners(self, owners: Mapping[TaskId, int | None]) -> None:
         """Record which local user publishes each task."""
         changes = {
             _OWNER + task_id: None if user is None else b"%d" % user
             for task_id, user in owners.items()
-            if user != self._owners.get(task_id)
+            if user != self.get_owner(task_id)
         }
-        self._write_and_apply(changes, "best_effort")
+        self._write_if_any(changes, "best_effort")
 
     def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
         """Remember deletions, so that the deleted generations can never come back."""
@@ -347,11 +337,11 @@ class StoreIndex:
                 proof = signed.signed, signed.manifest.signed
                 deletion = Deletion(tombstone.generation, tombstone.deleted_at, proof)
                 changes[_DELETION + signed.task_id] = _encode(deletion)
-        self._write_and_apply(changes, "best_effort")
+        self._write_if_any(changes, "best_effort")
 
     def read_tombstone(self, task_id: TaskId, cluster_id: bytes) -> SignedTombstone | None:
         """Return the proof of a task's latest deletion, unless it has been compacted."""
-        deletion = self._read_deletion(task_id)
+        deletion = self._find_deletion(task_id)
         if deletion is None or deletion.proof is None:
             return None
         return verify_tombstone(*deletion.proof, cluster_id)
@@ -359,21 +349,21 @@ class StoreIndex:
     def compact_deletions(self, before_s: float) -> None:
         """Discard the proofs of deletions older than `before_s`, keeping their generations."""
         changes: dict[bytes, bytes | None] = {}
-        for task_id in self.list_deleted_generations():
-            deletion = self._read_deletion(task_id)
+        for task_id in self.list_deleted_tasks():
+            deletion = self._find_deletion(task_id)
             if deletion and deletion.proof and deletion.deleted_at < before_s:
                 changes[_DELETION + task_id] = _encode(replace(deletion, proof=None))
-        self._write_and_apply(changes, "lazy")
+        self._write_if_any(changes, "lazy")
 
     def forget_foreign_deletions(self, cluster_id: bytes) -> None:
         """Forget the deletions that were made in a cluster other than `cluster_id`."""
         changes: dict[bytes, bytes | None] = {}
-        for task_id in self.list_deleted_generations():
-            deletion = self._read_deletion(task_id)
+        for task_id in self.list_deleted_tasks():
+            deletion = self._find_deletion(task_id)
             proof = None if deletion is None else deletion.proof
             if proof and decode(proof[0].payload, Tombstone).cluster_id != cluster_id:
                 changes[_DELETION + task_id] = None
-        self._write_and_apply(changes, "best_effort")
+        self._write_if_any(changes, "best_effort")
 
     def flush(self) -> None:
         """Save recent uses, and retry the writes that the disk refused."""
@@ -381,23 +371,36 @@ class StoreIndex:
         blobs = [
             replace(blob, last_use=max(used_at, blob.last_use))
             for blob_id, used_at in uses.items()
-            if (blob := self._blobs.get(blob_id)) is not None
+            if (blob := self.find_blob(blob_id)) is not None
         ]
         self.write("lazy", blobs=blobs)
         for blob_id, used_at in uses.items():
             if self._unsaved_uses[blob_id] == used_at:
                 del self._unsaved_uses[blob_id]
 
-    def _read_deletion(self, task_id: TaskId) -> Deletion | None:
-        key = _DELETION + task_id
-        value = self._deferred[key] if key in self._deferred else self._journal.get(key)
+    def _find_deletion(self, task_id: TaskId) -> Deletion | None:
+        value = self._get_value(_DELETION + task_id)
         return None if value is None else _decode_deletion(value)
 
-    def _write_and_apply(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
+    def _get_value(self, key: bytes) -> bytes | None:
+        deferred = self._deferred  # A write replaces it only after it has updated the journal.
+        return deferred[key] if key in deferred else self._journal.get(key)
+
+    def _list_ids(self, kind: bytes) -> list[bytes]:
+        deferred = dict(self._deferred)
+        keys = [key for key in self._journal.list_keys() if key not in deferred]
+        keys += [key for key, value in deferred.items() if value is not None]
+        return [key[1:] for key in keys if key.startswith(kind)]
+
+    def _write_if_any(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
         if changes:
             self._write_journal(changes, durability)
-        for key, value in changes.items():
-            self._replay_change(key, value)
+
+    def _apply_changes(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
+        before = list(map(self._get_value, changes))
+        self._write_journal(changes, durability)
+        for (key, value), old in zip(changes.items(), before, strict=True):
+            self._update_indexes(key, old, value)
 
     def _write_journal(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
         sync = durability != "lazy" or bool(self._deferred)
@@ -409,22 +412,25 @@ class StoreIndex:
                 raise
             self._deferred |= changes
         else:
-            self._deferred.clear()
+            self._deferred = {}
 
-    def _set_blob(self, blob_id: BlobId, blob: Blob | None) -> None:
-        if (old := self._blobs.get(blob_id)) is not None:
-            self.used_bytes -= old.disk_bytes
-        if blob is None:
-            self._blobs.pop(blob_id, None)
-        else:
-            blob_id = blob.blob_id if old is None else old.blob_id
-            force_setattr(blob, "blob_id", blob_id)  # One copy of each id saves memory.
-            self._blobs[blob_id] = blob
-            self.used_bytes += blob.disk_bytes
-        self._replace_segments(blob_id, old.segments if old else (), blob.segments if blob else ())
-        _set_member(self.incomplete_blobs, blob_id, blob is not None and blob.state != "complete")
-        _set_member(self.large_blobs, blob_id, blob is not None and blob.info.leaf_count > 1)
-        _set_member(self._unreferenced, blob_id, bool(blob) and blob_id not in self._referrers)
+    def _update_indexes(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        if key.startswith(_BLOB):
+            self._index_blob(key, *(_decode_blob(row) if row else None for row in (old, new)))
+        elif key.startswith(_TASK):
+            self._index_task(key, *(_decode_references(row) if row else () for row in (old, new)))
+
+    def _index_blob(self, key: bytes, old: Blob | None, new: Blob | None) -> None:
+        blob_id = BlobId(key[1:])
+        self.used_bytes += (new.disk_bytes if new else 0) - (old.disk_bytes if old else 0)
+        # Insert the journal's own key object, because an equal copy would cost 80 bytes.
+        is_referenced = self._referrers.setdefault(key, None) is not None
+        if new is None and not is_referenced:
+            del self._referrers[key]
+        self._replace_segments(blob_id, old.segments if old else (), new.segments if new else ())
+        _set_member(self.incomplete_blobs, blob_id, new is not None and new.state != "complete")
+        _set_member(self.large_blobs, blob_id, new is not None and new.info.leaf_count > 1)
+        _set_member(self._unreferenced, blob_id, new is not None and not is_referenced)
 
     def _replace_segments(
         self, blob_id: BlobId, old: tuple[Segment, ...], new: tuple[Segment, ...]
@@ -447,28 +453,24 @@ class StoreIndex:
             if not holders:
                 del self._segment_holders[key]
 
-    def _set_reference(self, task_id: TaskId, blob_id: BlobId, new: Reference | None) -> None:
-        if (old := self.find_reference(task_id, blob_id)) is not None:
-            self.peer_quotas.charge(old, -1)
-        old_bucket = _get_expiry_bucket(self.get_references(task_id))
-        references = [item for item in self.get_references(task_id) if item is not old]
-        if new is not None:
-            task_id, blob_id = self._intern_fields(new, old)
-            self.peer_quotas.charge(new, 1)
-            references.insert(0, new)
-        if references:
-            references.sort(key=lambda item: -item.generation)
-            self._references[task_id] = tuple(references)
-        else:
-            self._references.pop(task_id, None)
-        if (old is None) != (new is None):
-            self._set_referrer(blob_id, task_id, new is not None)
+    def _index_task(
+        self, key: bytes, old: tuple[Reference, ...], references: tuple[Reference, ...]
+    ) -> None:
+        task_id = TaskId(key[1:])
+        self.task_count += bool(references) - bool(old)
+        for sign, items in ((-1, old), (1, references)):
+            for item in items:
+                self.peer_quotas.charge(item, sign)
+        had, has = ([item.blob_id for item in items] for items in (old, references))
+        for blob_id in (*had, *has):
+            if (blob_id in had) != (blob_id in has):
+                self._set_referrer(blob_id, key, blob_id in has)
         is_superseded = any(item.is_pending or not item.is_current for item in references)
         _set_member(self.superseded_tasks, task_id, is_superseded)
         retentions = [item.retention for item in references]
         _set_member(self.cache_tasks, task_id, "cache" in retentions)
         _set_member(self.indexed_tasks, task_id, "indexed" in retentions)
-        self._move_expiring_task(task_id, old_bucket, _get_expiry_bucket(references))
+        self._move_expiring_task(task_id, _get_expiry_bucket(old), _get_expiry_bucket(references))
 
     def _move_expiring_task(self, task_id: TaskId, old: int | None, new: int | None) -> None:
         if new is not None:
@@ -478,28 +480,15 @@ class StoreIndex:
             if not self._expiring_tasks[old]:
                 del self._expiring_tasks[old]
 
-    def _intern_fields(self, new: Reference, old: Reference | None) -> tuple[TaskId, BlobId]:
-        """Make `new` share its ids and key with the existing rows, and return the ids."""
-        blob = self._blobs.get(new.blob_id)
-        force_setattr(new, "task_id", (old or new).task_id)
-        force_setattr(new, "blob_id", (blob or new).blob_id)
-        force_setattr(new, "key", self._publisher_keys.setdefault(new.key, new.key))
-        return new.task_id, new.blob_id
-
-    def _set_referrer(self, blob_id: BlobId, task_id: TaskId, is_referrer: bool) -> None:
-        referrers = self._referrers.get(blob_id, {})
+    def _set_referrer(self, blob_id: BlobId, task_key: bytes, is_referrer: bool) -> None:
+        key = _BLOB + blob_id
+        referrers = self._referrers.get(key) or {}
         if not isinstance(referrers, dict):
             referrers = {referrers: None}
-        _set_member(referrers, task_id, is_referrer)
-        if referrers:
-            self._referrers[blob_id] = referrers if len(referrers) > 1 else next(iter(referrers))
-        else:
-            del self._referrers[blob_id]
-        _set_member(self._unreferenced, blob_id, not referrers and blob_id in self._blobs)
-
-
-def _get_key(reference: Reference) -> bytes:
-    return _REFERENCE + reference.task_id + reference.blob_id
+        _set_member(referrers, task_key, is_referrer)
+        self._referrers[key] = referrers if len(referrers) > 1 else next(iter(referrers), None)
+        is_garbage = not referrers and self._get_value(key) is not None
+        _set_member(self._unreferenced, blob_id, is_garbage)
 
 
 def _get_expiry_bucket(references: Iterable[Reference]) -> int | None:

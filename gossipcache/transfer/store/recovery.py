@@ -10,7 +10,7 @@ No path contains anything that a user or another node chose.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import closing, suppress
 from pathlib import PurePath
 
@@ -31,7 +31,7 @@ from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Reference
 from gossipcache.transfer.store.sidecars import SidecarEntry
 from gossipcache.transfer.store.store import Store
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 DEFAULT_QUOTA_FRACTION = 0.8
 _MAX_FORMAT_BYTES = 4096
 
@@ -180,26 +180,17 @@ def _rebuild_blob(
 def _remove_inconsistent_rows(store: Store) -> None:
     """Finish the changes that a crash interrupted, and delete the files that no row names."""
     index = store.index
-    missing = {blob.blob_id for blob in store.files.remove_orphans(index.list_blobs())}
-    changed: list[Reference] = []
+    missing = store.files.remove_orphans(index.iter_blobs())
     removed: list[Reference] = []
     for task_id in index.list_task_ids():
-        current: list[Reference] = []
         for item in index.get_references(task_id):
             is_deleted = item.generation <= index.get_deleted_generation(task_id)
-            has_blob = item.blob_id not in missing and index.find_blob(item.blob_id) is not None
+            blob = index.find_blob(item.blob_id)
+            has_blob = blob is not None and blob.location.file_number not in missing
             if not has_blob or (is_deleted and not item.is_pending):
                 removed.append(item)
-            elif item.is_current:
-                current.append(item)
-        changed += _demote(current[1:])
-    index.write("best_effort", references=changed, removed=removed)
+    index.write("best_effort", removed=removed)
     store.collect_garbage()
-
-
-def _demote(references: Sequence[Reference]) -> list[Reference]:
-    # Resetting the version makes the record replicas send a change notice.
-    return [replace(item.with_state("superseded"), version=0) for item in references]
 
 
 def _detect_link(store: Store, blob: Blob) -> None:

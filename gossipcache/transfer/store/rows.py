@@ -167,7 +167,7 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     key: bytes
     signature: bytes
     renewal: Signed | None
-    # Copied from the manifest, which takes several times more memory once it is decoded.
+    # Copied from the manifest, which is slow to decode.
     size: int
     generation: int
     expires_at: int | None
@@ -227,8 +227,6 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
             return self.with_state(state)
         return replace(
             Reference.create(signed, state, self.version),
-            task_id=self.task_id,  # Shared with the keys of the index, to save memory.
-            blob_id=self.blob_id,
             is_pending=self.is_pending,
             is_pinned=self.with_state(state).is_pinned,
             invite=self.invite,

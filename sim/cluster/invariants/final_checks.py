@@ -80,7 +80,7 @@ def check_references(cluster: SimCluster, name: str) -> None:
             cluster.report_violation(f"{name} has a reference of {cid!r} without its blob")
         if sum(item.is_current for item in references) > 1:
             cluster.report_violation(f"{name} has several current references of {cid!r}")
-    blobs = store.index.list_blobs()
+    blobs = list(store.index.iter_blobs())
     segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}
     if store.index.used_bytes != sum(blob.disk_bytes for blob in blobs) + sum(segments.values()):
         cluster.report_violation(f"the quota of {name} does not match its blobs")
@@ -98,7 +98,7 @@ def check_references(cluster: SimCluster, name: str) -> None:
 def list_orphan_files(cluster: SimCluster, name: str) -> list[int]:
     """Return the numbers of the content files that no blob accounts for."""
     store = cluster.node(name).services.store
-    blobs = store.index.list_blobs()
+    blobs = list(store.index.iter_blobs())
     used = {blob.location.file_number for blob in blobs}
     used |= {item.file_number for blob in blobs for item in blob.segments}
     with cluster.machines[name].disk.suspend_faults():
@@ -107,7 +107,7 @@ def list_orphan_files(cluster: SimCluster, name: str) -> list[int]:
 
 def _check_pieces(cluster: SimCluster, name: str) -> None:
     store, disk = cluster.node(name).services.store, cluster.machines[name].disk
-    for blob in store.index.list_blobs():
+    for blob in store.index.iter_blobs():
         expected = cluster.oracle.find_blob_content(blob.info)
         path = store.files.get_path(blob.location.file_number)
         stat = disk.stat(path)

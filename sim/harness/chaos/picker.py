@@ -113,7 +113,7 @@ class FaultPicker:
         store = self._cluster.node(name).services.store
         blobs = [
             store.index.get_blob(item.blob_id)
-            for item in store.index.list_current()
+            for item in store.index.iter_current()
             if item.signed.manifest.cid not in replace_workload.NAMES
         ]
         blobs = [blob for blob in blobs if blob.link is None]

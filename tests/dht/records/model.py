@@ -227,9 +227,9 @@ class Scheduler:
             await self.world.sleep(0.2 + 0.3 * self.world.random.random())
 
     async def _purge_tombstones(self) -> None:
-        now_s = START_S + self.world.now
+        cutoff_s = START_S + self.world.now - TOMBSTONE_RETENTION_S
         if self.reconfigurer.is_stable and (
-            keys := find_purgeable(self.replica, now_s - TOMBSTONE_RETENTION_S)
+            keys := find_purgeable(self.replica, self.replica.registers, cutoff_s)
         ):
             await self.proposer.purge(keys, lambda _register: True)
             self.world.purged_count += sum(key not in self.replica.registers for key in keys)

@@ -390,11 +390,11 @@ def test_mirror_stores_nothing_new_when_branch_is_unchanged(run_mirror: Scenario
     async def test(scenario: MirrorScenario) -> None:
         index = scenario.cluster.world.node(SCHEDULER).services.store.index
         await scenario.request(SCHEDULER, "/api/models/lab/model")
-        before = {blob.blob_id for blob in index.list_blobs() if blob.size}
+        before = {blob.blob_id for blob in index.iter_blobs() if blob.size}
         await trio.sleep(ORIGIN_AGE_S + 1)
         await scenario.request(SCHEDULER, "/api/models/lab/model")
         assert scenario.origin.requests["lab/model"] == 2
-        assert {blob.blob_id for blob in index.list_blobs() if blob.size} == before
+        assert {blob.blob_id for blob in index.iter_blobs() if blob.size} == before
 
     run_mirror(test)
 

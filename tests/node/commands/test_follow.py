@@ -43,7 +43,7 @@ def has_content(world: SimCluster, name: str, digest: str) -> bool:
     index = world.node(name).services.store.index
     is_cached = any(
         item.signed.manifest.digest == digest and index.has_complete_blob(item.blob_id)
-        for item in index.list_current()
+        for item in index.iter_current()
     )
     return is_cached and (one.state, one.digest) == ("complete", digest)
 

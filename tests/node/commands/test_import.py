@@ -215,7 +215,7 @@ def test_cancelled_import_leaks_no_files(is_stream: bool) -> None:
             with trio.move_on_after(step * 0.0001):
                 await world.node("n0").import_file(request, chunks() if is_stream else None)
             assert disk.open_files == open_files
-        numbers = {blob.location.file_number for blob in store.index.list_blobs()}
+        numbers = {blob.location.file_number for blob in store.index.iter_blobs()}
         assert set(store.files.list_numbers()) == numbers
 
     run_in_cluster(test)

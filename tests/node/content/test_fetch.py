@@ -183,7 +183,7 @@ def test_batch_export_fetches_inline_from_holder() -> None:
         assert get_metric(world, "n0", "piece_channels") == 0
         announced = world.node("n4").services.announcer
         await trio.sleep(1.0)
-        tasks = world.node("n4").services.store.index.list_current()
+        tasks = list(world.node("n4").services.store.index.iter_current())
         assert len(tasks) == 200
         assert all(announced.is_confirmed(task.task_id) for task in tasks)
 
@@ -204,7 +204,7 @@ def test_corrupt_inline_content_is_discarded() -> None:
         assert get_metric(world, "n2", "inline_files_rejected") >= 2
         for machine in ("n1", "n2"):
             store = world.node(machine).services.store
-            for blob in store.index.list_blobs():
+            for blob in store.index.iter_blobs():
                 assert blob.is_complete
                 assert store.verify(blob.blob_id) == ()
 
@@ -257,7 +257,7 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
             if isinstance(outcome, GossipcacheError):
                 assert isinstance(outcome, TaskNotFound)
         await trio.sleep(20.0)
-        assert not world.node("n1").services.store.index.list_blobs()
+        assert not list(world.node("n1").services.store.index.iter_blobs())
         for machine in ("n0", "n1", "n2"):
             with pytest.raises(TaskNotFound):
                 await world.stat(machine, "task 0")
@@ -295,7 +295,7 @@ def test_corrupt_small_copy_is_refetched() -> None:
             "n1", lambda node: node.export(make_export_request("task 0", "again"))
         )
         assert read(world, "n1", "again") == make_small_content(0)
-        assert all(store.verify(b.blob_id) == () for b in store.index.list_blobs() if b.is_complete)
+        assert all(store.verify(b.blob_id) == () for b in store.index.iter_blobs() if b.is_complete)
 
     run_in_cluster(test)
 

@@ -248,7 +248,7 @@ async def test_deletion_during_sync_is_not_undone(
         with pytest.raises(TaskNotFound):
             await handle.wait_durable()
     bench.child.store.collect_garbage()
-    assert bench.child.store.index.list_blobs() == []
+    assert list(bench.child.store.index.iter_blobs()) == []
 
 
 async def test_join_after_deletion_during_fetch_starts_new_download(

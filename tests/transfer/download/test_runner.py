@@ -533,7 +533,7 @@ async def test_uncached_download_stores_and_announces_nothing(
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert offered == {None}
     assert not outcome.is_cached
-    assert child.store.index.list_blobs() == []
+    assert list(child.store.index.iter_blobs()) == []
     assert swarm.reported == []
     assert {report.parent for report in swarm.reports} == {parent.node_id}
 

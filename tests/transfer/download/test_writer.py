@@ -259,7 +259,7 @@ async def test_open_raises_not_found_when_task_was_deleted() -> None:
     harness.store.add_deletions([make_signed_tombstone(manifest_for(CONTENT))])
     with pytest.raises(TaskNotFound):
         await write_pieces(harness)
-    assert harness.store.index.list_blobs() == []
+    assert list(harness.store.index.iter_blobs()) == []
 
 
 async def test_zero_pieces_are_recorded_as_present() -> None:

@@ -149,13 +149,13 @@ def check_invariants(sim: SimHarness) -> None:
         for item in references:
             assert index.find_blob(item.blob_id) is not None
             assert item.is_pending or item.generation > index.get_deleted_generation(task_id)
-    for blob in index.list_blobs():
+    for blob in index.iter_blobs():
         assert index.is_referenced(blob.blob_id)
         if blob.is_complete:
             assert store.load_tree(blob.blob_id).root == blob.info.root
         if blob.have.count:
             assert store.verify(blob.blob_id) == ()
-    blobs = index.list_blobs()
+    blobs = list(index.iter_blobs())
     charged = {blob.location.file_number for blob in blobs if not blob.is_borrowed}
     segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}
     numbers = {blob.location.file_number for blob in blobs}

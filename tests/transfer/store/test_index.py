@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
+from gossipcache.model.ids import TaskId
 from gossipcache.protocol.manifest import SignedTombstone
 from tests.fakes.manifests import TASK, make_signed_tombstone, manifest_for
 from tests.transfer.store.support import NEW, OLD, OTHER, SimHarness, pin
@@ -19,7 +20,7 @@ def make_tombstone(cid: str, at: int = 50, **fields: Any) -> SignedTombstone:
 
 
 def is_pinned(sim: SimHarness) -> bool:
-    return any(item.is_pinned for item in sim.store.index.list_current())
+    return any(item.is_pinned for item in sim.store.index.iter_current())
 
 
 def test_secondary_indexes_follow_rows(sim: SimHarness) -> None:
@@ -73,7 +74,7 @@ def test_flush_does_not_restore_blob_removed_since_its_use(sim: SimHarness) -> N
     sim.store.index.touch(sim.blob(sim.import_bytes(OLD)).blob_id, 5000.0)
     sim.delete()
     sim.store.flush()
-    assert sim.store.index.list_blobs() == []
+    assert list(sim.store.index.iter_blobs()) == []
 
 
 def test_removal_and_deletion_apply_when_journal_refuses_them(sim: SimHarness) -> None:
@@ -110,7 +111,7 @@ def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation:
     )
     pin(sim)
     sim.crash()
-    assert [(item.invite, item.is_pinned) for item in sim.store.index.list_current()] == [
+    assert [(item.invite, item.is_pinned) for item in sim.store.index.iter_current()] == [
         (b"i", True)
     ]
 
@@ -127,6 +128,11 @@ def test_owner_outlives_local_copy_unless_task_expires(sim: SimHarness) -> None:
     assert sim.store.index.get_owner(TASK) is None
 
 
+def get_deleted_generations(sim: SimHarness) -> dict[TaskId, int]:
+    index = sim.store.index
+    return {key: index.get_deleted_generation(key) for key in index.list_deleted_tasks()}
+
+
 def test_latest_deletion_outlives_its_proof(sim: SimHarness) -> None:
     for generation in (2, 5, 1):
         sim.store.add_deletions([make_tombstone("a cid", generation=generation)])
@@ -134,7 +140,7 @@ def test_latest_deletion_outlives_its_proof(sim: SimHarness) -> None:
     sim.crash()
     sim.store.compact_deletions(before_s=100)
     sim.reopen()
-    assert sim.store.index.list_deleted_generations() == {TASK: 5, OTHER: 1}
+    assert get_deleted_generations(sim) == {TASK: 5, OTHER: 1}
     assert sim.store.read_tombstone(TASK, CLUSTER_ID) is None
     assert sim.store.read_tombstone(OTHER, CLUSTER_ID) == recent
 
@@ -143,4 +149,4 @@ def test_deletions_of_other_cluster_are_forgotten(sim: SimHarness) -> None:
     sim.store.add_deletions([make_tombstone("a cid"), make_tombstone("other", cluster_id=bytes(8))])
     sim.store.index.forget_foreign_deletions(CLUSTER_ID)
     sim.crash()
-    assert sim.store.index.list_deleted_generations() == {TASK: 1}
+    assert get_deleted_generations(sim) == {TASK: 1}

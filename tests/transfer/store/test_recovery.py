@@ -100,7 +100,7 @@ def repair(sim: SimHarness) -> None:
 
 def rebuild(sim: SimHarness) -> None:
     sim.reopen()
-    for blob in sim.store.index.list_blobs():
+    for blob in sim.store.index.iter_blobs():
         sim.store.verify(blob.blob_id)
 
 
@@ -288,12 +288,12 @@ def test_rebuild_restores_names_and_quota(sim: SimHarness, is_missing: bool) -> 
     sim.commit([refer_to(OLD, generation=2)])
     link(sim, sim.import_bytes(NEW, cid="other"))
     sim.commit([refer_to(NEW, cid="alias")])
-    expected = {item.signed for item in sim.store.index.list_current()}, sim.store.index.used_bytes
+    expected = {item.signed for item in sim.store.index.iter_current()}, sim.store.index.used_bytes
     sim.disk.remove(HOME / "store" / "index") if is_missing else corrupt_index(sim)
     sim.reopen()
     index = sim.store.index
-    assert ({item.signed for item in index.list_current()}, index.used_bytes) == expected
-    assert {(blob.state, blob.digests) for blob in index.list_blobs()} == {("suspect", ())}
+    assert ({item.signed for item in index.iter_current()}, index.used_bytes) == expected
+    assert {(blob.state, blob.digests) for blob in index.iter_blobs()} == {("suspect", ())}
     with pytest.raises(IntegrityError):
         sim.content()
     rebuild(sim)

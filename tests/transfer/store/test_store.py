@@ -127,7 +127,7 @@ def test_store_rejects_content_that_does_not_match_manifest(sim: SimHarness) -> 
         sim.commit([refer_to(NEW)], [replace(make_blob(NEW), content=stage(sim, b"short"))])
     with pytest.raises(IntegrityError):
         sim.store.begin_download(refer_to(NEW), DigestTree(bytes(32)))
-    assert sim.store.index.list_blobs() == []
+    assert list(sim.store.index.iter_blobs()) == []
 
 
 def test_commit_leaves_nothing_when_sync_fails(sim: SimHarness) -> None:

@@ -1,4 +1,4 @@
-"""A sorted secondary index of one scheduler's records, used to list tasks by name.
+"""Secondary indexes of one scheduler's records, by name, by end of life and by retention.
 
 The acceptor is keyed by task ID, which is a hash of the name. The index exists only in memory. It
 follows the records in the background, and a listing first lets it catch up.
@@ -10,8 +10,8 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
-from gossipcache.dht.records.mutations import decode_record
-from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId
+from gossipcache.dht.records.mutations import TaskRecord, decode_record
+from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.messages.records import (
     MAX_LISTED_ETAG_BYTES,
@@ -30,11 +30,11 @@ MAX_SCANNED_PER_PAGE = 2000
 _ROW_OVERHEAD_BYTES = 180
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
-_IndexEntry = tuple[str, str, TaskId]
-"""A task's cid, tag and ID."""
+_IndexEntry = tuple[str, str]
+"""A task's cid and tag."""
 
 
-class NameIndex:
+class RecordIndex:
     """The tasks stored in an acceptor, sorted by cid and tag."""
 
     def __init__(self, acceptor: Acceptor) -> None:
@@ -43,25 +43,53 @@ class NameIndex:
         """The sorted index. Deleted tasks are removed lazily, when a listing encounters them."""
         self._unsorted: dict[_IndexEntry, None] = {}
         """The entries that are not in `_entries` yet."""
+        self._ends_at: dict[TaskId, float] = {}
+        """When each task was deleted or expires. Purged tasks are removed lazily."""
+        self._index_members: set[TaskId] = set()
+
+    @property
+    def has_index_members(self) -> bool:
+        """Whether any task has the retention "indexed"."""
+        return any(key in self._acceptor.registers for key in self._index_members)
+
+    def list_ended(self, before_s: float) -> list[TaskId]:
+        """Return the tasks that were deleted or expired before the Unix time `before_s`."""
+        ended = [key for key, ends_at in self._ends_at.items() if ends_at <= before_s]
+        for key in ended:
+            if key not in self._acceptor.registers:
+                del self._ends_at[key]
+                self._index_members.discard(key)
+        return [key for key in ended if key in self._ends_at]
 
     def index_next_batch(self) -> bool:
         """Index a batch of new records, newest first, and return whether any remain."""
         unindexed, registers = self._acceptor.unindexed_keys, self._acceptor.registers
         for _ in range(min(INDEX_BATCH_SIZE, len(unindexed))):
             key, _ = unindexed.popitem()
-            record = decode_record(registers[key].value)
-            if record is not None and record.manifest is not None:
-                manifest = record.manifest.manifest
-                entry = manifest.cid, manifest.tag, key
-                position = bisect_left(self._entries, entry)
-                if self._entries[position : position + 1] != [entry]:
-                    self._unsorted[entry] = None
+            if (record := decode_record(registers[key].value)) is not None:
+                self._index_record(key, record)
         # A merge takes linear time, so we wait for a number of entries proportional to that.
         if len(self._unsorted) > len(self._entries) // 8:
             self._merge_unsorted()
         if not unindexed:
             unindexed.clear()  # Deleting keys does not shrink a dict.
         return bool(unindexed)
+
+    def _index_record(self, key: TaskId, record: TaskRecord) -> None:
+        self._ends_at.pop(key, None)
+        self._index_members.discard(key)
+        if record.manifest is None:
+            self._ends_at[key] = record.version / 1000
+            return
+        manifest = record.manifest.manifest
+        if manifest.expires_at is not None:
+            self._ends_at[key] = manifest.expires_at
+        if manifest.retention == "indexed":
+            self._index_members.add(key)
+        entry = manifest.cid, manifest.tag
+        position = bisect_left(self._entries, entry)
+        if self._entries[position : position + 1] != [entry]:
+            self._unsorted[entry] = None
 
     def list_page(
         self,
@@ -77,7 +105,7 @@ class NameIndex:
         start = bisect_left(self._entries, (message.prefix,))
         if message.after is not None:
             after = message.after.cid, message.after.tag
-            start = max(start, bisect_right(self._entries, after, key=lambda name: name[:2]))
+            start = max(start, bisect_right(self._entries, after))
         scanned = self._entries[start : start + MAX_SCANNED_PER_PAGE]
         last = scanned[-1] if start + MAX_SCANNED_PER_PAGE < len(self._entries) else None
         previous: _IndexEntry | None = None
@@ -95,7 +123,7 @@ class NameIndex:
                 tasks.append(task)
             previous = name
         return ListTasksResponse(
-            tasks=tuple(tasks), until=None if last is None else TaskName(*last[:2])
+            tasks=tuple(tasks), until=None if last is None else TaskName(*last)
         )
 
     def _build_listed_task(
@@ -104,7 +132,7 @@ class NameIndex:
         now_s: float,
         get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
     ) -> ListedTask | None:
-        key = name[2]
+        key = derive_task_id(*name)
         record = decode_record(self._acceptor.get_register(key).value)
         if record is None or (task := record.manifest) is None:
             del self._entries[bisect_left(self._entries, name)]
