@@ -22,7 +22,8 @@ from gossipcache.requests import ImportRequest
 TASK_BYTES = 64
 BLOCK_BYTES = 4096
 IMPORT_BATCH_SIZE = 1000
-DOWNLOAD_COUNT = 200
+DOWNLOAD_COUNT = 40
+DOWNLOAD_ROUNDS = 5
 DOWNLOAD_BYTES = 256 * 1024
 SPARE_QUOTA_BYTES = 128 * MIB
 IDLE_S = 60.0
@@ -55,13 +56,14 @@ def measure_large_store(job: BenchmarkParams) -> Report:
             options = ("--name", name, "--quota", str(quota_bytes), *options)
             return stack.enter_context(run_node(job.directory / name, listen, options))
 
-        first = start("first")
-        second, third = (start(name, "--join", first.address) for name in ("second", "third"))
-        nodes = [first, second, third]
-        wait_for_members(nodes)
+        def start_cluster(*names: str) -> list[NodeProcess]:
+            seed = start(names[0])
+            members = [seed, *(start(name, "--join", seed.address) for name in names[1:])]
+            wait_for_members(members)
+            _measure_download_cpu_s(members)  # Load the code that is imported on first use.
+            return members
 
-        empty_download_s = _measure_download_cpu_s(nodes)
-        add(Figure("empty: CPU for one download", 1e3 * empty_download_s, "ms"))
+        first, second, third = nodes = start_cluster("first", "second", "third")
         add(Figure("empty: CPU of an idle node", _measure_idle_percent(nodes), "%"))
         empty_mib = third.process.memory_mib()
 
@@ -70,8 +72,10 @@ def measure_large_store(job: BenchmarkParams) -> Report:
         add(*fill.describe_rate("import", job.task_count))
         add(Figure("first page of ls --all", _time_first_page(second), "s", at_most=1))
         add(Figure("CPU of an idle node", _measure_idle_percent(nodes), "%", at_most=1))
-        download_s = _measure_download_cpu_s(nodes)
-        add(Figure("CPU for one download", download_s / empty_download_s, "times", at_most=1.2))
+        empty_nodes = start_cluster("empty-1", "empty-2", "empty-3")
+        add(*_compare_downloads(nodes, empty_nodes))
+        for node in empty_nodes:
+            node.process.stop()
         traffic_kb = _measure_replace_traffic(publisher=second, holder=third) / 1000
         add(Figure("traffic of a holder for one replace", traffic_kb, "KB", at_most=10))
         refusal_s = _measure_refusal_cpu_s(nodes, quota_bytes)
@@ -151,6 +155,18 @@ def _import_tasks(node: NodeProcess, source: Path, count: int) -> None:
             for result in cache.import_files(requests):
                 if warnings := result.get().warnings:
                     raise RuntimeError(f"cannot fill the cluster: {warnings[0]}")
+
+
+def _compare_downloads(full: Sequence[NodeProcess], empty: Sequence[NodeProcess]) -> list[Figure]:
+    """Alternate between two clusters, because the speed of a machine drifts within minutes."""
+    full_s = empty_s = 0.0
+    for _ in range(DOWNLOAD_ROUNDS):
+        empty_s += _measure_download_cpu_s(empty)
+        full_s += _measure_download_cpu_s(full)
+    return [
+        Figure("empty: CPU for one download", 1e3 * empty_s / DOWNLOAD_ROUNDS, "ms"),
+        Figure("CPU for one download", full_s / empty_s, "times", at_most=1.2),
+    ]
 
 
 def _measure_download_cpu_s(nodes: Sequence[NodeProcess]) -> float:
