@@ -327,15 +327,15 @@ async def list_files(call: ApiCall, params: ListFilesParams) -> object:
 
 
 async def list_followed(call: ApiCall, _params: NoParams) -> object:
-    return {"tasks": call.node.list_followed()}
+    return {"tasks": call.node.subscriptions.list_subscriptions()}
 
 
 async def follow_task(call: ApiCall, task: TaskQuery) -> object:
-    return await call.node.follow(task)
+    return await call.node.subscriptions.subscribe(task)
 
 
 async def unfollow_task(call: ApiCall, task: TaskQuery) -> object:
-    await call.node.unfollow(task)
+    await call.node.subscriptions.unsubscribe(task)
     return {"cid": task.cid, "tag": task.tag}
 
 
@@ -448,7 +448,7 @@ async def fetch_batch(call: ApiCall, parse: ParamsParser[FetchRequest]) -> None:
     lines = (await exchange.read_body(MAX_BATCH_BYTES)).splitlines()
     _check_batch_size(len(lines))
     requests = [parse(decode_json_object(line)) for line in lines]
-    exports = await call.node.export_inline(list(enumerate(requests)))
+    exports = await call.node.export_inline(requests)
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
     for index, (data, result) in exports.items():
         line = encode_line({"entry": index, "bytes": len(data), "result": result})

@@ -23,7 +23,7 @@ from gossipcache.model.config import Role, WritePolicy
 from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import parse_rate, validate_rate
-from gossipcache.node.node import STAT_TIMEOUT_S
+from gossipcache.node.commands.stat import STAT_TIMEOUT_S
 from gossipcache.requests import TaskLimitsChange, TaskQuery
 
 MAX_TIMEOUT_S = 366 * 86400.0

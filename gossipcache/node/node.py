@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager
-from typing import Literal, get_args
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar, get_args
 
 import trio
 from msgspec.structs import replace
@@ -20,48 +21,31 @@ from gossipcache.errors import (
     TimedOut,
     normalize_error,
 )
-from gossipcache.model.config import NodeConfig, Role, WritePolicy
+from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, TaskId, derive_task_id
 from gossipcache.model.results import (
     BatchItemResult,
-    ClockOffset,
-    ClusterChanges,
-    ClusterInfo,
-    ClusterTasks,
-    ClusterTransfers,
-    DeleteResult,
     DrainResult,
-    FollowedTask,
-    GcResult,
-    HistoryResult,
     ImportResult,
-    InviteInfo,
     JoinFailure,
-    KeyRotationProgress,
     LimitsInfo,
-    LocalTask,
     MemberInfo,
     NodeStatus,
     ProgressCallback,
     PushResult,
-    Reachability,
     RingResult,
     RingShare,
-    StatResult,
-    StoreLookup,
-    TaskDiagnosis,
     TaskLimits,
-    UnreplicatedTasks,
-    VerifyResult,
-    WatchResult,
 )
-from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
-from gossipcache.node import audit
 from gossipcache.node.cluster import admin, health_checks
-from gossipcache.node.commands import copy, delete, drain, export, import_, push, read, stat
+from gossipcache.node.commands import drain, export, import_, push, read
+from gossipcache.node.commands import stat as stat_commands
+from gossipcache.node.commands.copy import copy as copy_task
+from gossipcache.node.commands.copy import rollback as roll_back_task
+from gossipcache.node.commands.delete import delete as delete_task
 from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.content import eviction, fetch, maintenance
@@ -72,12 +56,10 @@ from gossipcache.node.context import (
     track_progress,
 )
 from gossipcache.node.wiring import NodeServices, SecurityFactory
-from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import (
     CopyRequest,
-    DeleteRequest,
     FetchRequest,
     ImportRequest,
     LimitsChange,
@@ -91,13 +73,37 @@ from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.recovery import open_store
 
-STAT_TIMEOUT_S = 10.0
-REACHABILITY_TIMEOUT_S = 5.0
 IMPORT_REACHABILITY_TIMEOUT_S = 1.0
 """How long an import waits for the check that other members can reach this node."""
 REACHABILITY_CACHE_TTL_S = 300.0
 RENAME_NOTICE_DURATION_S = 3600.0
 """How long after startup `members` reports tasks that were renamed on joining the cluster."""
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def _bind(command: Callable[Concatenate[NodeContext, P], R]) -> Callable[Concatenate[Node, P], R]:
+    """Turn a command into a method that passes it the node's services."""
+
+    @wraps(command)
+    def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
+        return command(self.services, *args, **options)
+
+    return method
+
+
+def _bind_timed(
+    label: str, command: Callable[Concatenate[NodeContext, P], Awaitable[R]]
+) -> Callable[Concatenate[Node, P], Coroutine[Any, Any, R]]:
+    """Turn a command into a method that also records its duration and result under `label`."""
+
+    @wraps(command)
+    async def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
+        with time_command(self.metrics, label):
+            return await command(self.services, *args, **options)
+
+    return method
 
 
 class Node:
@@ -123,16 +129,14 @@ class Node:
     ) -> None:
         self._env = env
         self._config = config
-        self._identity = identity
-        self._credentials = credentials
-        self._make_security = make_security
-        self._services_class = services_class
-        self._services: NodeContext | None = None
-        self._subscriptions: SubscriptionManager | None = None
+        self.metrics = Metrics()
+        self._build_services = partial(
+            services_class, env, config, identity, credentials, make_security, self.metrics
+        )
+        self._running: NodeServices | None = None
         self._started_at = 0.0
         self._reachable_until = 0.0
         """The Trio time until which imports skip the reachability check."""
-        self.metrics = Metrics()
         self.node_id = identity.node_id
         self._port: BoundPort | None = None
         self.port = 0
@@ -162,21 +166,11 @@ class Node:
                 port = await self._env.network.bind(self._config.listen)
                 self._port = port
                 self.port = port.address.port
-            node_services = self._services_class(
-                self._env,
-                self._config,
-                self._identity,
-                self._credentials,
-                self._make_security,
-                self.metrics,
-                store,
-            )
-            self._services = node_services.services
-            self._subscriptions = node_services.subscriptions
+            self._running = self._build_services(store)
             self._started_at = trio.current_time()
-            await node_services.run(port, self.address, task_status)
+            await self._running.run(port, self.address, task_status)
         finally:
-            self._services = self._subscriptions = None
+            self._running = None
             with trio.CancelScope(shield=True):
                 if port is not None:
                     await port.aclose()
@@ -184,8 +178,8 @@ class Node:
                     await run_in_worker(store.close)
 
     def _get_scheduler_time(self) -> float:
-        services = self._services
-        return self._env.wall_time() if services is None else services.records.clock.now()
+        running = self._running  # Worker threads call this, so it may change.
+        return self._env.wall_time() if running is None else running.services.records.clock.now()
 
     @property
     def address(self) -> Address | None:
@@ -197,24 +191,43 @@ class Node:
 
     async def leave(self) -> None:
         """Notify the other members that this node is leaving. Do nothing if it is not running."""
-        if self._services is not None:
-            await self._services.membership.leave()
+        if self._running is not None:
+            await self.services.membership.leave()
 
     @property
     def services(self) -> NodeContext:
         """The node's services. Available only while it is running."""
-        if self._services is None:
+        if self._running is None:
             raise RuntimeError("node is not running")
-        return self._services
+        return self._running.services
 
     @property
     def subscriptions(self) -> SubscriptionManager:
         """The service that implements `follow`. Available only while the node is running."""
-        if self._subscriptions is None:
+        if self._running is None:
             raise RuntimeError("node is not running")
-        return self._subscriptions
+        return self._running.subscriptions
 
     # Commands
+
+    import_bytes = _bind_timed("import", import_.import_bytes)
+    rollback = _bind_timed("rollback", roll_back_task)
+    delete = _bind_timed("delete", delete_task)
+    stat = _bind_timed("stat", stat_commands.stat)
+    history = _bind_timed("history", stat_commands.history)
+    list_cluster_tasks = _bind_timed("list", stat_commands.list_cluster_tasks)
+    resolve = _bind(fetch.resolve_for_later_read)
+    open_reader = _bind(read.open_reader)
+    wait_for_version = _bind(stat_commands.wait_for_version)
+    diagnose_availability = _bind(stat_commands.diagnose_availability)
+    list_transfers = _bind(stat_commands.list_transfers)
+    list_changes = _bind(stat_commands.list_changes)
+    find_unreplicated = _bind(drain.find_unreplicated)
+    list_tasks = _bind(maintenance.list_tasks)
+    look_up_stored_tasks = _bind(maintenance.look_up)
+    pin = _bind(maintenance.pin)
+    verify = _bind(maintenance.verify)
+    gc = _bind(eviction.collect_garbage)
 
     async def import_file(
         self,
@@ -240,11 +253,6 @@ class Node:
                 self._reachable_until = trio.current_time() + REACHABILITY_CACHE_TTL_S
         return replace(result, warnings=tuple(warnings))
 
-    async def import_bytes(self, request: ImportRequest, data: bytes) -> ImportResult:
-        """Import content that is in memory. Concurrent calls share syncs and messages."""
-        with time_command(self.metrics, "import"):
-            return await import_.import_bytes(self.services, request, data)
-
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
@@ -261,38 +269,7 @@ class Node:
     async def copy(self, request: CopyRequest) -> ImportResult:
         """Publish existing content under another name, without transferring it."""
         with time_command(self.metrics, "move" if request.move else "copy"):
-            return await copy.copy(self.services, request)
-
-    async def rollback(
-        self, task: TaskQuery, *, user: int | None = None, timeout_s: float | None = None
-    ) -> ImportResult:
-        """Make the previous version of a task current again."""
-        with time_command(self.metrics, "rollback"):
-            return await copy.rollback(self.services, task, user, timeout_s)
-
-    async def resolve(
-        self, task: TaskQuery, *, local: bool = False, timeout_s: float | None = None
-    ) -> SignedManifest:
-        """Return the manifest that a read of `task` would use. Raises `TaskNotFound`."""
-        return await fetch.resolve_for_later_read(self.services, task, local, timeout_s)
-
-    async def stat(
-        self, task: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
-    ) -> StatResult:
-        """Describe a task and its holders. With `local`, consult only this node's store."""
-        with time_command(self.metrics, "stat"):
-            return await stat.stat(self.services, task, local=local, timeout_s=timeout_s)
-
-    async def history(self, task: TaskQuery, *, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
-        """Return the recent versions of a task, or raise `TaskNotFound` if there are none."""
-        with time_command(self.metrics, "history"):
-            return await stat.history(self.services, task, timeout_s)
-
-    async def wait_for_version(
-        self, task: TaskQuery, after: int = 0, *, timeout_s: float = LONG_POLL_TIMEOUT_S
-    ) -> WatchResult:
-        """Wait for content newer than version `after`, or for any content if `after` is 0."""
-        return await stat.wait_for_version(self.services, task, after, timeout_s)
+            return await copy_task(self.services, request)
 
     async def open_export(
         self,
@@ -315,7 +292,7 @@ class Node:
                 return await export.open_export(self.services, request, fallback_file, tracker)
 
     async def export_inline(
-        self, requests: Sequence[tuple[int, FetchRequest]]
+        self, requests: Sequence[FetchRequest]
     ) -> dict[int, export.InlineExport]:
         """Return the content of those tasks that are small enough to send inline, by index."""
         started_at = trio.current_time()
@@ -323,32 +300,6 @@ class Node:
         for _ in found:
             record_command_metrics(self.metrics, "export", started_at)
         return found
-
-    def open_reader(
-        self,
-        task: TaskQuery,
-        *,
-        path: str | None = None,
-        prefetch: bool = True,
-        local: bool = False,
-        timeout_s: float | None = None,
-    ) -> AbstractAsyncContextManager[read.TaskReader]:
-        """Open a task for streaming or range reads. See `commands.read.open_reader`."""
-        return read.open_reader(
-            self.services, task, path=path, prefetch=prefetch, local=local, timeout_s=timeout_s
-        )
-
-    async def diagnose_availability(self, task: TaskQuery) -> TaskDiagnosis:
-        """Report which nodes hold a task's record and content, and whether they respond."""
-        return await stat.diagnose_availability(self.services, task)
-
-    async def delete(self, request: DeleteRequest, *, sweep: bool = True) -> DeleteResult:
-        """Delete a task from the cluster, or with `request.local` only from this node.
-
-        With `sweep`, the members of an index follow within seconds unless another one lists them.
-        """
-        with time_command(self.metrics, "delete"):
-            return await delete.delete(self.services, request, sweep=sweep)
 
     async def push(
         self, request: PushRequest, *, progress: ProgressCallback | None = None
@@ -358,67 +309,10 @@ class Node:
             async with track_progress(progress) as tracker:
                 return await push.push(self.services, request, tracker)
 
-    async def follow(self, task: TaskQuery) -> FollowedTask:
-        """Subscribe to a task, so that this node downloads each new version automatically."""
-        return await self.subscriptions.subscribe(task)
-
-    async def unfollow(self, task: TaskQuery) -> None:
-        """Stop following a task. Raises `TaskNotFound` if it is not being followed."""
-        await self.subscriptions.unsubscribe(task)
-
-    def list_followed(self) -> tuple[FollowedTask, ...]:
-        return self.subscriptions.list_subscriptions()
-
     async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
         """Copy this node's tasks to other nodes as needed, so that this node can stop safely."""
         async with track_progress(progress) as tracker:
             return await drain.drain(self.services, tracker)
-
-    async def find_unreplicated(self) -> UnreplicatedTasks:
-        """Return the tasks that would become unavailable if this node stopped."""
-        return await drain.find_unreplicated(self.services)
-
-    def list_tasks(self) -> tuple[LocalTask, ...]:
-        """List the tasks in this node's store."""
-        return maintenance.list_tasks(self.services)
-
-    async def look_up_stored_tasks(self, task_ids: Sequence[str]) -> StoreLookup:
-        """Look up tasks in the local store by their hexadecimal IDs."""
-        ids = [TaskId(bytes.fromhex(task_id)) for task_id in task_ids]
-        return await maintenance.look_up(self.services, ids)
-
-    async def list_cluster_tasks(
-        self, prefix: str = "", after: tuple[str, str] | None = None
-    ) -> ClusterTasks:
-        """List one page of the cluster's tasks whose cid has the given prefix.
-
-        The page starts after the given cid and tag.
-        """
-        with time_command(self.metrics, "list"):
-            return await stat.list_cluster_tasks(self.services, prefix, after)
-
-    async def list_transfers(self) -> ClusterTransfers:
-        """List the downloads in progress across the cluster."""
-        return await stat.list_transfers(self.services)
-
-    async def list_changes(self) -> ClusterChanges:
-        """List recent imports, replacements and deletions across the cluster."""
-        return await stat.list_changes(self.services)
-
-    async def pin(self, task: TaskQuery, pinned: bool, user: int | None = None) -> None:
-        """Pin or unpin this node's copy of a task. Pinned copies are never evicted.
-
-        See `ImportRequest` for the meaning of `user`.
-        """
-        await maintenance.pin(self.services, task, pinned=pinned, user=user)
-
-    async def gc(self, dry_run: bool = False) -> GcResult:
-        """Evict tasks that are no longer needed."""
-        return await eviction.collect_garbage(self.services, dry_run=dry_run)
-
-    async def verify(self, task: TaskQuery | None) -> VerifyResult:
-        """Re-hash one task, or all of them, and repair corrupt pieces from other nodes."""
-        return await maintenance.verify(self.services, task)
 
     def limits(self) -> LimitsInfo:
         """Return the transfer limits and the number of active uploads."""
@@ -457,41 +351,16 @@ class Node:
 
     # Cluster policy
 
-    def cluster_policy(self) -> ClusterInfo:
-        """Return this node's view of the cluster's settings and revocations."""
-        return admin.describe_cluster(self.services)
-
-    async def change_cluster_policy(
-        self,
-        write: WritePolicy | None = None,
-        encryption: Literal["on", "off"] | None = None,
-        admission: Literal["open", "closed"] | None = None,
-    ) -> ClusterInfo:
-        """Change cluster-wide settings. None leaves a setting unchanged."""
-        changes = {"write": write, "encryption": encryption, "admission": admission}
-        await self.services.policy.amend_policy(**changes)
-        changed = {key: value for key, value in changes.items() if value is not None}
-        audit.log_event(self.services, "cluster settings changed", **changed)
-        return self.cluster_policy()
-
-    async def create_invite(
-        self, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
-    ) -> InviteInfo:
-        """Create an invite token for new nodes."""
-        return await admin.create_invite(self.services, role, ttl_s, addresses)
-
-    async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterInfo:
-        """Revoke a node or an invite. `with_nodes` also revokes the nodes that used the invite."""
-        await admin.revoke_invite_or_node(self.services, name, with_nodes=with_nodes)
-        return self.cluster_policy()
-
-    async def rotate_signing_key(
-        self, root_seed: bytes, without: Sequence[str]
-    ) -> KeyRotationProgress:
-        """Replace the cluster's signing key, using the recovery key `root_seed`."""
-        return await admin.rotate_key_with_recovery_file(self.services, root_seed, without)
+    cluster_policy = _bind(admin.describe_cluster)
+    change_cluster_policy = _bind(admin.change_policy)
+    create_invite = _bind(admin.create_invite)
+    revoke = _bind(admin.revoke_invite_or_node)
+    rotate_signing_key = _bind(admin.rotate_key_with_recovery_file)
 
     # Status
+
+    measure_clock_offsets = _bind(health_checks.measure_clock_skews)
+    check_reachability = _bind(health_checks.check_reachability)
 
     def members(self) -> tuple[MemberInfo, ...]:
         """Return all known members, including this node, sorted by id."""
@@ -550,14 +419,6 @@ class Node:
 
     def _count_alive_members(self) -> int:
         return sum(member.state == "alive" for member in self.services.membership.members())
-
-    async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
-        """Measure the offset between this node's clock and that of each live member."""
-        return await health_checks.measure_clock_skews(self.services)
-
-    async def check_reachability(self) -> tuple[Reachability, ...]:
-        """Check whether other members can reach this node."""
-        return await health_checks.check_reachability(self.services, REACHABILITY_TIMEOUT_S)
 
     def describe_ring(self, task: TaskQuery | None) -> RingResult:
         """Return each scheduler's share of the ring, and the record replicas of `task` if given."""

@@ -150,9 +150,7 @@ class SimNode(Node):
     ) -> None:
         """Export several tasks to their requested paths. Small files are batched."""
         started = trio.current_time()
-        small = await self.export_inline(
-            [(index, _to_fetch_request(request)) for index, request in enumerate(requests)]
-        )
+        small = await self.export_inline([_to_fetch_request(request) for request in requests])
         targets = {
             index: SmallFile(
                 data,

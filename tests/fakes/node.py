@@ -235,14 +235,14 @@ class FakeNode(Node):
                 on_outcome(number, error)
 
     async def export_inline(
-        self, requests: Sequence[tuple[int, FetchRequest]]
+        self, requests: Sequence[FetchRequest]
     ) -> dict[int, tuple[bytes, FetchResult]]:
         await trio.lowlevel.checkpoint()
         if self.hang:  # Force callers onto the regular export path, which blocks.
             return {}
         return {
             number: (data, self._make_fetch_result(data))
-            for number, request in requests
+            for number, request in enumerate(requests)
             if (data := self.tasks.get((request.task.cid, request.task.tag))) is not None
         }
 
@@ -269,10 +269,10 @@ class FakeNode(Node):
             LocalCopy(True, True, False), None, ("only one holder",),
         )  # fmt: skip
 
-    async def history(self, task: TaskQuery, *, timeout_s: float = 0.0) -> HistoryResult:
-        self._data(task)
+    async def history(self, query: TaskQuery, timeout_s: float = 0.0) -> HistoryResult:
+        self._data(query)
         last = TaskVersion(1, 0, self.publisher, "c", "blake3:00")
-        return HistoryResult(task.cid, task.tag, (last,))
+        return HistoryResult(query.cid, query.tag, (last,))
 
     async def diagnose_availability(self, task: TaskQuery) -> TaskDiagnosis:
         reachable = ProbedNode(NODE_ID, "fake", "127.0.0.1:1", "")
@@ -281,10 +281,10 @@ class FakeNode(Node):
         return TaskDiagnosis((reachable,), (reachable, offline), failed)
 
     async def wait_for_version(
-        self, task: TaskQuery, after: int = 0, *, timeout_s: float = 0.0
+        self, query: TaskQuery, after: int = 0, timeout_s: float = 0.0
     ) -> WatchResult:
-        found = (await self.history(task)).versions[-1]
-        return WatchResult(task.cid, task.tag, found if found.version > after else None)
+        found = (await self.history(query)).versions[-1]
+        return WatchResult(query.cid, query.tag, found if found.version > after else None)
 
     async def open_export(
         self,
@@ -389,7 +389,7 @@ class FakeNode(Node):
     async def look_up_stored_tasks(self, task_ids: Sequence[str]) -> StoreLookup:
         return StoreLookup({}, 2**30)
 
-    async def gc(self, dry_run: bool = False) -> GcResult:
+    async def gc(self, dry_run: bool = False, *, is_exhaustive: bool = True) -> GcResult:
         return GcResult(("00",), 10, 1, dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:
@@ -411,7 +411,9 @@ class FakeNode(Node):
             raise TimedOut(f"1 member alive, not {expect}")
         return self.members()
 
-    async def check_reachability(self) -> tuple[Reachability, ...]:
+    async def check_reachability(
+        self, timeout_s: float = 0.0, *, stop_on_success: bool = False
+    ) -> tuple[Reachability, ...]:
         return self.reachability
 
     async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:

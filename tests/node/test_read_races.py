@@ -90,7 +90,7 @@ async def export_file(world: SimCluster, cid: str, **options: object) -> tuple[b
 
 
 async def export_batch(world: SimCluster, cid: str) -> tuple[bytes, str] | None:
-    found = await world.node("n0").export_inline([(0, FetchRequest(query(cid)))])
+    found = await world.node("n0").export_inline([FetchRequest(query(cid))])
     return (found[0][0], found[0][1].digest) if found else None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 from gossipcache.auth.invites import (
     MAX_TOKEN_ADDRESSES,
@@ -14,7 +15,7 @@ from gossipcache.auth.invites import (
 )
 from gossipcache.auth.trust import hash_root_certificate, rotate_signing_key
 from gossipcache.errors import NotFound, NotPermitted, UsageError
-from gossipcache.model.config import Role
+from gossipcache.model.config import Role, WritePolicy
 from gossipcache.model.ids import INVITE_ID_BYTES, Address, NodeId, is_invite_id, parse_node_id
 from gossipcache.model.results import ClusterInfo, InviteInfo, KeyRotationProgress
 from gossipcache.node.audit import log_event
@@ -42,6 +43,20 @@ def describe_cluster(services: NodeContext) -> ClusterInfo:
         cluster_id, policy.number, policy.write, policy.encryption, policy.admission,
         is_scheduler, revoked, closed, with_nodes,
     )  # fmt: skip
+
+
+async def change_policy(
+    services: NodeContext,
+    write: WritePolicy | None = None,
+    encryption: Literal["on", "off"] | None = None,
+    admission: Literal["open", "closed"] | None = None,
+) -> ClusterInfo:
+    """Change cluster-wide settings. None leaves a setting unchanged."""
+    changes = {"write": write, "encryption": encryption, "admission": admission}
+    await services.policy.amend_policy(**changes)
+    changed = {key: value for key, value in changes.items() if value is not None}
+    log_event(services, "cluster settings changed", **changed)
+    return describe_cluster(services)
 
 
 async def create_invite(
@@ -140,7 +155,9 @@ def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
         )
 
 
-async def revoke_invite_or_node(services: NodeContext, name: str, *, with_nodes: bool) -> None:
+async def revoke_invite_or_node(
+    services: NodeContext, name: str, *, with_nodes: bool = False
+) -> ClusterInfo:
     """Revoke the invite with ID `name`, or the node with that name or ID.
 
     With `with_nodes`, revoking an invite also revokes every node that joined with it. Any
@@ -161,8 +178,9 @@ async def revoke_invite_or_node(services: NodeContext, name: str, *, with_nodes:
         nodes = [member.node_id for member in named]
         await policy_service.amend_policy(**{field: [bytes.fromhex(name)]}, revoked_nodes=nodes)
         log_event(services, "invite revoked", invite=name, with_nodes=with_nodes)
-        return
-    node = _resolve_node_id(services, name)
-    _check_revocable(services, node, name)
-    await policy_service.amend_policy(revoked_nodes=[node])
-    log_event(services, "node revoked", revoked=node, name=name)
+    else:
+        node = _resolve_node_id(services, name)
+        _check_revocable(services, node, name)
+        await policy_service.amend_policy(revoked_nodes=[node])
+        log_event(services, "node revoked", revoked=node, name=name)
+    return describe_cluster(services)

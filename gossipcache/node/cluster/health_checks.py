@@ -22,6 +22,7 @@ from gossipcache.protocol.messages.diagnostics import (
 )
 
 CLOCK_REQUEST_TIMEOUT_S = 3.0
+REACHABILITY_TIMEOUT_S = 5.0
 MAX_DIAL_BACK_PEERS = 3
 DIAL_BACK_DATAGRAM_TIMEOUT_S = 0.5
 DIAL_BACK_TIMEOUT_MARGIN_S = 1.0
@@ -117,7 +118,10 @@ def handle_dial_back_datagram(services: NodeContext, message: DialBackDatagram) 
 
 
 async def check_reachability(
-    services: NodeContext, timeout_s: float, *, stop_on_success: bool = False
+    services: NodeContext,
+    timeout_s: float = REACHABILITY_TIMEOUT_S,
+    *,
+    stop_on_success: bool = False,
 ) -> tuple[Reachability, ...]:
     """Ask a few random members to connect back to this node, and return their results.
 

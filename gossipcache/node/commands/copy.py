@@ -105,7 +105,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
 
 
 async def rollback(
-    services: NodeContext, query: TaskQuery, user: int | None, timeout_s: float | None
+    services: NodeContext, query: TaskQuery, user: int | None = None, timeout_s: float | None = None
 ) -> ImportResult:
     """Make a task's previous content current again. A second rollback undoes the first.
 

@@ -33,6 +33,8 @@ async def delete(
 ) -> DeleteResult:
     """Delete a name with all its versions, and wait for its holders or for the timeout.
 
+    With `sweep`, the members of an index follow within seconds unless another one lists them.
+
     Raises:
         TaskNotFound: The task does not exist.
         NotPermitted: This node or user may not delete it.

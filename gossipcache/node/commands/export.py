@@ -119,15 +119,17 @@ async def open_export(
 
 
 async def export_inline(
-    services: NodeContext, requests: Sequence[tuple[int, FetchRequest]]
+    services: NodeContext, requests: Sequence[FetchRequest]
 ) -> dict[int, InlineExport]:
-    """Return the content of small files, by request number.
+    """Return the content of small files, by position.
 
     Whatever needs a download, a file descriptor or an error message is left to `open_export`.
     """
     index = services.store.index
     plain = {
-        n: item.task for n, item in requests if not (item.local or item.link or item.timeout_s)
+        n: item.task
+        for n, item in enumerate(requests)
+        if not (item.local or item.link or item.timeout_s)
     }
     resolutions = await resolve_many(services, list(plain.values()), fetch_inline=True)
     found: dict[int, InlineExport] = {}

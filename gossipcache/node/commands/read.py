@@ -430,8 +430,8 @@ async def open_reader(
     *,
     path: str | None = None,
     prefetch: bool = True,
-    local: bool,
-    timeout_s: float | None,
+    local: bool = False,
+    timeout_s: float | None = None,
 ) -> AsyncIterator[TaskReader]:
     """Open a task for reading, downloading missing pieces into the store as needed.
 

@@ -29,7 +29,12 @@ from gossipcache.model.results import (
     TransferInfo,
     WatchResult,
 )
-from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
+from gossipcache.model.timeouts import (
+    LONG_POLL_TIMEOUT_S,
+    RECORD_TIMEOUT_S,
+    RPC_RETRY_INTERVAL_S,
+    RPC_TIMEOUT_S,
+)
 from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.availability import (
     ANNOUNCE_DELAY_S,
@@ -60,6 +65,7 @@ from gossipcache.schedule.client import HolderInfo, HolderLookup
 from gossipcache.system.concurrency import map_concurrent, run_with_background
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
 
+STAT_TIMEOUT_S = 10.0
 MAX_PROBED_HOLDERS = 8
 PROBE_TIMEOUT_S = 1.5
 """Short, so that `stat` stays responsive right after a holder has disappeared."""
@@ -71,9 +77,13 @@ R = TypeVar("R", bound=Message)
 
 
 async def stat(
-    services: NodeContext, query: TaskQuery, *, local: bool, timeout_s: float
+    services: NodeContext,
+    query: TaskQuery,
+    *,
+    local: bool = False,
+    timeout_s: float = STAT_TIMEOUT_S,
 ) -> StatResult:
-    """Describe a task and its holders.
+    """Describe a task and its holders. With `local`, consult only this node's store.
 
     Raises `TaskNotFound` if the task does not exist, and an availability error if some of its
     pieces have no reachable holder.
@@ -271,7 +281,9 @@ def _describe_holder(
     )
 
 
-async def history(services: NodeContext, query: TaskQuery, timeout_s: float) -> HistoryResult:
+async def history(
+    services: NodeContext, query: TaskQuery, timeout_s: float = STAT_TIMEOUT_S
+) -> HistoryResult:
     """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
     record = await read_record(services, query, timeout_s)
     if record is None:
@@ -281,7 +293,7 @@ async def history(services: NodeContext, query: TaskQuery, timeout_s: float) -> 
 
 
 async def wait_for_version(
-    services: NodeContext, query: TaskQuery, after: int, timeout_s: float
+    services: NodeContext, query: TaskQuery, after: int = 0, timeout_s: float = LONG_POLL_TIMEOUT_S
 ) -> WatchResult:
     """Wait for a task's content to change after version `after`, and return the new version.
 
@@ -337,9 +349,9 @@ def _describe_version(services: NodeContext, revision: RecordRevision) -> TaskVe
 
 
 async def list_cluster_tasks(
-    services: NodeContext, prefix: str, after: tuple[str, str] | None
+    services: NodeContext, prefix: str = "", after: tuple[str, str] | None = None
 ) -> ClusterTasks:
-    """Return one page of the cluster's tasks, sorted by cid and tag."""
+    """Return one page of the tasks whose cid starts with `prefix`, after the given cid and tag."""
     page = await services.records.list_tasks(prefix, None if after is None else TaskName(*after))
     return ClusterTasks(
         tasks=tuple(_describe_task(services, task) for task in page.tasks),

@@ -93,7 +93,7 @@ async def retry_after_eviction(services: NodeContext, work: Callable[[], Awaitab
 
 
 async def collect_garbage(
-    services: NodeContext, *, dry_run: bool = False, is_exhaustive: bool = True
+    services: NodeContext, dry_run: bool = False, *, is_exhaustive: bool = True
 ) -> GcResult:
     """Evict what has expired, is idle, or exceeds the quota or `min_free`.
 

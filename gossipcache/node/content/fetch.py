@@ -155,7 +155,7 @@ async def resolve(
 
 
 async def resolve_for_later_read(
-    services: NodeContext, query: TaskQuery, local: bool, timeout_s: float | None
+    services: NodeContext, query: TaskQuery, *, local: bool = False, timeout_s: float | None = None
 ) -> SignedManifest:
     """Resolve a name, and remember its manifest for a read that continues with `blob_id`.
 

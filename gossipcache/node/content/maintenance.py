@@ -73,9 +73,9 @@ def _describe_task(reference: Reference, blob: Blob, last_use: float) -> LocalTa
     )
 
 
-async def look_up(services: NodeContext, task_ids: Sequence[TaskId]) -> StoreLookup:
+async def look_up(services: NodeContext, hex_ids: Sequence[str]) -> StoreLookup:
     """Report which of these tasks are stored, and which others were deleted."""
-    index = services.store.index
+    index, task_ids = services.store.index, [TaskId(bytes.fromhex(text)) for text in hex_ids]
     digests, superseded = dict[str, str](), dict[str, tuple[str, ...]]()
     for task_id in task_ids:
         for item in index.get_references(task_id):
@@ -92,7 +92,7 @@ async def look_up(services: NodeContext, task_ids: Sequence[TaskId]) -> StoreLoo
 
 
 async def pin(
-    services: NodeContext, query: TaskQuery, *, pinned: bool, user: int | None = None
+    services: NodeContext, query: TaskQuery, pinned: bool, user: int | None = None
 ) -> None:
     """Pin or unpin the local copy of a task. Raises `TaskNotFound` or `NotPermitted`."""
     current = get_local(services, query)

@@ -29,11 +29,11 @@ SLOW = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 
 async def follow(world: SimCluster, *names: str) -> None:
     for name in names:
-        await world.run_on_node(name, lambda node: node.follow(query("latest")))
+        await world.run_on_node(name, lambda node: node.subscriptions.subscribe(query("latest")))
 
 
 def get_follow_state(world: SimCluster, name: str) -> FollowedTask:
-    (one,) = world.node(name).list_followed()
+    (one,) = world.node(name).subscriptions.list_subscriptions()
     return one
 
 
@@ -127,11 +127,13 @@ def test_followed_task_is_not_evicted() -> None:
         await wait_for(world, moved.digest, "n1")
         with pytest.raises(NoSpace):
             await world.import_content("n1", "other", SIZE)
-        await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on_node("n1", lambda node: node.subscriptions.unsubscribe(query("latest")))
         await world.import_content("n1", "other", SIZE)
-        assert world.node("n1").list_followed() == ()
+        assert world.node("n1").subscriptions.list_subscriptions() == ()
         with pytest.raises(TaskNotFound):
-            await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
+            await world.run_on_node(
+                "n1", lambda node: node.subscriptions.unsubscribe(query("latest"))
+            )
 
     run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
@@ -176,7 +178,7 @@ def test_local_delete_also_removes_superseded_version() -> None:
         await import_latest(world, "n0", make_content(1, LONG))
         await trio.sleep(2)
         assert list_states(world, "n1") == ["current", "previous"]
-        await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on_node("n1", lambda node: node.subscriptions.unsubscribe(query("latest")))
         await world.delete("n1", "latest", local=True, force=True)
         assert list_references(world, "n1") == []
 
@@ -197,7 +199,7 @@ def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
         await world.run_on_node("n1", lambda node: node.gc(dry_run=False))
         assert "superseded" in list_states(world, "n1")
         assert await export_cached(world, "n1") == make_content(0, LONG)
-        await world.run_on_node("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on_node("n1", lambda node: node.subscriptions.unsubscribe(query("latest")))
         await trio.sleep(10)
         await world.run_on_node("n1", lambda node: node.gc(dry_run=False))
         assert "superseded" not in list_states(world, "n1")

@@ -278,7 +278,7 @@ def test_command_on_index_covers_its_members(command: str) -> None:
         members = await put_model(world, "n0", "model", b"a" * 5000, b"b" * 5000)
         query = TaskQuery("model")
         if command == "follow":
-            await world.run_on_node("n1", lambda node: node.follow(query))
+            await world.run_on_node("n1", lambda node: node.subscriptions.subscribe(query))
             await trio.sleep(5)
         else:
             await world.run_on_node("n0", lambda node: node.push(PushRequest(query, ("n1",))))
