@@ -423,21 +423,21 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
 
             async def open_export(progress: ProgressCallback) -> ExportHandle:
                 export = await call.node.open_export(request, fallback_file, progress=progress)
-                if not export.content.is_temporary:
-                    stack.callback(export.content.file.close)
+                if export.file is not fallback_file:
+                    stack.callback(export.file.close)
                 return export
 
             export = await _run_with_progress_stream(exchange, open_export)
-        content = export.content
+        used_fallback = export.file is fallback_file
         files = (
-            content.file.list_files() if isinstance(content.file, SegmentedFile) else [content.file]
+            export.file.list_files() if isinstance(export.file, SegmentedFile) else [export.file]
         )
         fds = (
             []
-            if content.is_temporary
+            if used_fallback
             else [stack.enter_context(_borrow_or_copy_fd(file)) for file in files]
         )
-        line = encode_line({"result": export.result, "used_fallback": content.is_temporary})
+        line = encode_line({"result": export.result, "used_fallback": used_fallback})
         await exchange.write(line, fds)
     await exchange.finish()
 

@@ -24,7 +24,11 @@ from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.batch import SmallFile, write_small_files
 from gossipcache.transfer.files.ingest import open_source_file, resolve_and_stat
 from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
-from gossipcache.transfer.files.materialize import materialize_content, open_scratch_output
+from gossipcache.transfer.files.materialize import (
+    ContentFile,
+    materialize_content,
+    open_scratch_output,
+)
 from gossipcache.transfer.files.mtimes import pack_mtimes
 
 OutcomeCallback = Callable[[int, BatchItemResult], None]
@@ -118,16 +122,35 @@ class SimNode(Node):
             try:
                 spare_file = await run(staging.create_scratch_file)
                 handle = await self.open_export(fetch_request, spare_file, progress=progress)
-                return await self._materialize(request, handle, started), handle.result.version
+                result = await self._materialize(
+                    request, handle, started, handle.file is spare_file
+                )
+                return result, handle.result.version
             finally:
                 with trio.CancelScope(shield=True):
                     await run(staging.close)
         return await self._materialize(request, handle, started), handle.result.version
 
     async def _materialize(
-        self, request: ExportRequest, handle: ExportHandle, started: float
+        self,
+        request: ExportRequest,
+        handle: ExportHandle,
+        started: float,
+        is_temporary: bool = False,
     ) -> ExportResult:
-        content, result = handle.content, handle.result
+        result = handle.result
+        content = ContentFile(
+            handle.file,
+            result.size,
+            result.listing_size,
+            is_tree=result.listing_size > 0,
+            is_temporary=is_temporary,
+            executable=result.executable,
+            times=result.times,
+            verified_mtime_ns=result.verified_mtime_ns,
+            leaf_size=result.leaf_size,
+            linkable_offsets=result.linkable_offsets,
+        )
         token = self.services.env.entropy(8).hex()
 
         def work(progress: Callable[[int], None]) -> str:

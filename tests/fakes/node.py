@@ -79,7 +79,6 @@ from gossipcache.requests import (
 )
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.files.materialize import ContentFile
 
 NODE_ID = "ab" * 16
 CHUNK_BYTES = 1000
@@ -312,9 +311,7 @@ class FakeNode(Node):
             fallback_file.write_at(0, data)
             file = fallback_file
         result = replace(self._make_fetch_result(data), may_link=request.link)
-        is_tree = self.kind == "tree"
-        content = ContentFile(file, len(data), result.listing_size, is_tree, file is fallback_file)
-        return ExportHandle(content, result)
+        return ExportHandle(file, result)
 
     @asynccontextmanager
     async def open_reader(

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.errors import IntegrityError, NoSpace, TimedOut
 from gossipcache.model.ids import NodeId, derive_task_id
@@ -35,7 +36,7 @@ from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.transfer.download.progress import DownloadResult
 from gossipcache.transfer.files.listing import read_listing
-from gossipcache.transfer.files.materialize import ContentFile, map_segments
+from gossipcache.transfer.files.materialize import map_segments
 from gossipcache.transfer.store.integrity import verify_all_pieces, verify_digest
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
@@ -49,18 +50,8 @@ InlineExport = tuple[bytes, FetchResult]
 class ExportHandle:
     """The content of a task. The caller closes the file."""
 
-    content: ContentFile
-    result: FetchResult
-
-
-@dataclass(frozen=True, slots=True)
-class _OpenContent:
-    """See `FetchResult` for the fields."""
-
     file: DiskFile
-    may_link: bool = False
-    verified_mtime_ns: int | None = None
-    linkable_offsets: tuple[int, ...] = ()
+    result: FetchResult
 
 
 async def open_export(
@@ -78,32 +69,14 @@ async def open_export(
     async def export(reference: Reference, inline: InlineContent | None) -> ExportHandle:
         signed = reference.signed
         if inline is not None and not request.link:
-            download = _describe_inline(services, inline)
-            opened = _OpenContent(BytesFile(inline.data))
-        else:
-            try:
-                download, opened = await _fetch_and_open(services, request, reference, tracker)
-            except NoSpace:
-                if fallback_file is None:
-                    raise
-                download = await _download_uncached(
-                    services, request, signed, fallback_file, tracker
-                )
-                opened = _OpenContent(fallback_file)
-        manifest = signed.manifest
-        content = ContentFile(
-            opened.file,
-            manifest.size,
-            manifest.listing_size,
-            is_tree=manifest.kind == "tree",
-            is_temporary=opened.file is fallback_file,
-            executable=manifest.executable,
-            times=manifest.times,
-            verified_mtime_ns=opened.verified_mtime_ns,
-            leaf_size=manifest.leaf_size,
-            linkable_offsets=opened.linkable_offsets,
-        )
-        return ExportHandle(content, _build_result(services, signed, download, opened))
+            return ExportHandle(BytesFile(inline.data), _describe_inline(services, signed, inline))
+        try:
+            return await _fetch_and_open(services, request, reference, tracker)
+        except NoSpace:
+            if fallback_file is None:
+                raise
+            download = await _download_uncached(services, request, signed, fallback_file, tracker)
+            return ExportHandle(fallback_file, _build_result(services, signed, download))
 
     query, timeout_s = request.task, request.timeout_s
     with trio.move_on_after(timeout_s or math.inf):
@@ -142,8 +115,7 @@ async def export_inline(
         if signed.manifest.kind != "file":
             continue
         if inline is not None:
-            download = _describe_inline(services, inline)
-            found[number] = inline.data, _build_result(services, signed, download)
+            found[number] = inline.data, _describe_inline(services, signed, inline)
         elif blob is not None and blob.is_complete:
             is_verified = signed.manifest.digest in blob.digests
             if is_verified or not requires_digest(resolution.query, signed):
@@ -165,16 +137,16 @@ async def export_inline(
     return found
 
 
-def _describe_inline(services: NodeContext, inline: InlineContent) -> DownloadResult:
-    is_cached = services.store.index.has_complete_blob(inline.blob.info.blob_id)
-    return DownloadResult({inline.source: len(inline.data)}, 0, is_cached=is_cached)
+def _describe_inline(
+    services: NodeContext, signed: SignedManifest, inline: InlineContent
+) -> FetchResult:
+    is_cached = services.store.index.has_complete_blob(signed.blob_id)
+    download = DownloadResult({inline.source: len(inline.data)}, 0, is_cached=is_cached)
+    return _build_result(services, signed, download)
 
 
 def _build_result(
-    services: NodeContext,
-    signed: SignedManifest,
-    download: DownloadResult,
-    opened: _OpenContent | None = None,
+    services: NodeContext, signed: SignedManifest, download: DownloadResult
 ) -> FetchResult:
     manifest = signed.manifest
     return FetchResult(
@@ -188,10 +160,6 @@ def _build_result(
         executable=manifest.executable,
         times=manifest.times,
         is_commit=is_commit(manifest),
-        segments=() if opened is None else tuple(map_segments(opened.file)),
-        linkable_offsets=() if opened is None else opened.linkable_offsets,
-        may_link=opened is not None and opened.may_link,
-        verified_mtime_ns=None if opened is None else opened.verified_mtime_ns,
         version=manifest.generation,
         blob_id=signed.blob_id.hex(),
     )
@@ -199,12 +167,12 @@ def _build_result(
 
 async def _fetch_and_open(
     services: NodeContext, request: FetchRequest, reference: Reference, tracker: ProgressTracker
-) -> tuple[DownloadResult, _OpenContent]:
+) -> ExportHandle:
     """Get a blob into the store and open it, repairing any pieces that turn out to be corrupt."""
     index, blob_id = services.store.index, reference.blob_id
     received: Counter[NodeId] = Counter()
 
-    async def fetch_and_open() -> tuple[DownloadResult, _OpenContent]:
+    async def fetch_and_open() -> ExportHandle:
         if not index.has_complete_blob(blob_id):
             tracker.start_phase("export", reference.size)
         download = await fetch_blob(
@@ -217,7 +185,8 @@ async def _fetch_and_open(
         needs_check = download.resumed_bytes > 0  # Other pieces were verified as they arrived.
         received.update(download.bytes_by_source)
         download = DownloadResult(received, max(0, reference.size - received.total()))
-        return download, await _open_blob(services, request, reference.signed, tracker, needs_check)
+        result = _build_result(services, reference.signed, download)
+        return await _open_blob(services, request, reference.signed, result, tracker, needs_check)
 
     with services.store.lease(blob_id):
         try:
@@ -240,41 +209,42 @@ async def _open_blob(
     services: NodeContext,
     request: FetchRequest,
     signed: SignedManifest,
+    result: FetchResult,
     tracker: ProgressTracker,
     needs_check: bool,
-) -> _OpenContent:
+) -> ExportHandle:
     """Open a complete, leased blob. With `needs_check`, verify it through the returned file."""
     store, manifest, blob_id = services.store, signed.manifest, signed.blob_id
     if needs_check:
         tracker.start_phase("verify", manifest.size)
 
-    def open_blob(progress: Callable[[int], None]) -> _OpenContent:
+    def open_blob(progress: Callable[[int], None]) -> ExportHandle:
         if store.index.get_blob(blob_id).is_packed:
             # The client gets a copy, because we cannot tell when it closes a descriptor.
-            return _OpenContent(BytesFile(store.read_small(blob_id)))
+            return ExportHandle(BytesFile(store.read_small(blob_id)), result)
         file = store.open_complete(blob_id)
         cleanup.callback(file.close)
         mtime_ns = file.stat().mtime_ns  # This also opens all segments while we hold the lease.
         if needs_check:
             new_worker = services.env.workers.serial_worker
             verify_all_pieces(file, manifest.blob, store.load_tree(blob_id), new_worker, progress)
+        opened = replace(result, segments=tuple(map_segments(file)), verified_mtime_ns=mtime_ns)
         if request.link and manifest.kind == "tree":
             offsets = tuple(_prepare_segment_links(store, signed, file, request.umask))
-            return _OpenContent(file, bool(offsets), mtime_ns, offsets)
-        if request.link:
+            opened = replace(opened, may_link=bool(offsets), linkable_offsets=offsets)
+        elif request.link:
             with suppress(NoSpace, OSError):  # The client makes a copy instead.
-                store.prepare_link(
-                    blob_id, file, _get_link_mode(manifest.executable, request.umask)
-                )
-                return _OpenContent(file, True, mtime_ns)
-        return _OpenContent(file, False, mtime_ns)
+                mode = _get_link_mode(manifest.executable, request.umask)
+                store.prepare_link(blob_id, file, mode)
+                opened = replace(opened, may_link=True)
+        return ExportHandle(file, opened)
 
     with ExitStack() as cleanup:
-        opened = await services.run_cancellable_in_thread(
+        handle = await services.run_cancellable_in_thread(
             open_blob, tracker if needs_check else None
         )
         cleanup.pop_all()
-    return opened
+    return handle
 
 
 def _prepare_segment_links(

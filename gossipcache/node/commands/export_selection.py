@@ -20,7 +20,6 @@ from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.requests import FetchRequest
 from gossipcache.system.filesystem import DiskFile, decode_path
 from gossipcache.transfer.files.listing import FileEntry, Listing, TreeEntry, encode_listing
-from gossipcache.transfer.files.materialize import ContentFile
 from gossipcache.transfer.files.mtimes import pack_mtimes, unpack_mtimes
 
 WRITE_BUFFER_BYTES = 4 * 2**20
@@ -64,8 +63,7 @@ async def export_selection(
         version=manifest.generation,
         blob_id=reader.signed.blob_id.hex(),
     )
-    content = ContentFile(file, size, len(header), is_tree=True, is_temporary=True, times=times)
-    return ExportHandle(content, result)
+    return ExportHandle(file, result)
 
 
 def _select_entries(

@@ -170,7 +170,7 @@ def test_cancelled_export_leaks_no_open_files() -> None:
         await world.import_content("n0", "report", SIZE)
         disk, node = world.machines["n0"].disk, world.node("n0")
         open_files, started = disk.open_files, trio.current_time()
-        (await node.open_export(FetchRequest(query("report")))).content.file.close()
+        (await node.open_export(FetchRequest(query("report")))).file.close()
         took_s = trio.current_time() - started
         for step in range(20):
             with trio.move_on_after(took_s * step / 20):
