@@ -28,8 +28,8 @@ VERSION_MUTANTS = (
         name="replace-without-second-copy",
         breaks="a name has no readable content if its publisher dies during a replace",
         module="gossipcache.node.content.publish",
-        old="dataclasses.replace(item.goal, count=2)",
-        new="dataclasses.replace(item.goal, count=1)",
+        old="CopyGoal(item.goal.signed, 2,",
+        new="CopyGoal(item.goal.signed, 1,",
         scenarios=("replace-kill",),
     ),
     Mutant(

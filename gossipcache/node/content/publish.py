@@ -94,6 +94,10 @@ class Publication:
     error: GossipcacheError | None = None
     is_redundant: bool = False
     """Whether the name had this content already."""
+    is_in_doubt: bool = False
+    """Whether the record may or may not have been written."""
+    replaced: SignedManifest | None = None
+    """The content that was found under the name."""
     record: TaskRecord | None = None
     """The latest known record."""
     goal: CopyGoal = field(init=False)
@@ -106,6 +110,16 @@ class Publication:
     @property
     def record_version(self) -> int:
         return 0 if self.record is None else self.record.version
+
+    @property
+    def is_forged(self) -> bool:
+        """Whether the name is the digest of our content, but refers to other bytes."""
+        return (
+            self.replaced is not None
+            and self.manifest.is_content_addressed
+            and isinstance(self.content, NewBlob)
+            and not self.replaced.manifest.is_equivalent(self.manifest)
+        )
 
 
 def build_condition(replace: bool, if_digest: str | None, if_version: int | None) -> str:
@@ -247,13 +261,9 @@ class _PublishBatch:
         self._services = services
         self._items = items
         self._tracker = tracker
-        self._replaced: dict[Publication, SignedManifest] = {}
-        """The content that each publication found under its name."""
         self._repaired: list[BlobId] = []
         """The blobs that were stored incompletely, possibly under other names."""
         self._held: list[Publication] = []
-        self._in_doubt: dict[Publication, None] = {}
-        """The publications whose record may or may not have been written."""
 
     @property
     def _active(self) -> list[Publication]:
@@ -282,7 +292,7 @@ class _PublishBatch:
                 self._release_holds()
             await self._reconcile()
         for item in self._active:
-            is_replace = item in self._replaced and not item.is_redundant
+            is_replace = item.replaced is not None and not item.is_redundant
             action = "replace" if is_replace and item.action == "import" else item.action
             log_task_event(services, action, item.goal.signed.manifest)
         held = {
@@ -300,11 +310,9 @@ class _PublishBatch:
         unsigned: dict[Publication, Manifest] = {}
         for item in self._active:
             with _record_failure([item]):
-                live = services.get_live_manifest(item.record)
+                item.replaced = live = services.get_live_manifest(item.record)
                 item.manifest = self._complete_manifest(item, live)
-                if live is not None:
-                    self._replaced[item] = live
-                if not self._is_forged(item):
+                if not item.is_forged:
                     if live and not item.condition and _is_disputed(live.manifest, item.manifest):
                         raise _make_forgery_error(services, live)
                     item.is_redundant = not check_publishable(
@@ -348,16 +356,6 @@ class _PublishBatch:
         )
         validate_manifest(manifest)
         return manifest
-
-    def _is_forged(self, item: Publication) -> bool:
-        """Return whether the name is the digest of our content, but refers to other bytes."""
-        live = self._replaced.get(item)
-        return (
-            live is not None
-            and item.manifest.is_content_addressed
-            and isinstance(item.content, NewBlob)
-            and not live.manifest.is_equivalent(item.manifest)
-        )
 
     # Step 2
 
@@ -422,20 +420,21 @@ class _PublishBatch:
                 with _record_failure([item]):
                     await self._link_on_holders(item, item.content)
         # Otherwise our death right after step 3 would leave the name without any content.
-        replacements = [
-            item
+        backups = {
+            item: CopyGoal(item.goal.signed, 2, [self._services.node_id])
             for item in self._active
-            if item in self._replaced and item.goal.count > 1 and isinstance(item.content, NewBlob)
-            if not (item.is_redundant or item.no_wait or self._is_forged(item))
-        ]
-        goals = [dataclasses.replace(item.goal, count=2) for item in replacements]
-        started_at = trio.current_time()
+            if item.replaced and item.goal.count > 1 and isinstance(item.content, NewBlob)
+            if not (item.is_redundant or item.no_wait or item.is_forged)
+        }
+        goals, started_at = list(backups.values()), trio.current_time()
         on_progress = _track_goals(self._tracker, goals)
         await ensure_copies(self._services, goals, "pending", on_progress=on_progress)
         if trio.current_time() > started_at + PENDING_TTL_S - PUBLISH_TIMEOUT_S:
             for goal in goals:  # Those that completed early need a new deadline.
-                goal.preferred, goal.holders[1:] = goal.holders[1:], []
+                goal.preferred, goal.holders = goal.holders[1:], goal.holders[:1]
             await ensure_copies(self._services, goals, "pending")
+        for item, goal in backups.items():
+            item.goal.holders, item.goal.failures = goal.holders, goal.failures
 
     async def _link_on_holders(self, item: Publication, source: SignedManifest) -> None:
         services, goal = self._services, item.goal
@@ -460,12 +459,13 @@ class _PublishBatch:
 
     async def _write_records(self) -> None:
         services = self._services
-        for item in filter(self._is_forged, self._active):
-            self._in_doubt[item] = None
-            with _record_failure([item]):
-                await self._replace_forged_manifest(item)
-            del self._in_doubt[item]
-        items = [item for item in self._active if not (item.is_redundant or self._is_forged(item))]
+        for item in self._active:
+            if item.replaced and item.is_forged:
+                item.is_in_doubt = True
+                with _record_failure([item]):
+                    await self._replace_forged_manifest(item, item.replaced)
+                item.is_in_doubt = False
+        items = [item for item in self._active if not (item.is_redundant or item.is_forged)]
 
         def sign_for_version(item: Publication, version: int) -> SignedManifest:
             manifest = replace(item.manifest, generation=version)
@@ -481,15 +481,15 @@ class _PublishBatch:
             )
             for item in items
         ]
-        self._in_doubt |= dict.fromkeys(items)
+        for item in items:
+            item.is_in_doubt = True
         outcomes = await services.records.publish(writes, PUBLISH_TIMEOUT_S)
         for item, outcome in zip(items, outcomes, strict=True):
-            if not isinstance(outcome, TimedOut):
-                del self._in_doubt[item]
+            item.is_in_doubt = isinstance(outcome, TimedOut)
             if isinstance(outcome, GossipcacheError):
                 item.error = outcome
             elif outcome.is_written:
-                item.record = dataclasses.replace(outcome.record, previous=self._replaced.get(item))
+                item.record = dataclasses.replace(outcome.record, previous=item.replaced)
             else:
                 self._adopt_record(item, outcome.record)
 
@@ -500,9 +500,9 @@ class _PublishBatch:
             item.is_redundant = current.hash != item.goal.signed.hash
             item.goal.signed = current
 
-    async def _replace_forged_manifest(self, item: Publication) -> None:
+    async def _replace_forged_manifest(self, item: Publication, forged: SignedManifest) -> None:
         """Have a scheduler download our content, verify its digest and correct the record."""
-        services, forged, cause = self._services, self._replaced[item], ""
+        services, cause = self._services, ""
         for node in services.get_record_replicas(item.task_id):
             failures = await request_copies(services, node, [item.goal.signed], "pending")
             cause = "".join(f"; {error.message}" for error in failures.values())
@@ -554,19 +554,19 @@ class _PublishBatch:
     def _release_holds(self) -> None:
         reconciler, node_id = self._services.reconciler, self._services.node_id
         for item in self._held:
-            if item in self._in_doubt:
+            if item.is_in_doubt:
                 reconciler.hold(item.goal.signed, node_id)
             else:
                 reconciler.release(item.task_id, node_id, item.goal.signed.blob_id)
 
     async def _reconcile(self) -> None:
         services = self._services
-        decided = [item for item in self._held if item not in self._in_doubt]
+        decided = [item for item in self._held if not item.is_in_doubt]
         await services.reconciler.apply({item.task_id: item.record for item in decided})
         services.reconciler.announce([item.task_id for item in decided])
         for blob_id in self._repaired:
             services.reconciler.announce_blob(blob_id)
-        services.reconciler.schedule(item.task_id for item in self._in_doubt)
+        services.reconciler.schedule(item.task_id for item in self._held if item.is_in_doubt)
         by_node: dict[NodeId, list[TaskId]] = {}
         for item in decided:
             for node in item.goal.holders:
