@@ -11,11 +11,11 @@ from contextlib import aclosing
 
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, Interrupted, PreconditionFailed
+from gossipcache.errors import Busy, Interrupted, PreconditionFailed
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.model.results import ImportResult
-from gossipcache.system.concurrency import result_or_error
+from gossipcache.system.concurrency import Future
 from gossipcache.system.filesystem import Buffer
 
 MAX_UPLOADS = 256
@@ -32,22 +32,18 @@ class Upload:
         self.size = 0
         self.used_at = trio.current_time()
         self.scope = trio.CancelScope(deadline=self.used_at + UPLOAD_IDLE_TIMEOUT_S)
-        self._outcome: ImportResult | GossipcacheError = Interrupted(
-            "the upload was aborted", "start a new upload"
+        self._result = Future[ImportResult](
+            Interrupted("the upload was aborted", "start a new upload")
         )
         self._sender, self._receiver = trio.open_memory_channel[Buffer](0)
         # An earlier request may still be running, even though its client has disconnected.
         self._write_lock = trio.Lock()
-        self._done = trio.Event()
 
     async def run(self, objects: ObjectStore) -> None:
         """Import the content as it is written."""
-        try:
-            with self.scope, self._receiver:
-                async with aclosing(self._iter_chunks()) as chunks:
-                    self._outcome = await result_or_error(lambda: objects.put_member(chunks))
-        finally:
-            self._done.set()
+        with self.scope, self._receiver:
+            async with aclosing(self._iter_chunks()) as chunks:
+                await self._result.run(lambda: objects.put_member(chunks))
 
     async def write(self, chunks: AsyncIterator[Buffer], offset: str = "") -> None:
         """Append content. If the request fails, the bytes received so far are kept.
@@ -68,8 +64,8 @@ class Upload:
                     # Wait until the import has consumed the chunk, because its buffer is reused.
                     await self._sender.send(b"")
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                if self._done.is_set() and isinstance(self._outcome, GossipcacheError):
-                    raise self._outcome from None
+                if self._result.done.is_set():
+                    await self._result.wait()  # Raises the reason why the import has stopped.
                 raise
 
     async def finish(self) -> ImportResult:
@@ -77,10 +73,7 @@ class Upload:
         async with self._write_lock:
             self._sender.close()
             self.scope.deadline = math.inf
-        await self._done.wait()
-        if isinstance(self._outcome, GossipcacheError):
-            raise self._outcome
-        return self._outcome
+        return await self._result.wait()
 
     async def _iter_chunks(self) -> AsyncGenerator[Buffer, None]:
         async for chunk in self._receiver:

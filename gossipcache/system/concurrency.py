@@ -14,7 +14,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 import trio
 
@@ -193,6 +193,30 @@ class BackgroundTasks:
     ) -> None:
         assert self._nursery is not None, "`run` has not been started"
         self._nursery.start_soon(run_and_log_errors, self._metrics, description, work, *args)
+
+
+class Future(Generic[T]):
+    """The outcome of work that one task runs and others wait for.
+
+    The waiters get the error `interrupted` if the work is cancelled or crashes.
+    """
+
+    def __init__(self, interrupted: GossipcacheError) -> None:
+        self.done = trio.Event()
+        self._outcome: T | GossipcacheError = interrupted
+
+    async def run(self, work: Callable[[], Awaitable[T]]) -> None:
+        try:
+            self._outcome = await result_or_error(work)
+        finally:
+            self.done.set()
+
+    async def wait(self) -> T:
+        """Return the result of the work, or raise its error."""
+        await self.done.wait()
+        if isinstance(self._outcome, GossipcacheError):
+            raise self._outcome
+        return self._outcome
 
 
 class Wakeup:

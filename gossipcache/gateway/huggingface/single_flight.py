@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -31,7 +30,7 @@ from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
-from gossipcache.system.concurrency import result_or_error
+from gossipcache.system.concurrency import Future
 
 CLAIM_PREFIX = f"{INTERNAL_PREFIX}hub/claims/"
 PROCESS_KEY = "process"
@@ -47,16 +46,6 @@ MAX_CONCURRENT_JOBS = 8
 T = TypeVar("T")
 
 
-@dataclass
-class _Job(Generic[T]):
-    """A job that local requests are waiting for."""
-
-    done: trio.Event = field(default_factory=trio.Event)
-    outcome: T | GossipcacheError = field(
-        default_factory=lambda: GossipcacheError("the job failed")
-    )
-
-
 class SingleFlight(Generic[T]):
     """A coordinator that runs each job on only one node of the cluster."""
 
@@ -65,7 +54,7 @@ class SingleFlight(Generic[T]):
         self._objects = context.objects
         self._background = context.background
         self._limiter = trio.CapacityLimiter(MAX_CONCURRENT_JOBS)
-        self._jobs: dict[TaskQuery, _Job[T]] = {}
+        self._jobs: dict[TaskQuery, Future[T]] = {}
 
     async def run_once(
         self,
@@ -82,27 +71,18 @@ class SingleFlight(Generic[T]):
         continues in the background if the caller is cancelled.
         """
         name = TaskQuery(CLAIM_PREFIX + key, tag)
-        job = self._jobs.get(name)
-        if job is None:
-            job = self._jobs[name] = _Job()
-            deadline = trio.current_time() + peer_timeout_s
-            produce = partial(self._find_or_run, name, find, work, deadline)
-            self._background.start_soon(
-                f"single-flight job {name.cid}", self._run_job, job, name, produce
-            )
-        await job.done.wait()
-        if isinstance(job.outcome, GossipcacheError):
-            raise job.outcome
-        return job.outcome
+        deadline = trio.current_time() + peer_timeout_s
 
-    async def _run_job(
-        self, job: _Job[T], name: TaskQuery, produce: Callable[[], Awaitable[T]]
-    ) -> None:
-        try:
-            job.outcome = await result_or_error(produce)
-        finally:
-            del self._jobs[name]
-            job.done.set()
+        async def run_job() -> None:
+            try:
+                await self._jobs[name].run(partial(self._find_or_run, name, find, work, deadline))
+            finally:
+                del self._jobs[name]
+
+        if name not in self._jobs:
+            self._jobs[name] = Future(GossipcacheError("the job failed"))
+            self._background.start_soon(f"single-flight job {name.cid}", run_job)
+        return await self._jobs[name].wait()
 
     async def _find_or_run(
         self,

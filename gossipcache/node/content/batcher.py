@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Generic, TypeVar
 
 import trio
 
-from gossipcache.errors import GossipcacheError, Interrupted
+from gossipcache.errors import Interrupted
 from gossipcache.requests import MAX_BATCH_ENTRIES
-from gossipcache.system.concurrency import result_or_error, run_and_log_errors
+from gossipcache.system.concurrency import Future, run_and_log_errors
 from gossipcache.system.metrics import Metrics
 
 MAX_BATCH_DELAY_S = 0.1
@@ -30,8 +29,9 @@ class _Batch(Generic[T, R]):
     process: Callable[[list[T]], Awaitable[Sequence[R]]]
     items: list[T] = field(default_factory=list)
     has_started: bool = False
-    outcome: Sequence[R] | GossipcacheError | None = None
-    done: trio.Event = field(default_factory=trio.Event)
+    results: Future[Sequence[R]] = field(
+        default_factory=lambda: Future(Interrupted("the request was interrupted", "try again"))
+    )
 
 
 class Batcher:
@@ -70,23 +70,20 @@ class Batcher:
             )
         position = len(batch.items)
         batch.items.append(item)
-        await batch.done.wait()
-        if batch.outcome is None:
-            raise Interrupted("the request was interrupted", "try again")
-        if isinstance(batch.outcome, GossipcacheError):
-            raise batch.outcome
-        return batch.outcome[position]
+        return (await batch.results.wait())[position]
 
     async def _run_batch(
         self, key: Hashable, batch: _Batch[T, R], previous: _Batch[T, R] | None
     ) -> None:
-        try:
+        async def process() -> Sequence[R]:
             if previous is not None:
                 with trio.move_on_after(MAX_BATCH_DELAY_S):
-                    await previous.done.wait()
+                    await previous.results.done.wait()
             batch.has_started = True
-            batch.outcome = await result_or_error(partial(batch.process, batch.items))
+            return await batch.process(batch.items)
+
+        try:
+            await batch.results.run(process)
         finally:
-            batch.done.set()
             if self._latest.get(key) is batch:
                 del self._latest[key]
