@@ -10,7 +10,6 @@ import hashlib
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
-from functools import partial
 
 import trio
 
@@ -20,9 +19,9 @@ from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
 from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.ids import INTERNAL_PREFIX
-from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
-from gossipcache.system.concurrency import for_each_concurrent, result_or_error
+from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
 
 UPLOAD_PREFIX = f"{INTERNAL_PREFIX}s3/uploads/"
 """Followed by the object's path. The tag is the upload id."""
@@ -86,18 +85,11 @@ class MultipartUpload:
         numbers = [_parse_part_number(record.get("PartNumber", "").strip()) for record in records]
         if not numbers or numbers != sorted(set(numbers)):
             raise S3Error(400, "InvalidPartOrder", "the parts are not in ascending order")
-        outcomes: dict[int, SignedManifest | GossipcacheError | None] = {}
-
-        async def find_part(number: int) -> None:
-            query = TaskQuery(self._part_cid, _format_part_tag(number))
-            outcomes[number] = await result_or_error(partial(self._objects.find, query))
-
-        await for_each_concurrent(numbers, find_part, limit=MAX_CONCURRENT_PARTS)
+        queries = [TaskQuery(self._part_cid, _format_part_tag(number)) for number in numbers]
+        found = await map_concurrent(queries, self._objects.find, limit=MAX_CONCURRENT_PARTS)
         parts = []
-        for number, record in zip(numbers, records, strict=True):
-            signed, etag = outcomes[number], record.get("ETag", "").strip().strip('"')
-            if isinstance(signed, GossipcacheError):
-                raise signed
+        for number, record, signed in zip(numbers, records, found, strict=True):
+            etag = record.get("ETag", "").strip().strip('"')
             if signed is None or _get_md5(signed.manifest) != etag or not etag:
                 raise _make_invalid_part_error(number)
             parts.append(signed.manifest)
