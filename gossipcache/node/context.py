@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
 from typing import TypeVar
@@ -59,17 +59,6 @@ M = TypeVar("M", bound=Message)
 
 
 @dataclass
-class EvictionBackoff:
-    """A retry delay that avoids rescanning the store when nothing can be evicted.
-
-    It applies to the evictions that commands attempt in order to maintain `min_free`.
-    """
-
-    retry_at: float = -inf
-    """Monotonic time, in seconds."""
-
-
-@dataclass(frozen=True)
 class NodeContext:
     """The services and state shared by all commands. `NodeServices` creates and runs them."""
 
@@ -96,7 +85,8 @@ class NodeContext:
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
     """Acquired when a drain starts, and released only if it fails."""
-    eviction_backoff: EvictionBackoff = field(default_factory=EvictionBackoff)
+    eviction_retry_at: float = -inf
+    """The Trio time until which commands do not evict merely to maintain `min_free`."""
     running_copies: dict[trio.CancelScope, Reference] = field(default_factory=dict)
     """The downloads that other nodes have requested, which eviction may cancel."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
@@ -246,16 +236,16 @@ class ProgressTracker:
         )
 
 
-@asynccontextmanager
-async def track_progress(report: ProgressCallback | None) -> AsyncIterator[ProgressTracker]:
-    """Yield a tracker, and pass its progress to `report` periodically.
+async def run_with_progress(
+    report: ProgressCallback | None, work: Callable[[ProgressTracker], Awaitable[R]]
+) -> R:
+    """Run `work`, and pass its progress to `report` periodically.
 
-    Reports begin with the first phase. A final one follows if the block succeeds.
+    Reports begin with the first phase. A final one follows if `work` succeeds.
     """
-    tracker, failure = ProgressTracker(), None
+    tracker = ProgressTracker()
     if report is None:
-        yield tracker
-        return
+        return await work(tracker)
 
     async def report_periodically() -> None:
         while True:
@@ -263,16 +253,9 @@ async def track_progress(report: ProgressCallback | None) -> AsyncIterator[Progr
                 report(tracker.snapshot())
             await trio.sleep(PROGRESS_REPORT_INTERVAL_S)
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(report_periodically)
-        try:
-            yield tracker
-        except Exception as error:  # Re-raised below, so that the nursery does not wrap it.
-            failure = error
-        nursery.cancel_scope.cancel()
-    if failure is not None:
-        raise failure
+    result = await run_with_background(report_periodically, lambda: work(tracker))
     report(tracker.snapshot())
+    return result
 
 
 # Queries, permissions and errors

@@ -53,7 +53,7 @@ from gossipcache.node.context import (
     MAX_NAMES_IN_MESSAGE,
     NodeContext,
     record_export_failure,
-    track_progress,
+    run_with_progress,
 )
 from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.messages.membership import MemberState
@@ -239,10 +239,8 @@ class Node:
     ) -> ImportResult:
         """Import an open file or a stream, and warn if other members cannot reach this node."""
         with time_command(self.metrics, "import"):
-            async with track_progress(progress) as tracker:
-                result = await import_.import_file(
-                    self.services, request, source, tracker, finalize
-                )
+            work = partial(import_.import_file, self.services, request, source, finalize=finalize)
+            result = await run_with_progress(progress, work)
         warnings = list(result.warnings)
         if trio.current_time() >= self._reachable_until:
             if warning := await health_checks.probe_for_reachability_warning(
@@ -282,14 +280,12 @@ class Node:
 
         If the store has no space, the content is written to `fallback_file` instead.
         """
-        with (
-            time_command(self.metrics, "export"),
-            record_export_failure(self.services, request.task),
-        ):
-            async with track_progress(progress) as tracker:
-                if request.path_filter.has_patterns:
-                    return await export_selection(self.services, request, fallback_file, tracker)
-                return await export.open_export(self.services, request, fallback_file, tracker)
+        services = self.services
+        command = export_selection if request.path_filter.has_patterns else export.open_export
+        with time_command(self.metrics, "export"), record_export_failure(services, request.task):
+            return await run_with_progress(
+                progress, partial(command, services, request, fallback_file)
+            )
 
     async def export_inline(
         self, requests: Sequence[FetchRequest]
@@ -306,13 +302,11 @@ class Node:
     ) -> PushResult:
         """Copy a task to the nodes that the request selects."""
         with time_command(self.metrics, "push"):
-            async with track_progress(progress) as tracker:
-                return await push.push(self.services, request, tracker)
+            return await run_with_progress(progress, partial(push.push, self.services, request))
 
     async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
         """Copy this node's tasks to other nodes as needed, so that this node can stop safely."""
-        async with track_progress(progress) as tracker:
-            return await drain.drain(self.services, tracker)
+        return await run_with_progress(progress, partial(drain.drain, self.services))
 
     def limits(self) -> LimitsInfo:
         """Return the transfer limits and the number of active uploads."""

@@ -63,14 +63,14 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
     Nothing is evicted for content that could never fit. The caller must still handle `NoSpace`.
     `is_wanted` means that the space is for an import or a wanted copy rather than for caching.
     """
-    store, backoff = services.store, services.eviction_backoff
+    store = services.store
     if size_bytes > store.quota.limit_bytes:
         return
     eviction = _Eviction(services, size_bytes)
     await eviction.measure_disk()
     if not eviction.wanted_bytes or size_bytes > store.index.used_bytes + eviction.free_bytes:
         return
-    if not eviction.required_bytes and trio.current_time() < backoff.retry_at:
+    if not eviction.required_bytes and trio.current_time() < services.eviction_retry_at:
         return
     if is_wanted and eviction.required_bytes and store.index.indexed_tasks:
         await services.sweep_queue.wait_for_sweep()
@@ -78,7 +78,7 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
         await eviction.run(_Class.LAST_COPY if is_wanted else _Class.CACHE)
     if not eviction.removed:
         # A disk can stay below `min_free` indefinitely, and each attempt costs requests.
-        backoff.retry_at = trio.current_time() + services.config.store.gc_interval_s
+        services.eviction_retry_at = trio.current_time() + services.config.store.gc_interval_s
 
 
 async def retry_after_eviction(services: NodeContext, work: Callable[[], Awaitable[R]]) -> R:
