@@ -37,7 +37,7 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import SchedulerClient
-from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.concurrency import BackgroundTasks, run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
@@ -76,6 +76,7 @@ class NodeContext:
     downloads: DownloadManager
     limits: TransferLimits
     reconciler: Reconciler
+    background: BackgroundTasks
     batcher: Batcher
     eviction_lock: trio.Lock = field(default_factory=trio.Lock)
     sweep_queue: SweepQueue = field(default_factory=SweepQueue)

@@ -56,7 +56,7 @@ from gossipcache.protocol.messages.transfer import InlineContentRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.server import SchedulerServer
-from gossipcache.system.concurrency import log_errors, supervise
+from gossipcache.system.concurrency import BackgroundTasks, log_errors, supervise
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -233,6 +233,7 @@ class NodeServices:
             trust.quota_group,
             downloads.on_references_changed,
         )
+        background = BackgroundTasks(metrics)
         self.services = NodeContext(
             env=env,
             config=config,
@@ -247,7 +248,8 @@ class NodeServices:
             store=store,
             downloads=downloads,
             reconciler=reconciler,
-            batcher=Batcher(metrics),
+            background=background,
+            batcher=Batcher(background),
             limits=limits,
         )
         self._register_handlers()
@@ -292,7 +294,7 @@ class NodeServices:
             await self.start_networking(nursery, port, address)
             await nursery.start(services.announcer.run)
             await nursery.start(services.downloads.run)
-            await nursery.start(services.batcher.run)
+            await nursery.start(services.background.run)
             if "scheduler" in self._config.roles:
                 await nursery.start(self._scheduler.run)
             metrics = services.metrics
@@ -327,7 +329,7 @@ class NodeServices:
             ):
                 nursery.start_soon(supervise, metrics, description, partial(loop, services))
             nursery.start_soon(self._replication_queue.run)
-            nursery.start_soon(self.subscriptions.run)
+            self.subscriptions.start()
             nursery.start_soon(self._policy.run)
             task_status.started()
 

@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, normalize_error
+from gossipcache.errors import GossipcacheError, Interrupted, NoSpace, NotPermitted, normalize_error
 from gossipcache.system.metrics import Metrics
 
 INITIAL_RESTART_DELAY_S = 1.0
@@ -184,14 +184,19 @@ class BackgroundTasks:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Accept work until cancelled."""
-        async with trio.open_nursery() as self._nursery:
-            task_status.started()
-            await trio.sleep_forever()
+        try:
+            async with trio.open_nursery() as self._nursery:
+                task_status.started()
+                await trio.sleep_forever()
+        finally:
+            self._nursery = None
 
     def start_soon(
         self, description: str, work: Callable[..., Awaitable[object]], *args: object
     ) -> None:
-        assert self._nursery is not None, "`run` has not been started"
+        """Start `work(*args)`, or raise `Interrupted` if `run` is not running."""
+        if self._nursery is None:
+            raise Interrupted("the node is not running")
         self._nursery.start_soon(run_and_log_errors, self._metrics, description, work, *args)
 
 

@@ -9,9 +9,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.errors import NoSpace, NotPermitted, UnsupportedVersion
+from gossipcache.errors import Interrupted, NoSpace, NotPermitted, UnsupportedVersion
 from gossipcache.system.concurrency import (
     MAX_RESTART_DELAY_S,
+    BackgroundTasks,
+    Future,
     log_errors,
     run_and_log_errors,
     supervise,
@@ -100,3 +102,19 @@ async def test_supervise_propagates_cancellation_when_cleanup_fails(bugs: list[s
 def test_log_errors_reraises_fatal_errors() -> None:
     with pytest.raises(UnsupportedVersion), log_errors(Metrics(), "work", (UnsupportedVersion,)):
         raise UnsupportedVersion("newer")
+
+
+async def test_future_raises_given_error_when_work_is_cancelled(autojump_clock: MockClock) -> None:
+    future = Future[None](Interrupted("stopped"))
+    with trio.move_on_after(1):
+        await future.run(trio.sleep_forever)
+    with pytest.raises(Interrupted):
+        await future.wait()
+
+
+async def test_background_tasks_refuse_work_when_stopped(autojump_clock: MockClock) -> None:
+    background = BackgroundTasks(Metrics())
+    with trio.move_on_after(1):
+        await background.run()
+    with pytest.raises(Interrupted):
+        background.start_soon("a nap", trio.sleep, 1)

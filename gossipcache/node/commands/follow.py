@@ -78,7 +78,6 @@ class SubscriptionManager:
         self._path = services.config.home / FOLLOWED_TASKS_FILE_NAME
         self._subscriptions: dict[TaskId, _Subscription] = {}
         self._lock = trio.Lock()
-        self._task_added = trio.Event()
 
     async def load_subscriptions(self) -> None:
         """Load the saved list of followed tasks. A corrupt file is logged and ignored."""
@@ -87,17 +86,10 @@ class SubscriptionManager:
         except (OSError, ValueError, KeyError, TypeError) as error:
             _log.warning("cannot load the list of followed files from %s: %s", self._path, error)
 
-    async def run(self) -> None:
-        """Run an update loop for each followed task until cancelled."""
-        running: tuple[_Subscription, ...] = ()
-        async with trio.open_nursery() as nursery:
-            while True:
-                self._task_added = trio.Event()
-                for entry in self._subscriptions.values():
-                    if entry not in running:
-                        nursery.start_soon(self._run_subscription, entry)
-                running = tuple(self._subscriptions.values())
-                await self._task_added.wait()
+    def start(self) -> None:
+        """Start the update loops of the tasks that were loaded."""
+        for entry in self._subscriptions.values():
+            self._start_subscription(entry)
 
     async def subscribe(self, task: TaskQuery) -> FollowedTask:
         """Start following a task, which need not exist yet.
@@ -115,6 +107,7 @@ class SubscriptionManager:
                     )
                 await self._write_state_file((*self._subscriptions.values(), entry))
                 self._add_subscriptions([entry])
+                self._start_subscription(entry)
         return self._describe_subscription(self._subscriptions[entry.task_id])
 
     async def unsubscribe(self, task: TaskQuery) -> None:
@@ -151,7 +144,6 @@ class SubscriptionManager:
     def _add_subscriptions(self, added: Iterable[_Subscription]) -> None:
         self._subscriptions |= {entry.task_id: entry for entry in added}
         self._services.reconciler.followed_tasks.update(self._subscriptions)
-        self._task_added.set()
 
     def _read_state_file(self) -> list[_Subscription]:
         disk = self._services.env.disk
@@ -168,6 +160,9 @@ class SubscriptionManager:
         await env.workers.run(partial(write_file_atomically, env.disk, self._path, data))
 
     # Updates
+
+    def _start_subscription(self, entry: _Subscription) -> None:
+        self._services.background.start_soon("following a task", self._run_subscription, entry)
 
     async def _run_subscription(self, entry: _Subscription) -> None:
         with entry.scope:

@@ -14,8 +14,7 @@ import trio
 
 from gossipcache.errors import Interrupted
 from gossipcache.requests import MAX_BATCH_ENTRIES
-from gossipcache.system.concurrency import Future, run_and_log_errors
-from gossipcache.system.metrics import Metrics
+from gossipcache.system.concurrency import BackgroundTasks, Future
 
 MAX_BATCH_DELAY_S = 0.1
 """How long a batch waits for its predecessor, which may be stuck on an unresponsive node."""
@@ -37,19 +36,9 @@ class _Batch(Generic[T, R]):
 class Batcher:
     """Runs batches in the background, so that cancelling one request does not affect the others."""
 
-    def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
+    def __init__(self, background: BackgroundTasks) -> None:
+        self._background = background
         self._latest: dict[Hashable, _Batch[Any, Any]] = {}
-        self._nursery: trio.Nursery | None = None
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Accept requests until cancelled."""
-        try:
-            async with trio.open_nursery() as self._nursery:
-                task_status.started()
-                await trio.sleep_forever()
-        finally:
-            self._nursery = None
 
     async def submit(
         self, key: Hashable, process: Callable[[list[T]], Awaitable[Sequence[R]]], item: T
@@ -59,15 +48,11 @@ class Batcher:
         Calls with equal keys must pass equivalent functions, because a batch runs the `process` of
         its first call, in the `contextvars` context of that call.
         """
-        if self._nursery is None:
-            raise Interrupted("the node is not running")
         batch: _Batch[T, R] | None = self._latest.get(key)
         if batch is None or batch.has_started or len(batch.items) == MAX_BATCH_ENTRIES:
             previous, batch = batch, _Batch(process)
+            self._background.start_soon("a batch", self._run_batch, key, batch, previous)
             self._latest[key] = batch
-            self._nursery.start_soon(
-                run_and_log_errors, self._metrics, "a batch", self._run_batch, key, batch, previous
-            )
         position = len(batch.items)
         batch.items.append(item)
         return (await batch.results.wait())[position]

@@ -11,6 +11,7 @@ import trio
 from gossipcache.errors import NoSpace
 from gossipcache.node.content.batcher import MAX_BATCH_DELAY_S, Batcher
 from gossipcache.requests import MAX_BATCH_ENTRIES
+from gossipcache.system.concurrency import BackgroundTasks
 from gossipcache.system.metrics import Metrics
 
 
@@ -18,7 +19,8 @@ class Doubler:
     """A client of a batcher whose batches take one second."""
 
     def __init__(self) -> None:
-        self.batcher = Batcher(Metrics())
+        self.background = BackgroundTasks(Metrics())
+        self.batcher = Batcher(self.background)
         self.batches: list[list[int]] = []
 
     async def process(self, items: list[int]) -> list[int]:
@@ -36,7 +38,7 @@ class Doubler:
 async def run_doubler() -> AsyncIterator[tuple[Doubler, trio.Nursery]]:
     doubler = Doubler()
     async with trio.open_nursery() as nursery:
-        await nursery.start(doubler.batcher.run)
+        await nursery.start(doubler.background.run)
         async with trio.open_nursery() as clients:
             yield doubler, clients
         nursery.cancel_scope.cancel()
