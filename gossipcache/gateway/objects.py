@@ -102,8 +102,8 @@ class ObjectStore:
     ) -> ImportResult:
         """Import content under its digest, for an index that will list it."""
         result = await self.put(ImportRequest(None, digest, retention="indexed"), content)
-        if result.already_present:
-            await renew_member(self._node.services, result.digest)
+        if result.already_present and not await renew_member(self._node.services, result.digest):
+            raise Busy(f"cannot store {result.digest}: it was deleted meanwhile", "upload it again")
         return result
 
     async def reuse_member(self, digest: str) -> bool:

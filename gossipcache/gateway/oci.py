@@ -202,7 +202,9 @@ class RegistryFrontend(Frontend):
             for cid, tag in names:
                 await self.objects.put(request._replace(cid=cid, tag=tag, replace=True), data)
         if names:
-            self.node.services.sweep_queue.release([digest])
+            self.node.services.sweep_queue.release(
+                {digest: self.node.services.records.next_version()}
+            )
         else:  # An image index that lists this manifest may follow.
             self.node.services.sweep_queue.forget(digest)
         await exchange.respond(201, b"", headers)
@@ -300,7 +302,8 @@ class RegistryFrontend(Frontend):
                     # The client may skip its upload, so the blob must be genuine and must stay.
                     await self.objects.verify(reader)
                     with suppress(TimedOut):  # A pull works without a quorum.
-                        await renew_member(self.node.services, digest)
+                        if await renew_member(self.node.services, digest) is None:
+                            raise TaskNotFound("it has just been deleted")
                 await self.objects.send(exchange, reader, f'"{digest}"', headers)
         except (IntegrityError, NodeUnreachable, TaskNotFound) as error:
             message = f"cannot find blob {digest}: {error.message}"

@@ -42,8 +42,9 @@ async def sweep_storm(ctx: ScenarioContext) -> None:
     # No other node has read this index, so it is unavailable while its publisher is down.
     holder, sweeper = rng.sample(names, 2)
     member = rng.randbytes(100)
-    await _publish_index(cluster, sweeper, "retired", [member])
     await _publish_index(cluster, holder, "unavailable", [member])
+    # The sweeper publishes last, or it would spare the member as one that has been reused.
+    await _publish_index(cluster, sweeper, "retired", [member])
     await cluster.run_on_node(
         holder, lambda node: node.delete(DeleteRequest(TaskQuery("retired")), sweep=False)
     )
@@ -79,7 +80,8 @@ async def _sweep_loop(cluster: SimCluster, name: str, rng: random.Random) -> Non
     while cluster.clock.now < deadline:
         await trio.sleep(rng.uniform(0.0, 1.0))
         with suppress(GossipcacheError):
-            await cluster.run_on_node(name, lambda node: sweep(node.services))
+            # A sweep for a full store deletes the most, because it includes reused members.
+            await cluster.run_on_node(name, lambda node: sweep(node.services, missing_bytes=2**20))
 
 
 async def _publish_index(cluster: SimCluster, name: str, cid: str, members: list[bytes]) -> None:

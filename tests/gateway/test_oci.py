@@ -256,6 +256,26 @@ def test_image_keeps_its_layers_until_its_tag_moves() -> None:
         assert gateway("DELETE", layer).status == 404
 
 
+@pytest.mark.parametrize("way", ["head", "mount", "upload"])
+def test_push_keeps_reused_layer_when_other_pushes_fill_store(way: str) -> None:
+    settings = {"gateway.listen": "127.0.0.1:0", "store.quota_bytes": 18 * 2**20}
+    with cluster(nodes=1, settings=settings) as (node,):
+        gateway, data = GatewayClient(node), os.urandom(4 * 2**20)
+        reused = push_blob(gateway, data)
+        assert gateway("PUT", "/v2/app/manifests/latest", make_manifest(reused)).status == 201
+        if way == "head":
+            assert gateway("HEAD", f"/v2/other/blobs/{reused}").status == 200
+        elif way == "mount":
+            assert gateway("POST", f"/v2/other/blobs/uploads/?mount={reused}").status == 201
+        else:
+            push_blob(gateway, data, "other")
+        for _ in range(5):
+            manifest = make_manifest(push_blob(gateway, os.urandom(4 * 2**20)))
+            assert gateway("PUT", "/v2/app/manifests/latest", manifest).status == 201
+        assert gateway("PUT", "/v2/other/manifests/v1", make_manifest(reused)).status == 201
+        assert gateway("GET", f"/v2/other/blobs/{reused}").body == data
+
+
 def test_mirror_namespaces_are_isolated(gateways: Gateways) -> None:
     one, two = gateways
     manifest = push_image(one, "v1", "docker.io/library/tool")

@@ -56,16 +56,20 @@ async def delete(
 
 async def _list_released_members(
     services: NodeContext, signed: SignedManifest, timeout_s: float
-) -> list[str]:
-    """Return what both versions of a user's index list. A later sweep finds what we miss."""
-    manifest, members = signed.manifest, list[str]()
+) -> dict[str, int]:
+    """Return what both versions of a user's index list, with the generation that lists it.
+
+    A later sweep finds what we miss.
+    """
+    manifest, members = signed.manifest, dict[str, int]()
     is_internal = manifest.retention == "indexed" or manifest.cid.startswith(INTERNAL_PREFIX)
     if manifest.kind != "index" or is_internal:
         return members
     record = services.records.get_cached(signed.task_id)
     with trio.move_on_after(timeout_s), suppress(GossipcacheError):
         for version in filter(None, (signed, record.previous if record else None)):
-            members += await list_dependencies(services, version)
+            for digest in await list_dependencies(services, version):
+                members.setdefault(digest, version.manifest.generation)
     return members
 
 

@@ -7,6 +7,9 @@ Publishers do not lock it out. Instead, `protect_members` publishes the new inde
 name and then renews each member. If a renewal comes after the sweep has noted that member, the
 deletion fails. If it comes before, the sweep finds the index: under its staging name or, because it
 reads those first, under its final name.
+
+A member that an index has listed is released from its grace period. If its record changes after
+that index, another push has reused it, and it is deleted early only to save a write from failing.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ SWEEP_INTERVAL_S = 3600.0
 INITIAL_RETRY_DELAY_S = 15.0
 MARK_TIMEOUT_S = 600.0
 PREVIOUS_MARK_TIMEOUT_S = 3.0
+MAX_CLOCK_WAIT_S = 1.0
 MAX_BLOCKED_S = 24 * 3600.0
 """How long the unreadable indexes of a peer can block sweeps. After that, they protect only the
 tasks that this peer has published."""
@@ -86,14 +90,16 @@ async def protect_members(
     name = TaskQuery(STAGING_PREFIX + services.env.entropy(16).hex())
     request = ImportRequest(None, name.cid, ttl_s=GRACE_PERIOD_S, indexed_size=0)
     await import_file(services, request, BytesFile(document), ProgressTracker())
+    versions: dict[str, int] = {}
 
     async def renew(digest: str) -> int:
-        signed = await renew_member(services, digest)
+        record = await renew_member(services, digest)
+        versions[digest] = 0 if record is None else record.version
         if digest not in required:
             return 0
-        if signed is None:
+        if record is None or record.manifest is None:
             raise MissingMember(digest)
-        return signed.manifest.size
+        return record.manifest.manifest.size
 
     async def unstage() -> None:
         await result_or_error(partial(delete, services, DeleteRequest(name)))
@@ -102,13 +108,16 @@ async def protect_members(
         sizes = await map_concurrent(
             [*sorted(members), own_digest], renew, limit=MAX_CONCURRENT_MEMBERS
         )
+        # The index must be newer than these renewals, or its deletion would take them for reuse.
+        ahead_s = max(versions.values()) / 1000 - services.records.clock.now()
+        await trio.sleep(min(max(0.0, ahead_s), MAX_CLOCK_WAIT_S))
         yield sum(sizes if index.files is None else (file.size for file in index.files.values()))
     except (Conflict, NotFound, NotPermitted):
         # After any other error, the write may still take effect, so the staging name has to stay.
         await unstage()
         raise
     await unstage()
-    services.sweep_queue.release(sorted(members))
+    services.sweep_queue.release({digest: versions[digest] for digest in sorted(members)})
 
 
 async def sweep_loop(services: NodeContext) -> None:
@@ -119,9 +128,11 @@ async def sweep_loop(services: NodeContext) -> None:
         is_requested = await queue.wakeup.wait_until(deadline)
         # With many schedulers, each takes a longer break, so that the total cost stays the same.
         interval_s = SWEEP_INTERVAL_S * max(1, len(services.membership.ring().members) / 3)
-        with queue.serve_requests():
+        with queue.serve_requests() as missing_bytes:
             if is_requested or retry_s or services.records.has_local_members():
-                outcome = await result_or_error(partial(sweep, services))
+                outcome = await result_or_error(
+                    partial(sweep, services, missing_bytes=missing_bytes)
+                )
                 if isinstance(outcome, GossipcacheError):
                     _log.warning("cannot delete unused model files and layers: %s", outcome.message)
                     retry_s = min(2 * retry_s or INITIAL_RETRY_DELAY_S, interval_s)
@@ -130,25 +141,38 @@ async def sweep_loop(services: NodeContext) -> None:
         deadline = trio.current_time() + (retry_s or interval_s)
 
 
-async def sweep(services: NodeContext, *, only: str | None = None) -> int:
+async def sweep(services: NodeContext, *, only: str | None = None, missing_bytes: int = 0) -> int:
     """Delete the members that no index lists, as far as this node may, and return their number.
 
-    With `only`, the task with that digest is the only candidate, however new it is. Raises an error
-    and deletes nothing if a listing or an index is incomplete.
+    With `only`, the task with that digest is the only candidate, however new it is. Reused members
+    are deleted only to free `missing_bytes` on this node. Raises an error and deletes nothing if a
+    listing or an index is incomplete.
     """
     await services.records.sync_clock(LOOKUP_TIMEOUT_S)
     cutoff_ms = (services.records.clock.confirmed_time() - GRACE_PERIOD_S) * 1000
     queue = services.sweep_queue
 
-    def is_candidate(task: ListedTask) -> bool:
+    def is_member(task: ListedTask) -> bool:
+        return task.retention == "indexed" and task.name.cid == task.digest and not task.name.tag
+
+    def is_due(task: ListedTask) -> bool:
         cid, is_old = task.name.cid, task.version < cutoff_ms
-        is_member = task.retention == "indexed" and cid == task.digest and not task.name.tag
-        return is_member and (is_old or cid == only or queue.is_released(cid))
+        # A reused index would keep its members, so the last resort does not spare it.
+        version = 0 if missing_bytes and task.kind == "index" else task.version
+        return is_member(task) and (is_old or cid == only or queue.is_released(cid, version))
+
+    def is_candidate(task: ListedTask) -> bool:
+        return is_due(task) or (is_member(task) and queue.is_released(task.name.cid))
 
     def is_root(task: ListedTask) -> bool:
-        return task.kind == "index" and not is_candidate(task)
+        return task.kind == "index" and not is_due(task)
 
-    if not (candidates := await _list_tasks(services, only or "sha256:", is_candidate)):
+    candidates = await _list_tasks(services, only or "sha256:", is_candidate)
+    due = list(filter(is_due, candidates))
+    reused = [task for task in candidates if not is_due(task) and _is_stored(services, task)]
+    if only is None:  # A last resort is repeated only if it helps.
+        queue.has_reused_members = bool(reused) and not missing_bytes
+    if not (due or (missing_bytes and reused)):
         return 0
     marker = _Marker(services)
     for prefix in (STAGING_PREFIX, ""):
@@ -168,7 +192,16 @@ async def sweep(services: NodeContext, *, only: str | None = None) -> int:
             return True
         return False
 
-    return sum(await map_concurrent(candidates, delete_candidate, limit=MAX_CONCURRENT_MEMBERS))
+    count = sum(await map_concurrent(due, delete_candidate, limit=MAX_CONCURRENT_MEMBERS))
+    for task in sorted(reused, key=lambda task: task.version):
+        if missing_bytes > 0 and await delete_candidate(task):
+            count, missing_bytes = count + 1, missing_bytes - task.size
+            queue.has_reused_members = True
+    return count
+
+
+def _is_stored(services: NodeContext, task: ListedTask) -> bool:
+    return services.store.index.find_current(derive_task_id(task.name.cid, "")) is not None
 
 
 async def _list_tasks(

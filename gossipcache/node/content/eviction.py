@@ -76,6 +76,8 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
         await services.sweep_queue.wait_for_sweep()
     async with services.eviction_lock:  # Concurrent runs would pick the same blobs.
         await eviction.run(_Class.LAST_COPY if is_wanted else _Class.CACHE)
+    if is_wanted and eviction.required_bytes:
+        await services.sweep_queue.wait_for_reused_members(eviction.required_bytes)
     if not eviction.removed:
         # A disk can stay below `min_free` indefinitely, and each attempt costs requests.
         services.eviction_retry_at = trio.current_time() + services.config.store.gc_interval_s

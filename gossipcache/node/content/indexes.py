@@ -7,6 +7,7 @@ from functools import partial
 
 import trio
 
+from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotFound, TaskNotFound, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
@@ -136,8 +137,8 @@ async def list_dependencies(services: NodeContext, signed: SignedManifest) -> li
     return [compute_sha256_cid(document), *await list_members(services, index, with_history=True)]
 
 
-async def renew_member(services: NodeContext, digest: str) -> SignedManifest | None:
-    """Keep a task for an index, and return its manifest, or None if it does not exist.
+async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
+    """Keep a task for an index, and return its record, or None if it does not exist.
 
     The record always gets a new version, so a sweep that is already running cannot delete it.
     """
@@ -147,13 +148,11 @@ async def renew_member(services: NodeContext, digest: str) -> SignedManifest | N
     while current is not None:
         renewed = renew_manifest(current, None, 1, services.identity, "indexed", force=True)
         try:
-            await records.renew(renewed, LOOKUP_TIMEOUT_S)
+            return await records.renew(renewed, LOOKUP_TIMEOUT_S)
         except Conflict:
             failed, current = current, await read()
             if current == failed:
                 raise
-        else:
-            return renewed
     return None
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import takewhile
 from math import inf
@@ -25,23 +25,31 @@ class SweepQueue:
         self.wakeup = Wakeup()
         self.blocked_since: dict[NodeId, float] = {}
         """Since when each of these publishers has had an unreadable index, in Trio time."""
-        self._released: dict[str, float] = {}
-        """The Trio time at which each member was released, oldest first."""
+        self.has_reused_members = False
+        """Whether the last sweep kept any stored member only because it had been reused."""
+        self._released: dict[str, tuple[float, int]] = {}
+        """The Trio time and the record version of each release, oldest first."""
+        self._missing_bytes = 0
         self._swept = trio.Event()
         self._next_request_at = -inf
 
-    def release(self, digests: Iterable[str]) -> None:
-        """End the grace period of members, because the index that they waited for has come."""
+    def release(self, versions: Mapping[str, int]) -> None:
+        """End the grace period of members, because the index that they waited for has come.
+
+        `versions` has the latest record version of each member that this index accounts for.
+        """
         now = trio.current_time()
-        for digest in digests:
-            self._released.pop(digest, None)
-            self._released[digest] = now
+        for digest, version in versions.items():
+            _, earlier = self._released.pop(digest, (now, 0))
+            self._released[digest] = now, max(version, earlier)
             self._next_request_at = -inf
         for digest in list(takewhile(lambda key: not self.is_released(key), self._released)):
             del self._released[digest]
 
-    def is_released(self, digest: str) -> bool:
-        return self._released.get(digest, -inf) >= trio.current_time() - GRACE_PERIOD_S
+    def is_released(self, digest: str, version: int = 0) -> bool:
+        """Return whether a member was released, and its record `version` is not a later reuse."""
+        released_at, released_version = self._released.get(digest, (-inf, 0))
+        return released_at >= trio.current_time() - GRACE_PERIOD_S and version <= released_version
 
     def forget(self, digest: str) -> None:
         self._released.pop(digest, None)
@@ -51,18 +59,27 @@ class SweepQueue:
 
         This does nothing if there has recently been one, unless members were released since.
         """
-        if trio.current_time() < self._next_request_at:
-            return
+        if trio.current_time() >= self._next_request_at:
+            await self._request_sweep()
+
+    async def wait_for_reused_members(self, missing_bytes: int) -> None:
+        """Request a sweep that also deletes `missing_bytes` of reused members, if there are any."""
+        if self.has_reused_members:
+            self._missing_bytes += missing_bytes
+            await self._request_sweep()
+
+    async def _request_sweep(self) -> None:
         self.wakeup.notify()
         with trio.move_on_after(MAX_WAIT_S):
             await self._swept.wait()
 
     @contextmanager
-    def serve_requests(self) -> Iterator[None]:
-        """Wake the tasks that are waiting now, once the block has run."""
+    def serve_requests(self) -> Iterator[int]:
+        """Yield the bytes that the waiting tasks are missing, and wake them after the block."""
+        missing_bytes, self._missing_bytes = self._missing_bytes, 0
         swept, self._swept = self._swept, trio.Event()
         self._next_request_at = trio.current_time() + MIN_REQUEST_INTERVAL_S
         try:
-            yield
+            yield missing_bytes
         finally:
             swept.set()

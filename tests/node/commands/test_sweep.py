@@ -11,9 +11,10 @@ import pytest
 import trio
 
 from gossipcache.errors import Busy, NotFound
+from gossipcache.gateway import objects
 from gossipcache.model.config import Role
 from gossipcache.node.commands import sweep
-from gossipcache.node.content.indexes import MissingMember
+from gossipcache.node.content.indexes import MissingMember, renew_member
 from gossipcache.node.node import Node
 from gossipcache.protocol.index import COMMIT_MEDIA_TYPE, compute_sha256_cid
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
@@ -107,6 +108,64 @@ def test_delete_frees_unshared_members_promptly() -> None:
             assert await list_members(world) == remaining
         assert world.node("n1").services.store.index.used_bytes == 0
 
+    run_in_cluster(test)
+
+
+async def reuse(world: SimCluster, on: str, digest: str) -> None:
+    await trio.sleep(0.1)
+    assert await world.run_on_node(on, lambda node: renew_member(node.services, digest))
+
+
+@pytest.mark.parametrize("change", ["replace", "delete"])
+@pytest.mark.parametrize("pusher", ["n1", "n2"])
+def test_sweep_keeps_released_member_when_push_has_reused_it(change: str, pusher: str) -> None:
+    async def test(world: SimCluster) -> None:
+        reused, unused = await put_model(world, "n1", "model", b"reused", b"unused")
+        await reuse(world, pusher, reused)
+        if change == "delete":
+            request = DeleteRequest(TaskQuery("model"))
+            await world.run_on_node("n1", partial(Node.delete, request=request))
+        else:
+            for data in (b"1", b"2"):
+                await put_model(world, "n1", "model", data)
+        await run_sweep(world, "n1")
+        assert await list_members(world) & {reused, unused} == {reused}
+        await world.run_on_node(
+            pusher, partial(publish, cid="new", document=encode_commit(b"reused"))
+        )
+
+    run_in_cluster(test)
+
+
+def test_import_deletes_least_recently_reused_member_when_nothing_else_frees_space() -> None:
+    async def test(world: SimCluster) -> None:
+        size = 2**20
+        newer, older = await put_model(world, "n1", "model", b"a" * size, b"b" * size)
+        for digest in (older, newer):
+            await reuse(world, "n2", digest)
+        await world.run_on_node("n1", lambda node: node.delete(DeleteRequest(TaskQuery("model"))))
+        world.node("n1").services.store.set_quota(5 * size // 2)
+        await put(world, "n1", b"c" * size, "file")
+        assert await list_members(world) == {newer}
+
+    run_in_cluster(test)
+
+
+def test_upload_fails_when_sweep_deletes_member_before_its_renewal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def sweep_then_renew(services: Any, digest: str) -> object:
+        assert await sweep.sweep(services, only=digest)
+        return await renew_member(services, digest)
+
+    async def test(world: SimCluster) -> None:
+        await put_member(world, "n1", b"layer")
+        with pytest.raises(Busy):
+            await world.run_on_node(
+                "n1", lambda node: objects.ObjectStore(node, 1).put_member(b"layer")
+            )
+
+    monkeypatch.setattr(objects, "renew_member", sweep_then_renew)
     run_in_cluster(test)
 
 
