@@ -321,7 +321,7 @@ async def push_task(call: ApiCall, request: PushRequest) -> None:
 
 async def list_files(call: ApiCall, params: ListFilesParams) -> object:
     async with call.node.open_reader(
-        params.task, prefetch=False, timeout_s=params.timeout_s
+        params.task, prefetch=False, may_evict=False, timeout_s=params.timeout_s
     ) as reader:
         return {"files": await reader.list_files()}
 

@@ -244,3 +244,20 @@ def test_export_downloads_only_selected_files(
     with pytest.raises(TaskNotFound):
         publisher.export("model", tmp_path / "none", include="*.none")
     assert not (tmp_path / "none").exists()
+
+
+def test_listing_and_selection_work_when_directory_exceeds_quota(
+    source: Path, tmp_path: Path
+) -> None:
+    weights = os.urandom(6 * 2**20)
+    (source / "big.bin").write_bytes(weights)
+    with cluster(nodes=2) as (large, small):
+        small.kill()
+        small._flags["store.quota_bytes"] = 2 * 2**20
+        small.start()
+        large.import_file(source, "model")
+        assert "big.bin" in [file.path for file in small.files("model")]
+        small.export("model", tmp_path / "out", include=["a.json", "big.bin"])
+        assert list_files(tmp_path / "out") == ["a.json", "big.bin"]
+        assert (tmp_path / "out" / "big.bin").read_bytes() == weights
+        assert not [path for path in small.home.rglob("content/**/*") if path.is_file()]

@@ -320,6 +320,7 @@ class FakeNode(Node):
         *,
         path: str | None = None,
         prefetch: bool = True,
+        may_evict: bool = True,
         local: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncIterator[FakeReader]:

@@ -36,7 +36,12 @@ async def export_selection(
         raise UsageError("cannot select files: no file descriptor was passed to write them to")
     query, run = request.task, services.env.workers.run
     async with open_reader(
-        services, query, prefetch=False, local=request.local, timeout_s=request.timeout_s
+        services,
+        query,
+        prefetch=False,
+        may_evict=False,
+        local=request.local,
+        timeout_s=request.timeout_s,
     ) as reader:
         manifest = reader.signed.manifest
         request.path_filter.check_applicable(repr(query.cid), is_directory=reader.kind == "tree")
@@ -98,4 +103,5 @@ async def _copy_files(
                 if len(buffer) >= WRITE_BUFFER_BYTES:
                     await services.env.workers.run(partial(file.write_at, offset, buffer))
                     offset, buffer = offset + len(buffer), bytearray()
+                    await reader.discard_read_data()
     await services.env.workers.run(partial(file.write_at, offset, buffer))

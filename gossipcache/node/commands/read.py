@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import Literal
@@ -21,10 +21,12 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.results import DirectoryFile, DownloadSource
+from gossipcache.node.content.eviction import has_space_for
 from gossipcache.node.content.fetch import (
     fetch_blob,
     open_blob,
     read_with_failover,
+    report_progress,
     requires_digest,
     resolve,
     verify_digest,
@@ -338,10 +340,52 @@ class TaskReader:
                 "use a path relative to the directory, such as 'data/part-1.parquet'",
             )
 
+    async def discard_read_data(self) -> None:
+        """Declare that nothing before the last byte that was returned will be read again."""
+
     async def _close(self) -> None:
         if self._content is not None:
             with trio.CancelScope(shield=True):
                 await self._services.env.workers.run(self._content[0].close)
+
+
+class _UncachedReader(TaskReader):
+    """A reader of a directory that downloads into a sparse temporary file instead of the store."""
+
+    _scratch: DiskFile
+
+    async def open(
+        self,
+        stack: AsyncExitStack,
+        reference: Reference,
+        inline: InlineContent | None,
+        prefetch: bool,
+    ) -> None:
+        services, staging = self._services, self._services.store.stage()
+        run = services.env.workers.run
+
+        async def clean_up(work: Callable[[], None]) -> None:
+            with trio.CancelScope(shield=True):
+                await run(work)
+
+        stack.push_async_callback(clean_up, staging.discard)
+        self._scratch = await run(partial(staging.create, reference.size, ()))
+        stack.push_async_callback(clean_up, self._scratch.close)
+        on_progress = partial(report_progress, services, self.tracker)
+        self._download = await stack.enter_async_context(
+            services.downloads.open_uncached(self.signed, self._scratch, on_progress)
+        )
+        with trio.move_on_after(MIN_REPORTED_STALL_S):
+            await self._download.wait_started()
+        self._archive = await self._load_archive(self._manifest.listing_size)
+
+    def _read_leaf(self, leaf: int) -> bytes:
+        # The download has verified the leaf, and the listing and each file have their own digests.
+        return self._scratch.read_at(leaf * self._manifest.leaf_size, self._manifest.leaf_size)
+
+    async def discard_read_data(self) -> None:
+        if (stop := self._cached_leaf[0] * self._manifest.leaf_size) > 0:
+            await self._services.env.workers.run(partial(self._scratch.punch_hole, 0, stop))
 
 
 class _CommitReader(TaskReader):
@@ -430,20 +474,30 @@ async def open_reader(
     *,
     path: str | None = None,
     prefetch: bool = True,
+    may_evict: bool = True,
     local: bool = False,
     timeout_s: float | None = None,
 ) -> AsyncIterator[TaskReader]:
     """Open a task for reading, downloading missing pieces into the store as needed.
 
     `path` selects a single file in a directory. With `prefetch`, pieces that are not read are
-    downloaded too. `timeout_s` covers the whole block. Raises the same errors as `export`.
+    downloaded too. The store reserves space for a whole directory, so without `may_evict`, one that
+    does not fit bypasses it, and other downloads of it wait for the block. `timeout_s` covers the
+    whole block. Raises the same errors as `export`.
     """
     started_at = trio.current_time()
+
+    async def should_bypass_store(reference: Reference) -> bool:
+        if may_evict or services.store.index.find_blob(reference.blob_id) is not None:
+            return False
+        return not await has_space_for(services, reference.size)
 
     async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
         signed = reference.signed
         if is_commit(signed.manifest):
             reader: TaskReader = _CommitReader(services, query, signed, started_at, local=local)
+        elif signed.manifest.kind == "tree" and not inline and await should_bypass_store(reference):
+            reader = _UncachedReader(services, query, signed, started_at)
         elif path is None or signed.manifest.kind == "tree":
             reader = TaskReader(services, query, signed, started_at)
         else:

@@ -83,6 +83,13 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
         services.eviction_retry_at = trio.current_time() + services.config.store.gc_interval_s
 
 
+async def has_space_for(services: NodeContext, size_bytes: int) -> bool:
+    """Return whether `size_bytes` more can be stored without evicting anything."""
+    eviction = _Eviction(services, size_bytes)
+    await eviction.measure_disk()
+    return not eviction.wanted_bytes
+
+
 async def retry_after_eviction(services: NodeContext, work: Callable[[], Awaitable[R]]) -> R:
     """Run a step of an import. If the store is full, evict and try once more."""
     try:

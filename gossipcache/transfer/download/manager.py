@@ -524,6 +524,49 @@ class DownloadManager:
         Other downloads of the blob must wait, because a node can have only one scheduler session
         for each task and blob.
         """
+        return await self._download_into(signed, into, PieceDemand(on_progress))
+
+    @asynccontextmanager
+    async def open_uncached(
+        self, signed: SignedManifest, into: DiskFile, on_progress: DownloadProgressCallback
+    ) -> AsyncIterator[DownloadHandle]:
+        """Download like `download_uncached`, but only the pieces that the handle prioritizes."""
+
+        def update_demand() -> None:
+            demand.update(handle.priority_pieces, fetch_all=handle.fetch_all)
+
+        def report(progress: DownloadProgress) -> None:
+            handle.is_started = True
+            handle.notify_pieces_available(demand.present_pieces, progress)
+
+        async def run() -> None:
+            outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
+            try:
+                with scope:
+                    outcome = await self._download_into(signed, into, demand)
+            except Exception as error:
+                outcome = unwrap_single_error(error)
+            finally:
+                handle.notify_finished(outcome)
+                finished.set()
+
+        if self._nursery is None:
+            raise Interrupted("the node is not running")
+        scope, finished, demand = trio.CancelScope(), trio.Event(), PieceDemand(report)
+        piece_count = signed.manifest.piece_count
+        handle = DownloadHandle(piece_count, on_progress, update_demand, fetch_all=False)
+        update_demand()
+        self._nursery.start_soon(run)
+        try:
+            yield handle
+        finally:
+            scope.cancel()
+            with trio.CancelScope(shield=True):  # The caller is about to close `into`.
+                await finished.wait()
+
+    async def _download_into(
+        self, signed: SignedManifest, into: DiskFile, demand: PieceDemand
+    ) -> DownloadResult:
         while (running := self._running.get(signed.blob_id)) is not None:
             if running.is_abandoned:
                 running.scope.cancel()
@@ -533,7 +576,6 @@ class DownloadManager:
         self._running[signed.blob_id] = placeholder
         try:
             async with self._open_session(signed, ()) as swarm:
-                demand = PieceDemand(on_progress)
                 return await self._downloader.download(signed, swarm, demand, into=into)
         finally:
             self._unregister(placeholder)

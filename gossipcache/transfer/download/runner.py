@@ -103,6 +103,8 @@ class PieceDemand:
         """The bitmap of the pieces to fetch first."""
         self.fetch_all = True
         """Whether to fetch the remaining pieces as well."""
+        self.present_pieces = 0
+        """The bitmap of the pieces that were written when `on_progress` was last called."""
         self.has_failed = False
         """Set as soon as the download fails. It raises the error once it has saved its pieces."""
         self._changed = trio.Event()
@@ -670,6 +672,7 @@ class _DownloadRunner:
         self._notify_progress()
 
     def _notify_progress(self) -> None:
+        self._demand.present_pieces = self._live_pieces.get_bitmap(self._signed.blob_id) or 0
         if self._demand.on_progress is not None:
             self._demand.on_progress(
                 replace(self._stats.build_progress(), waits_for=self._stall_reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -11,16 +12,20 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.model.config import TransferConfig
+from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
+from gossipcache.node.commands import export_selection
 from gossipcache.node.content.fetch import fetch_blob
+from gossipcache.node.context import ProgressTracker
+from gossipcache.node.node import Node
 from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_CONTENT_BYTES,
     InlineContentEntry,
     InlineContentRequest,
     InlineContentResponse,
 )
-from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
 from sim.cluster.invariants.oracle import write_tree
 from sim.network.fabric import LinkProfile
 from tests.node.content.helpers import (
@@ -417,6 +422,40 @@ def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
         await import_directory(world, "v2", PARTS | CHANGED)
         fetched = await count_fetched_bytes(world, "v2", PARTS | CHANGED)
         assert fetched == 22 * PIECE_BYTES  # The listing, the changed file and the corrupt piece.
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("quota_pieces", [30, 60])
+def test_selection_bypasses_store_when_directory_does_not_fit(
+    monkeypatch: pytest.MonkeyPatch, quota_pieces: int
+) -> None:
+    monkeypatch.setattr(export_selection, "WRITE_BUFFER_BYTES", PIECE_BYTES)
+    sizes = {"a.bin": 20, "b.keep": 17, "c.bin": 10, "d.keep": 1}
+    files = {name: random.Random(name).randbytes(n * PIECE_BYTES + 7) for name, n in sizes.items()}
+
+    async def export(node: Node) -> None:
+        request = FetchRequest(TaskQuery("model"), path_filter=PathFilter(("*.keep",), ()))
+        with closing(node.services.env.disk.open(DATA_DIR / "selection", "create")) as file:
+            result = (
+                await export_selection.export_selection(
+                    node.services, request, file, ProgressTracker()
+                )
+            ).result
+            assert (
+                file.read_at(result.listing_size, result.size) == files["b.keep"] + files["d.keep"]
+            )
+        assert sum(source.size_bytes for source in result.sources) <= 22 * PIECE_BYTES
+
+    async def test(world: SimCluster) -> None:
+        await import_directory(world, "model", files)
+        await world.import_content("n0", "spare", 20 * PIECE_BYTES)
+        await world.export("n1", "spare")
+        world.node("n1").services.store.set_quota(quota_pieces * PIECE_BYTES)
+        for _ in range(2):  # The second export finds the listing in memory.
+            await world.run_on_node("n1", export)
+            world.machines["n1"].disk.remove(DATA_DIR / "selection")
+        assert [task.cid for task in world.node("n1").list_tasks()] == ["spare"]
 
     run_in_cluster(test, nodes=2)
 
