@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from enum import IntEnum, auto
 from functools import partial
 from typing import TypeVar
@@ -34,6 +34,8 @@ from gossipcache.model.results import GcResult
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import NodeContext
+from gossipcache.protocol.manifest import Manifest
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.rows import Blob, Reference, RemovalReason
 
 SAMPLE_SIZE = 256
@@ -81,6 +83,26 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
     if not eviction.removed:
         # A disk can stay below `min_free` indefinitely, and each attempt costs requests.
         services.eviction_retry_at = trio.current_time() + services.config.store.gc_interval_s
+
+
+async def evict_for_directory(
+    services: NodeContext, manifest: Manifest, tree: DigestTree, *, is_wanted: bool
+) -> None:
+    """Call `evict_for` for the part of a download that it cannot share with stored segments."""
+    measure, run = (
+        partial(services.store.measure_download, manifest, tree),
+        services.env.workers.run,
+    )
+    with ExitStack() as leases:
+        size_bytes = await run(partial(measure, leases))
+        # The old version would be evicted first, although it may save most of the download.
+        if size_bytes <= manifest.size // 2:
+            await evict_for(services, size_bytes)
+    requested_bytes = 0
+    while size_bytes > requested_bytes:  # We need more if a shared segment has been evicted.
+        await evict_for(services, requested_bytes := size_bytes, is_wanted=is_wanted)
+        with ExitStack() as leases:
+            size_bytes = await run(partial(measure, leases))
 
 
 async def has_space_for(services: NodeContext, size_bytes: int) -> bool:

@@ -29,7 +29,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
 from gossipcache.node.content.availability import check_not_evicted, explain_not_found
-from gossipcache.node.content.eviction import evict_for
+from gossipcache.node.content.eviction import evict_for, evict_for_directory
 from gossipcache.node.content.inline_fetch import InlineContent, InlineFetch, is_inline_size
 from gossipcache.node.context import (
     NodeContext,
@@ -370,6 +370,7 @@ async def open_blob(
     tracker: ProgressTracker | None = None,
     needs_digest: bool = False,
     needs_sync: bool = False,
+    is_wanted: bool = False,
     fetch_all: bool = True,
     linger_s: float = 0.0,
     source: NodeId | None = None,
@@ -377,7 +378,8 @@ async def open_blob(
     """Lease a blob, store `reference`, and yield the blob's download, or None if it is complete.
 
     `needs_digest` hashes the content as it arrives, for `verify_digest`. With `needs_sync`, a blob
-    counts as complete only if it is durable. For the other options, see `DownloadManager.join`.
+    counts as complete only if it is durable. For the other options, see `evict_for` and
+    `DownloadManager.join`.
     """
     index, blob_id = services.store.index, reference.blob_id
     with services.store.lease(blob_id):
@@ -390,15 +392,18 @@ async def open_blob(
                         raise error
             yield None
             return
-        if blob is None:
-            await evict_for(services, reference.size)
-        manifest = reference.signed.manifest
+        manifest, reclaim_space = reference.signed.manifest, None
+        if blob is None and manifest.segments:  # Only the digest tree tells which ones we have.
+            reclaim_space = partial(evict_for_directory, services, manifest, is_wanted=is_wanted)
+        elif blob is None:
+            await evict_for(services, reference.size, is_wanted=is_wanted)
         scheme = manifest.digest.partition(":")[0]
         hashes = (needs_digest or manifest.is_content_addressed) and scheme != "tree"
         async with services.downloads.join(
             reference,
             on_progress=partial(report_progress, services, tracker),
             compute_digest=scheme if hashes else None,
+            reclaim_space=reclaim_space,
             fetch_all=fetch_all,
             linger_s=linger_s,
             source=source,
@@ -413,6 +418,7 @@ async def fetch_blob(
     tracker: ProgressTracker | None = None,
     needs_digest: bool = False,
     needs_sync: bool = True,
+    is_wanted: bool = False,
     source: NodeId | None = None,
 ) -> DownloadResult:
     """Get a whole blob into the store, and verify its digest if required or if that is its name."""
@@ -422,6 +428,7 @@ async def fetch_blob(
         tracker=tracker,
         needs_digest=needs_digest,
         needs_sync=needs_sync,
+        is_wanted=is_wanted,
         source=source,
     ) as download:
         result = DownloadResult({}, reference.size)

@@ -292,10 +292,15 @@ class ReplicationQueue:
             with trio.move_on_after(job.time_slice_s) as time_slice:
                 if services.store.index.find_blob(reference.blob_id) is None:
                     self._check_peer_quota(job, reference.size)
-                    await evict_for(services, reference.size, is_wanted=job.mode != "push")
                 source = job.requester if reference.is_pending else None
                 with self._allow_preemption(reference):
-                    await fetch_blob(services, reference, tracker=job.tracker, source=source)
+                    await fetch_blob(
+                        services,
+                        reference,
+                        tracker=job.tracker,
+                        is_wanted=job.mode != "push",
+                        source=source,
+                    )
                 if job.disproves is not None:
                     await services.records.restore(reference.signed, disproves=job.disproves)
                 # A download that ran for another caller has not made the reference pending.

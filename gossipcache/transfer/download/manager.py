@@ -26,7 +26,12 @@ from gossipcache.transfer.download.progress import (
     ParentFault,
     StallVerdict,
 )
-from gossipcache.transfer.download.runner import Downloader, PieceDemand, fail_on_stall_timeout
+from gossipcache.transfer.download.runner import (
+    Downloader,
+    PieceDemand,
+    SpaceReclaimer,
+    fail_on_stall_timeout,
+)
 from gossipcache.transfer.store.rows import Reference
 
 DOWNLOAD_LINGER_S = 5.0
@@ -167,6 +172,7 @@ class _SharedDownload:
         open_session: SchedulerSessionFactory,
         signed: SignedManifest,
         compute_digest: str | None = None,
+        reclaim_space: SpaceReclaimer | None = None,
     ) -> None:
         self._downloader = downloader
         self._store = downloader.store
@@ -180,7 +186,10 @@ class _SharedDownload:
         self._parents = ParentUnion()
         self._sessions: dict[TaskId, trio.CancelScope] = {}
         self._demand = PieceDemand(
-            self._on_progress, self._on_written, compute_digest=compute_digest
+            self._on_progress,
+            self._on_written,
+            compute_digest=compute_digest,
+            reclaim_space=reclaim_space,
         )
         self._present: int | None = None
         """The bitmap of the readable pieces, or None until the blob has a row in the store."""
@@ -483,6 +492,7 @@ class DownloadManager:
         *,
         on_progress: DownloadProgressCallback | None = None,
         compute_digest: str | None = None,
+        reclaim_space: SpaceReclaimer | None = None,
         fetch_all: bool = True,
         linger_s: float = 0.0,
         source: NodeId | None = None,
@@ -496,12 +506,13 @@ class DownloadManager:
             reference: Added to the store before the handle reports any piece.
             on_progress: See `PieceDemand`.
             compute_digest: See `PieceDemand`. Ignored if the download is running.
+            reclaim_space: Likewise.
             fetch_all: If false, this caller needs only the pieces that it passes to
                 `DownloadHandle.prioritize_pieces`.
             linger_s: How long to keep downloading if this caller is the last to leave.
             source: A parent to use instead of asking the task's schedulers.
         """
-        shared = await self._get_or_start_download(reference.signed, compute_digest)
+        shared = await self._get_or_start_download(reference.signed, compute_digest, reclaim_space)
         piece_count = reference.signed.manifest.piece_count
         handle = DownloadHandle(piece_count, on_progress, shared.update_demand, fetch_all=fetch_all)
         caller = _Caller(handle, reference, source)
@@ -581,7 +592,10 @@ class DownloadManager:
             self._unregister(placeholder)
 
     async def _get_or_start_download(
-        self, signed: SignedManifest, compute_digest: str | None
+        self,
+        signed: SignedManifest,
+        compute_digest: str | None,
+        reclaim_space: SpaceReclaimer | None,
     ) -> _SharedDownload:
         while (shared := self._running.get(signed.blob_id)) is not None:
             shared.drop_removed_references([signed.task_id])
@@ -590,7 +604,9 @@ class DownloadManager:
             await shared.finished.wait()
         if self._nursery is None:
             raise Interrupted("the node is not running")
-        shared = _SharedDownload(self._downloader, self._open_session, signed, compute_digest)
+        shared = _SharedDownload(
+            self._downloader, self._open_session, signed, compute_digest, reclaim_space
+        )
         self._running[signed.blob_id] = shared
         metrics = self._downloader.metrics
         self._nursery.start_soon(

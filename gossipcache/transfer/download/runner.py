@@ -57,6 +57,7 @@ from gossipcache.transfer.download.progress import (
 )
 from gossipcache.transfer.download.writer import WRITER_THREADS, PieceCheckResult, PieceWriter
 from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
@@ -67,6 +68,7 @@ MAX_BUFFERS_PER_DOWNLOAD = 32
 
 StallJudge = Callable[[Sequence[ParentFault], float, bool], Awaitable[StallVerdict]]
 """A `StallDiagnoser` for a whole download, which may serve several manifests."""
+SpaceReclaimer = Callable[[DigestTree], Awaitable[None]]
 
 
 async def fail_on_stall_timeout(
@@ -80,13 +82,14 @@ async def fail_on_stall_timeout(
 class PieceDemand:
     """The pieces that the callers of a download need, and their callbacks.
 
-    Both callbacks run on the event loop.
+    The callbacks run on the event loop.
 
     Args:
         on_progress: Called when the store has been opened, for each piece, and during stalls.
         on_written: Called when the blob is complete and readable, but not yet durable.
         compute_digest: "sha256" or "blake3", to hash the content as it arrives. The store remembers
             the result, so that `Store.verify_digest` need not read the blob again.
+        reclaim_space: Awaited with the digest tree, before the blob is created in the store.
     """
 
     def __init__(
@@ -95,10 +98,12 @@ class PieceDemand:
         on_written: DownloadWrittenCallback | None = None,
         *,
         compute_digest: str | None = None,
+        reclaim_space: SpaceReclaimer | None = None,
     ) -> None:
         self.on_progress = on_progress
         self.on_written = on_written
         self.compute_digest = compute_digest
+        self.reclaim_space = reclaim_space
         self.priority_pieces = 0
         """The bitmap of the pieces to fetch first."""
         self.fetch_all = True
@@ -463,6 +468,8 @@ class _DownloadRunner:
             self._digest_tree.set_tree(tree)
         await self._digest_tree.completed.wait()
         self._dispatch_event(DigestTreeReady())
+        if self._demand.reclaim_space is not None:
+            await self._demand.reclaim_space(self._digest_tree.tree)
         resumed = await self._writer.open(
             self._digest_tree.tree, self._references, self._demand.compute_digest
         )

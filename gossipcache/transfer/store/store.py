@@ -441,6 +441,19 @@ class Store:
 
     # Downloads. The caller holds a lease throughout.
 
+    def measure_download(self, manifest: Manifest, tree: DigestTree, leases: ExitStack) -> int:
+        """Return the space that a new download needs. `leases` keeps its shared segments."""
+        segments = self._find_segments(manifest, tree, leases)
+        return _count_base_bytes(manifest.blob, tree, segments) + _count_new_bytes(segments)
+
+    def _find_segments(
+        self, manifest: Manifest, tree: DigestTree, leases: ExitStack
+    ) -> list[Segment]:
+        return [
+            self.segments.share(Segment(*extent), manifest.blob, tree, leases, verify=False)
+            for extent in manifest.segments
+        ]
+
     def begin_download(self, reference: Reference, tree: DigestTree) -> Blob:
         """Add a reference, and create its blob or prepare the partial one for more pieces.
 
@@ -472,12 +485,9 @@ class Store:
         info = manifest.blob
         with ExitStack() as stack:
             stack.callback(staging.discard)
-            segments = tuple(
-                self.segments.share(Segment(*extent), info, tree, stack, verify=False)
-                for extent in manifest.segments
-            )
+            segments = self._find_segments(manifest, tree, stack)
             disk_bytes = _count_base_bytes(info, tree, segments)
-            staging.reserve(disk_bytes + sum(s.disk_bytes for s in segments if not s.file_number))
+            staging.reserve(disk_bytes + _count_new_bytes(segments))
             staging.create(info.size, segments).close()
             shared = find_covered_pieces(info, [item for item in segments if item.file_number])
             blob = replace(
@@ -848,6 +858,10 @@ def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segme
     """Return the space that a download needs besides `segments`. Pieces of zeros stay holes."""
     data_bytes = info.size - len(tree.find_zero_pieces(info)) * info.piece_size
     return max(0, data_bytes - sum(item.disk_bytes for item in segments))
+
+
+def _count_new_bytes(segments: Iterable[Segment]) -> int:
+    return sum(item.disk_bytes for item in segments if not item.file_number)
 
 
 def _is_private(blob: Blob, stat: FileStat | None) -> bool:

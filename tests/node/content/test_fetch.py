@@ -426,6 +426,38 @@ def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.parametrize("free_pieces", [30, 10])
+def test_download_evicts_only_for_segments_that_are_not_stored(free_pieces: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await import_directory(world, "v1", PARTS)
+        await count_fetched_bytes(world, "v1", PARTS)
+        await world.import_content("n0", "spare", 20 * PIECE_BYTES)
+        await world.export("n1", "spare")
+        await trio.sleep(5)
+        store = world.node("n1").services.store
+        store.set_quota(store.index.used_bytes + free_pieces * PIECE_BYTES)
+        await import_directory(world, "v2", PARTS | CHANGED)
+        assert await count_fetched_bytes(world, "v2", PARTS | CHANGED) <= 21 * PIECE_BYTES
+        kept = {task.cid for task in world.node("n1").list_tasks()}
+        assert kept == {"v1", "v2"} | ({"spare"} if free_pieces > 20 else set())
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_download_evicts_old_version_when_both_do_not_fit() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_directory(world, "v1", PARTS)
+        await count_fetched_bytes(world, "v1", PARTS)
+        await trio.sleep(5)
+        store = world.node("n1").services.store
+        store.set_quota(store.index.used_bytes + 10 * PIECE_BYTES)
+        await import_directory(world, "v2", PARTS | CHANGED)
+        await count_fetched_bytes(world, "v2", PARTS | CHANGED)
+        assert [task.cid for task in world.node("n1").list_tasks()] == ["v2"]
+
+    run_in_cluster(test, nodes=2)
+
+
 @pytest.mark.parametrize("quota_pieces", [30, 60])
 def test_selection_bypasses_store_when_directory_does_not_fit(
     monkeypatch: pytest.MonkeyPatch, quota_pieces: int
