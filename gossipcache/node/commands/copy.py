@@ -26,7 +26,7 @@ from gossipcache.node.content.publish import (
     complete_copies,
     publish,
 )
-from gossipcache.node.content.replication import request_copies
+from gossipcache.node.content.replication import CopyGoal, request_copies
 from gossipcache.node.context import (
     NodeContext,
     ProgressTracker,
@@ -87,8 +87,8 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
             action=action,
         )
         result = await _publish_existing(services, item)
+        await _add_name_to_holders(services, source, item.goal)
         if request.move:
-            await _add_name_to_holders(services, source, item.goal.signed)
             if members := services.index_members.get(source.task_id):
                 services.index_members[task_id] = members  # The pin has moved too.
             # A concurrent move to the source changes its version, even if the content is equal.
@@ -148,17 +148,18 @@ async def _publish_existing(services: NodeContext, item: Publication) -> ImportR
 
 
 async def _add_name_to_holders(
-    services: NodeContext, source: SignedManifest, destination: SignedManifest
+    services: NodeContext, source: SignedManifest, goal: CopyGoal
 ) -> None:
-    """Have the online holders of a move's source keep their copies under the new name.
+    """Have the online holders of the source keep their copies under the new name.
 
-    Otherwise the deletion would free all but the wanted copies, which may be corrupt or faked.
+    Otherwise deleting the source would free all but the wanted copies, which may be corrupt or
+    faked. Verifying those instead would mean reading all their content.
     """
     found = await services.announcer.find_holders(source.task_id, RPC_TIMEOUT_S, source.blob_id)
-    request = partial(request_copies, services, manifests=[destination], mode="push", wait=False)
+    request = partial(request_copies, services, manifests=[goal.signed], mode="push", wait=False)
     async with trio.open_nursery() as nursery:
         for holder in found.online:
-            if holder.complete and holder.node_id != services.node_id:
+            if holder.complete and holder.node_id not in (services.node_id, *goal.holders):
                 nursery.start_soon(request, holder.node_id)
 
 

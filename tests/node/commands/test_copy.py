@@ -27,6 +27,7 @@ from tests.node.harness import (
     SimCluster,
     count_received_bytes,
     list_references,
+    make_delete_request,
     node_id,
     query,
     read_content,
@@ -126,13 +127,18 @@ def test_move_keeps_source_when_equal_destination_is_offline_too() -> None:
 
 
 @pytest.mark.parametrize(("mover", "corrupt"), [("n1", "n1"), ("n2", "n0"), ("n2", "n1")])
-def test_move_keeps_intact_copy_when_another_is_corrupt(mover: str, corrupt: str) -> None:
+@pytest.mark.parametrize("is_move", [False, True])
+def test_rename_keeps_intact_copy_when_another_is_corrupt(
+    mover: str, corrupt: str, is_move: bool
+) -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0, SIZE))
         await read_content(world, "n1", "latest")
         await trio.sleep(5)
         flip_bit(world, corrupt, "latest", 0)
-        await copy(world, mover, move=True)
+        await copy(world, mover, move=is_move)
+        if not is_move:
+            await world.run_on_node(mover, lambda node: node.delete(make_delete_request("latest")))
         assert await read_content(world, "n2", "other") == make_content(0, SIZE)
 
     run_in_cluster(test)

@@ -26,7 +26,14 @@ from tests.node.content.helpers import (
     list_states,
     make_content,
 )
-from tests.node.harness import PIECE_BYTES, SimCluster, make_import_request, query, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    make_delete_request,
+    make_import_request,
+    query,
+    run_in_cluster,
+)
 
 SIZE = 4 * PIECE_BYTES
 FOUR_FILE_STORE = StoreConfig(quota_bytes=4 * SIZE + PIECE_BYTES)
@@ -150,8 +157,9 @@ def test_shared_blob_is_evicted_only_when_every_name_is_spare(is_alias_spare: bo
     async def test(world: SimCluster) -> None:
         await fill_store(world)
         await copy_name(world, "n1", "a", "alias")
-        if is_alias_spare:
-            await export_content(world, "n2", "alias")
+        if not is_alias_spare:
+            request = make_delete_request("alias", local=True)
+            await world.run_on_node("n0", lambda node: node.delete(request))
         await trio.sleep(2.0)
         for cid in "bcd":
             await world.export("n1", cid)
