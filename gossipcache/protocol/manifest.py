@@ -110,6 +110,11 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
         return BlobInfo(self.size, self.leaf_size, self.root)
 
     @property
+    def reported_size(self) -> int:
+        """The size that users see. For an index, that is the size of what it lists."""
+        return self.indexed_size if self.kind == "index" else self.size
+
+    @property
     def piece_size(self) -> int:
         return choose_piece_size(self.size, self.leaf_size)
 

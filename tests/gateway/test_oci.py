@@ -166,6 +166,13 @@ def test_manifest_is_available_by_tag_and_digest(gateways: Gateways) -> None:
     assert error_code(two("GET", "/v2/app/manifests/none")) == "MANIFEST_UNKNOWN"
 
 
+def test_stat_and_ls_report_size_of_image(gateways: Gateways) -> None:
+    one, two = gateways
+    push_image(one, "v1", "sized")
+    (listed,) = two.node.list_all("oci/sized").tasks
+    assert two.node.stat("oci/sized", "v1").size == listed.size == 200
+
+
 def test_push_updates_existing_tag(gateways: Gateways) -> None:
     one, two = gateways
     for _ in range(3):

@@ -146,7 +146,7 @@ class RecordIndex:
         return ListedTask(
             TaskName(manifest.cid, manifest.tag),
             record.version,
-            manifest.indexed_size if manifest.kind == "index" else manifest.size,
+            manifest.reported_size,
             manifest.created_at,
             task.publisher,
             len(holders),

@@ -65,7 +65,7 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
     return PushResult(
         cid=manifest.cid,
         tag=manifest.tag,
-        size=manifest.indexed_size or manifest.size,
+        size=manifest.reported_size,
         digest=manifest.digest,
         seconds=trio.current_time() - started,
         copies=tuple(sorted(copies, key=lambda copy: (copy.name, copy.node))),

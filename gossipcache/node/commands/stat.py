@@ -50,7 +50,6 @@ from gossipcache.node.content.availability import (
 from gossipcache.node.content.fetch import find_local, read_manifest, read_record, resolve
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.index import is_commit
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
     ChangedTask,
@@ -240,7 +239,7 @@ def build_stat_result(
         cid=manifest.cid,
         tag=manifest.tag,
         task_id=signed.task_id.hex(),
-        size=manifest.indexed_size if is_commit(manifest) else manifest.size,
+        size=manifest.reported_size,
         digest=manifest.digest,
         generation=manifest.generation,
         version=manifest.generation,

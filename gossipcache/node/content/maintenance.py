@@ -62,7 +62,7 @@ def _describe_task(reference: Reference, blob: Blob, last_use: float) -> LocalTa
         cid=manifest.cid,
         tag=manifest.tag,
         task_id=reference.task_id.hex(),
-        size=manifest.indexed_size if manifest.kind == "index" else manifest.size,
+        size=manifest.reported_size,
         pieces=manifest.piece_count,
         pieces_present=blob.have.count,
         complete=blob.is_complete,

@@ -53,7 +53,6 @@ from gossipcache.node.context import (
     check_write_permission,
     format_task_name,
 )
-from gossipcache.protocol.index import is_commit
 from gossipcache.protocol.manifest import (
     Manifest,
     SignedManifest,
@@ -205,7 +204,7 @@ def build_result(
         cid=manifest.cid,
         tag=manifest.tag,
         task_id=manifest.task_id.hex(),
-        size=manifest.indexed_size if is_commit(manifest) else manifest.size,
+        size=manifest.reported_size,
         digest=manifest.digest,
         piece_size=manifest.piece_size,
         pieces=manifest.piece_count,
