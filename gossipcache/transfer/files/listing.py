@@ -124,14 +124,16 @@ def build_listing(entries: Iterable[TreeEntry]) -> Listing:
 def build_commit_listing(commit: Index) -> Listing:
     """Describe a Hub commit as a directory, in which each file's digest is its SHA-256.
 
-    Raises `ProtocolError` if its paths are invalid, and `NotFound` if a file has no digest.
+    Raises `ProtocolError` if its paths are invalid, and `NotFound` if a file is upstream, since
+    only a gateway can fetch it.
     """
     entries: list[TreeEntry] = []
     for path, file in (commit.files or {}).items():
-        if not file.digest:
+        if file.source or not file.digest:
             raise NotFound(
-                f"cannot find {path!r}: it is mirrored from the upstream Hub",
-                "download this model through the gateway, with 'hf download'",
+                f"cannot read the model as a directory: {path!r} is mirrored from the upstream Hub,"
+                " not stored in the cluster",
+                "set HF_ENDPOINT to a gateway, and use 'hf download' with --local-dir",
             )
         digest = bytes.fromhex(file.digest.partition(":")[2])
         entries.append(FileEntry(path.encode(), file.size, False, digest))

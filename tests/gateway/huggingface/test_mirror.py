@@ -16,7 +16,7 @@ import msgspec
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable
+from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound
 from gossipcache.gateway.huggingface import api, mirror
 from gossipcache.gateway.huggingface.commits import (
     Commit,
@@ -41,6 +41,7 @@ from gossipcache.requests import ImportRequest, Metadata
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
 from tests.node.content.test_forged_manifests import forge_manifest, store_on_attacker, write_record
+from tests.node.harness import read_content
 from tests.security.scenario import AttackScenario, run_scenario
 
 SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"
@@ -406,6 +407,19 @@ def test_mirror_serves_stale_branch_promptly_when_origin_hangs(run_mirror: Scena
         scenario.origin.delay_s = DAY_S
         with trio.fail_after(CLIENT_TIMEOUT_S):
             assert (await scenario.request(SCHEDULER, "/api/models/lab/model")).status == 200
+
+    run_mirror(test)
+
+
+@pytest.mark.parametrize("path", FILES)
+def test_read_names_upstream_file_when_commit_extends_mirrored_model(
+    run_mirror: ScenarioRunner, path: str
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.put_commit(SCHEDULER, Commit({path: describe(path)}), CID, "main")
+        with pytest.raises(NotFound, match=path) as raised:
+            await read_content(scenario.cluster.world, PEER, CID)
+        assert "hf download" in str(raised.value.hint)
 
     run_mirror(test)
 
