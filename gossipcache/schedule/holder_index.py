@@ -22,7 +22,7 @@ from gossipcache.schedule.swarm_state import ClusterState
 
 LEASE_TTL_S = 30.0
 """How long a holder or download session stays registered without renewing its lease."""
-MAX_TASKS_PER_PEER = 1_000_000
+MAX_TASKS_PER_PEER = 2_000_000
 MAX_TOTAL_ENTRIES = 4_000_000
 """Soft limit on entries from all nodes. Above it, each node is limited to an equal quota."""
 EVICTION_GRANT_TTL_S = 30.0
