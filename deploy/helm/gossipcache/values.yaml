@@ -19,7 +19,7 @@ resources:
     cpu: 100m
     memory: 256Mi
   limits:
-    # An estimate for a million entries; see docs/how-to/limit-resources.md.
+    # A million entries peaked at 5.3 GiB; see docs/how-to/limit-resources.md.
     memory: 6Gi
 nodeSelector: {}
 tolerations: []
