@@ -95,6 +95,16 @@ class TimedOut(GossipcacheError):
     default_hint = "try again, or increase --timeout"
 
 
+class QuorumLost(TimedOut):
+    """The operation needs a quorum of schedulers, and too many of them are offline."""
+
+    code = "no_quorum"
+    default_hint = (
+        "start the offline schedulers (see 'gossipcache members'), or if they are gone for good,"
+        " run 'gossipcache cluster forget NODE'"
+    )
+
+
 class IntegrityError(GossipcacheError):
     """Data failed a digest or signature check, or all copies are corrupt."""
 

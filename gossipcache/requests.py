@@ -41,6 +41,8 @@ class TaskQuery(NamedTuple):
     """Select the current or the previous content by its version in `history`."""
     blob_id: str | None = None
     """Continue an earlier read of this blob (in hex), even if the name has moved since."""
+    consistent: bool = False
+    """Raise `QuorumLost` or `TimedOut` rather than accept content that may be out of date."""
 
 
 class ImportRequest(NamedTuple):

@@ -20,6 +20,24 @@ groups:
           summary: "some nodes see {{ $value }} fewer members than others"
           runbook: docs/how-to/operate-cluster.md#gossipcacheclustersplit
 
+      - alert: GossipcacheRecordsDegraded
+        expr: max(gossipcache_records_degraded) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Some records have no quorum, because too many schedulers are offline
+          runbook: docs/how-to/operate-cluster.md#gossipcacherecordsdegraded
+
+      - alert: GossipcacheTooFewSchedulers
+        expr: |
+          count(gossipcache_node_info{roles=~".*scheduler.*"}) < 3
+            and count(gossipcache_node_info) >= 3
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Only {{ $value }} schedulers are running"
+          runbook: docs/how-to/operate-cluster.md#gossipcachetoofewschedulers
+
       - alert: GossipcacheCopiesMissing
         expr: sum by (job) (gossipcache_tasks_under_replicated) > 0
         for: 30m

@@ -46,6 +46,10 @@ class Credentials(NamedTuple):
     signing_certificate: str = ""
     code: bytes = b""
     """An 8-byte hash of the invite token that the node last joined with. Empty for the founder."""
+    is_volunteer: bool = False
+    """Whether the node is a scheduler only while the cluster needs it to be."""
+    is_standby: bool = False
+    """Whether this volunteer currently acts as a peer."""
 
 
 def encode_credentials(credentials: Credentials) -> bytes:

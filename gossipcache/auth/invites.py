@@ -30,9 +30,9 @@ from gossipcache.protocol.signing import Identity
 
 INVITE_PREFIX, TRANSFER_CODE_PREFIX = "gc1", "gs1"
 ROLE_PEER, ROLE_SCHEDULER, ROLE_AUTO_SCHEDULER = 1, 2, 4
-"""Role flags. `ROLE_AUTO_SCHEDULER` grants the scheduler role only while the cluster has fewer than
-`MAX_AUTO_SCHEDULERS`."""
-MAX_AUTO_SCHEDULERS = 5
+"""Role flags. `ROLE_AUTO_SCHEDULER` grants the scheduler role, which the node exercises only while
+the cluster has fewer than `WANTED_SCHEDULERS`."""
+WANTED_SCHEDULERS = 5
 ROOT_HASH_BYTES = 16
 TRANSFER_SECRET_BYTES = 16
 _CLAIMS_STRUCT = struct.Struct(f">{INVITE_ID_BYTES}sBI")

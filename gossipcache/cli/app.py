@@ -13,6 +13,7 @@ import click
 
 from gossipcache.cli.options import GlobalOptions, global_options
 from gossipcache.cli.output import print_error
+from gossipcache.client.http import warning_handler
 from gossipcache.errors import GossipcacheError, Interrupted, UsageError, normalize_error
 from gossipcache.model.version import __version__
 
@@ -129,6 +130,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. Errors are printed without a traceback."""
     args = list(sys.argv[1:] if argv is None else argv)
     options = GlobalOptions()
+    token = warning_handler.set(options.warn_once)
     try:
         exit_code = cli.main(args, prog_name="gossipcache", standalone_mode=False, obj=options)
         sys.stdout.flush()
@@ -142,6 +144,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         failure = _convert_exception(exception)
         print_error(failure, home=options.home_path, as_json=_is_json_requested(args))
         exit_code = failure.exit_code
+    finally:
+        warning_handler.reset(token)
     _flush_or_discard_output()
     return exit_code if isinstance(exit_code, int) else 0
 

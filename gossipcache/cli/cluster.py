@@ -64,7 +64,7 @@ from gossipcache.requests import TaskQuery
 MEMBERS_TIMEOUT_S = 10.0
 MIN_REQUEST_TIMEOUT_S = 0.1
 
-INITIAL_INVITE_TTL_S = 86400.0
+INITIAL_INVITE_TTL_S = 3600.0
 DEFAULT_INVITE_TTL = "30d"
 DEFAULT_PORT = 7101
 RECOVERY_TIMEOUT_S = 40.0
@@ -186,7 +186,7 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
         lambda: [
             f"created a cluster; this node is listening on {ready['listen']}",
             f"wrote the recovery key to {recovery}; move it to a safe place off this machine",
-            "to add a machine, run this command on it within 24 hours:",
+            "to add a machine as an administrator, run this command on it within an hour:",
             f"  {result['join']}",
         ],
     )
@@ -201,7 +201,8 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
 @cluster_group.command("invite", epilog=format_examples("cluster invite --ttl 30d"))
 @click.option("--role", type=click.Choice(("peer", "scheduler", "auto")), default="peer",
               help="Role of the new nodes. Schedulers store metadata and admit nodes; a cluster"
-              " needs 3 to 15. With 'auto', the first five nodes become schedulers.",
+              " needs 3 to 15. With 'auto', nodes are trusted like schedulers, and act as one"
+              " whenever the cluster has fewer than five.",
               show_default=True)  # fmt: skip
 @click.option("--ttl", default=DEFAULT_INVITE_TTL, metavar="DURATION",
               help="Lifetime of the token, or 'none'.", show_default=True)  # fmt: skip
@@ -246,6 +247,29 @@ def _warn_if_few_schedulers(options: GlobalOptions, client: ControlClient) -> No
             f" {MIN_RECOMMENDED_SCHEDULERS} are needed to tolerate a failure",
             "run 'gossipcache cluster invite --role auto' to add trusted machines as schedulers",
         )
+
+
+@cluster_group.command("forget", epilog=format_examples("cluster forget gpu-1 gpu-2"))
+@click.argument("names", metavar="NODE...", nargs=-1, required=True)
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@global_options
+@pass_options
+def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) -> None:
+    """Declare that offline machines are gone for good.
+
+    If records have lost their quorum, the remaining schedulers carry on from the records that they
+    have. Should the machines be running elsewhere, their deletions may be undone, and their writes
+    may become conflict copies. A forgotten machine that returns is a member again.
+    """
+    if not yes and sys.stdin.isatty():
+        question = (
+            "If these machines are only cut off, their deletions may be undone and their writes may"
+            f" become conflict copies. Forget {', '.join(names)}?"
+        )
+        if not click.confirm(question, err=True):
+            raise Interrupted("cancelled", "pass --yes to skip the prompt")
+    result = ControlClient(options.home).call("POST", "/v1/forget", body={"names": names})
+    options.print_result(result, lambda: [f"forgot {node['name']}" for node in result["forgotten"]])
 
 
 @cluster_group.command("revoke", epilog=format_examples("cluster revoke build-7"))
@@ -629,7 +653,7 @@ def _format_member_row(member: dict[str, Any]) -> tuple[object, ...]:
 
 
 def _format_ring(result: dict[str, Any], *, with_task: bool) -> list[str]:
-    lines = [f"epoch {result['epoch']}"]
+    lines = [f"digest {result['digest']}"]
     rows = ((node["name"], f"{node['share']:.1%}", node["id"]) for node in result["schedulers"])
     lines += format_table(("NAME", "SHARE", "ID"), rows)
     if with_task:

@@ -26,6 +26,7 @@ from gossipcache.errors import (
     GossipcacheError,
     HomeInUse,
     NodeUnreachable,
+    QuorumLost,
     TimedOut,
     from_code,
     normalize_error,
@@ -49,6 +50,7 @@ _FLAG_TO_SETTING_KEY = {
 STOP_TIMEOUT_S = 6.0
 KILL_TIMEOUT_S = 2.0
 MAX_NAMES_IN_WARNING = 10
+_NON_FATAL_PROBLEM_CODES = (NodeUnreachable.code, QuorumLost.code, "conflict")
 
 
 def _resolve_path_option(
@@ -272,13 +274,12 @@ def _start_node(options: GlobalOptions, overrides: dict[str, object]) -> None:
     options.print_result(parse_ready_line(ready), lambda: [ready])
     problems = ControlClient(home).call("GET", "/v1/members", timeout_s=5.0)["problems"]
     # A seed that is down may come back, but one that rejects us would fail every later start.
-    is_rejected = any(
-        problem["code"] not in (NodeUnreachable.code, "renamed") for problem in problems
-    )
-    if seeds is not None and not is_rejected:
+    rejections = [item for item in problems if item["code"] not in _NON_FATAL_PROBLEM_CODES]
+    if seeds is not None and not rejections:
         _save_settings(options, {"join": seeds})
     for problem in problems:
-        is_fatal = is_first_join or problem["code"] != NodeUnreachable.code
+        is_unreachable = problem["code"] == NodeUnreachable.code
+        is_fatal = problem in rejections or (is_first_join and is_unreachable)
         if is_fatal and running is None:
             raise from_code(problem["code"], problem["message"], problem["hint"])
         options.warn(problem["message"], problem["hint"])
@@ -521,6 +522,10 @@ def _format_status(status: dict[str, Any]) -> list[str]:
         ("members", f"{status['members_alive']} alive"),
         ("cache", usage),
     ]
+    if status.get("degraded"):
+        fields.append(("records", "degraded, because schedulers are offline"))
+    if status.get("epoch", 0) > 1:
+        fields.append(("epoch", str(status["epoch"])))
     if "quota_bytes" in status:  # A node that is still running an older version omits it.
         free_bytes = max(0, status["quota_bytes"] - used_bytes)
         quota = f"{format_size(status['quota_bytes'])}, {format_size(free_bytes)} free"

@@ -176,7 +176,7 @@ def import_command(
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2"))
-@task_argument(verifiable=True)
+@task_argument(verifiable=True, readable=True)
 @click.option("-l", "--local", is_flag=True, help="Check only this node's cache.")
 @timeout_option(default_s=10.0)
 @no_start_option
@@ -199,7 +199,7 @@ def stat_command(
             "omit --local to search the cluster",
         )
     for warning in info["warnings"]:
-        options.warn(warning)
+        options.warn_once(warning)
     options.print_result(info, lambda: _format_stat_result(info))
 
 
@@ -212,7 +212,7 @@ def stat_command(
         "export dataset - | tar x",
     ),
 )
-@task_argument(verifiable=True, versioned=True, path_option="target")
+@task_argument(verifiable=True, versioned=True, readable=True, path_option="target")
 @click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH; - for stdout.")
 @click.option("-l", "--local", is_flag=True, help="Use only this node's cache.")
 @click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
@@ -280,7 +280,7 @@ def export_command(
     with options.create_progress_bar("export") as bar:
         result = export(client, request, bar)
     for warning in result["warnings"]:
-        options.warn(warning)
+        options.warn_once(warning)
     if not is_stdout(target):
         options.print_result(result, lambda: _format_export_result(result))
     elif options.is_json:
@@ -531,7 +531,7 @@ def _print_import_warnings(
             " partial downloads and node home directories cannot be imported"
         )
     for warning in result["warnings"]:
-        options.warn(warning)
+        options.warn_once(warning)
 
 
 def _iter_stdin_chunks(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:

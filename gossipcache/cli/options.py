@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -43,6 +43,7 @@ class GlobalOptions:
     quiet: bool = False
     no_progress: bool = False
     _home: Home | None = None
+    _warnings: set[str] = field(default_factory=set)
 
     @property
     def home(self) -> Home:
@@ -109,9 +110,15 @@ class GlobalOptions:
 
     def warn(self, message: str, hint: str | None = None) -> None:
         """Print a `warning:` line and an optional `hint:` line, unless `--quiet` is set."""
+        self._warnings.add(message)
         self.notify(f"warning: {message}")
         if hint:
             self.print_hint(hint)
+
+    def warn_once(self, message: str) -> None:
+        """Print a warning that may arrive both in a header and in a result."""
+        if message not in self._warnings:
+            self.warn(message)
 
     def print_hint(self, hint: str) -> None:
         """Print a `hint:` line, unless `--quiet` is set."""
@@ -216,6 +223,7 @@ def task_argument(
     *,
     verifiable: bool = False,
     versioned: bool = False,
+    readable: bool = False,
     optional: bool = False,
     path_option: str = "",
 ) -> Callable[[F], F]:
@@ -224,6 +232,7 @@ def task_argument(
     Args:
         verifiable: Also add `--digest` and `--publisher`.
         versioned: Also add `--version`.
+        readable: Also add `--consistent`.
         optional: Pass `task=None` if no name is given.
         path_option: The name of an option that may also be given as a second argument.
     """
@@ -247,6 +256,7 @@ def task_argument(
             if digest is not None:
                 check_digest_format(digest)
             task = TaskQuery(cid, tag, digest, publisher, kwargs.pop("version", None))
+            task = task._replace(consistent=kwargs.pop("consistent", False))
             return command(*args, task=task, **kwargs)
 
         metavar = ("[NAME]" if optional else "NAME") + (" [PATH]" if path_option else "")
@@ -259,6 +269,11 @@ def task_argument(
             decorators.append(
                 click.option("--version", type=click.IntRange(1), metavar="V",
                              help="The current or previous version, by its number in 'history'.")
+            )  # fmt: skip
+        if readable:
+            decorators.append(
+                click.option("--consistent", is_flag=True, hidden=True,
+                             help="Fail rather than warn if no quorum of schedulers is reachable.")
             )  # fmt: skip
         if verifiable:
             decorators += [

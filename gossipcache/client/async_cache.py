@@ -71,8 +71,10 @@ class AsyncCache:
         start: Whether to start a node if none is running; see `Cache`.
     """
 
-    def __init__(self, home: AnyPath | None = None, *, start: bool = True) -> None:
-        self._cache = Cache(home, start=start)
+    def __init__(
+        self, home: AnyPath | None = None, *, start: bool = True, consistent: bool = False
+    ) -> None:
+        self._cache = Cache(home, start=start, consistent=consistent)
 
     async def __aenter__(self) -> Self:
         return self

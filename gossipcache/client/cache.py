@@ -97,7 +97,9 @@ class Cache:
         progress: A callback that periodically receives a `Progress`.
     """
 
-    def __init__(self, home: AnyPath | None = None, *, start: bool = True) -> None:
+    def __init__(
+        self, home: AnyPath | None = None, *, start: bool = True, consistent: bool = False
+    ) -> None:
         """Create a client. It does not connect to or start a node until it is first used.
 
         Args:
@@ -105,7 +107,11 @@ class Cache:
                 node, then to the system-wide node.
             start: Whether to start a standalone node in the background if none is running and
                 the home does not belong to a cluster. If false, calls raise `NodeUnreachable`.
+            consistent: Whether reads raise `TimedOut` if no quorum of schedulers is reachable. By
+                default they return the newest version within reach. A warning is then added to
+                the result, or logged to the "gossipcache" logger.
         """
+        self._consistent = consistent
         self._home = resolve_home(None if home is None else os.fspath(home))
         self._checkout_root = find_checkout_root(self._home)
         self._start = start
@@ -297,7 +303,10 @@ class Cache:
             NoSpace: If there is not enough disk space.
             TimedOut: If the download takes longer than `timeout_s`.
         """
-        task, client = TaskQuery(cid, tag, digest, publisher, version), self._ensure_node()
+        task, client = (
+            TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent),
+            self._ensure_node(),
+        )
         info = _convert_response(client.resolve(task, timeout_s=timeout_s), ResolveResult)
         task = task._replace(blob_id=info.blob_id)
 
@@ -345,7 +354,9 @@ class Cache:
             raise UsageError(f"invalid offset: {offset}", "pass an offset of 0 or more")
         if count is not None and count <= 0:
             return b""
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher, version))
+        query = task_query_fields(
+            TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
+        )
         query |= {"path": _normalize_member_path(path), "sparse": True}
         stop = None if count is None else offset + count
         buffer = io.BytesIO()  # getvalue() does not copy the buffer.
@@ -434,7 +445,7 @@ class Cache:
         publisher: str | None = None,
         version: int | None = None,
     ) -> io.BufferedReader:
-        task = TaskQuery(cid, tag, digest, publisher, version)
+        task = TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
         raw = TaskFile(self._ensure_node, task, _normalize_member_path(path), whole=whole)
         return io.BufferedReader(raw, READ_BUFFER_BYTES)
 
@@ -485,7 +496,9 @@ class Cache:
             TaskNotFound: If the entry does not exist.
             NodeUnreachable: If no node with a copy is reachable.
         """
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher, version))
+        query = task_query_fields(
+            TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
+        )
         response = self._ensure_node().call("GET", task_url_path(cid, "files"), query=query)
         return _convert_response(response["files"], tuple[DirectoryFile, ...])
 
@@ -531,7 +544,7 @@ class Cache:
             NotPermitted: If the destination is not writable.
             TimedOut: If the export takes longer than `timeout_s`.
         """
-        task = TaskQuery(cid, tag, digest, publisher, version)
+        task = TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
         request = build_export_request(
             task,
             path,
@@ -566,6 +579,10 @@ class Cache:
             A `BatchResult` for each entry, in order; see `import_files`.
         """
         requests = to_export_requests(tasks, overwrite=overwrite, sync=sync, times=times)
+        if self._consistent:
+            requests = (
+                item._replace(task=item.task._replace(consistent=True)) for item in requests
+            )
         for batch in split_into_batches(requests):
             yield from export_files(self._clone()._ensure_node(), batch)
 
@@ -602,7 +619,9 @@ class Cache:
             NodeUnreachable: If no copy is reachable.
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        query = task_query_fields(
+            TaskQuery(cid, tag, digest, publisher, consistent=self._consistent)
+        )
         query |= {"local": local, "timeout_s": timeout_s}
         limit_s = timeout_s or None
         response = self._ensure_node().call(

@@ -159,7 +159,8 @@ def can_keep_credentials(issued: Credentials, current: Credentials, node: NodeId
         roles = trust.authorize_member(node, frozenset(current.roles), current.admission)
     except NotPermitted:
         return False
-    return trust.has_current_admission(node) and roles >= set(issued.roles)
+    is_promoted = current.is_volunteer and "scheduler" in issued.roles and not issued.is_volunteer
+    return trust.has_current_admission(node) and roles >= set(issued.roles) and not is_promoted
 
 
 def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
@@ -211,6 +212,8 @@ def _enroll_at_address(
         policy=encode(response.policy),
         roles=response.roles,
         code=_fingerprint_invite(invite),
+        is_volunteer=response.is_volunteer,
+        is_standby=response.is_standby,
     )
     return credentials, response.members
 

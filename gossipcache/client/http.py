@@ -13,14 +13,16 @@ import os
 import select
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from weakref import finalize
 
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
+from gossipcache.model.warnings import WARNING_HEADER
 from gossipcache.system.fd_passing import MAX_ANCILLARY_BYTES, get_peer_uid, pack_fds, unpack_fds
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
@@ -289,6 +291,16 @@ class _FdReceivingReader(io.RawIOBase):
         return count
 
 
+def _log_warning(message: str) -> None:
+    import logging  # The command line has its own handler, and must start quickly.
+
+    logging.getLogger("gossipcache").warning("%s", message)
+
+
+warning_handler: ContextVar[Callable[[str], None]] = ContextVar("warnings", default=_log_warning)
+"""Receives the warning in the header of a response, such as that of a stale read."""
+
+
 class HttpResponse:
     """The status and streaming body of a response.
 
@@ -302,6 +314,8 @@ class HttpResponse:
             raise MalformedResponse("invalid status line")
         self.status = int(words[1])
         headers = _read_headers(reader)
+        if warning := headers.get(WARNING_HEADER.encode()):
+            warning_handler.get()(warning.decode(errors="replace"))
         self.will_close = headers.get(b"connection", b"").lower() == b"close"
         self._chunked = headers.get(b"transfer-encoding", b"").lower() == b"chunked"
         self._remaining_bytes = 0

@@ -12,6 +12,7 @@ from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     PartialFailure,
+    QuorumLost,
     TaskNotFound,
     TimedOut,
     UsageError,
@@ -24,6 +25,8 @@ from gossipcache.requests import DeleteRequest, TaskQuery
 def list_all_or_fail(client: ControlClient, prefix: str) -> tuple[ClusterTask, ...]:
     """List the tasks under `prefix`. Raises `TimedOut` if the list may be incomplete."""
     listing = msgspec.convert(client.list_cluster_tasks(prefix), ClusterTasks)
+    if listing.degraded:
+        raise QuorumLost(f"cannot list {prefix!r}: too many schedulers are offline")
     if listing.silent:
         names = ", ".join(node.name for node in listing.silent)
         raise TimedOut(

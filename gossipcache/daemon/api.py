@@ -21,6 +21,7 @@ from gossipcache.daemon.params import (
     ContentParams,
     CopyParams,
     FieldParsers,
+    ForgetParams,
     GcParams,
     HistoryParams,
     IntRangeParser,
@@ -56,6 +57,7 @@ from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest, statu
 from gossipcache.httpd.ndjson import encode_error_line, encode_line
 from gossipcache.node.audit import current_user
 from gossipcache.node.node import Node
+from gossipcache.node.warnings import collect_warnings
 from gossipcache.requests import (
     DeleteRequest,
     FetchRequest,
@@ -196,6 +198,8 @@ ROUTES = (
              {"ttl_s": parse_optional_seconds}, action="create an invite token"),
     ApiRoute("POST", "/v1/revocations", handlers.revoke_access, RevokeParams,
              action="revoke a node or an invite"),
+    ApiRoute("POST", "/v1/forget", handlers.forget_members, ForgetParams,
+             action="forget members"),
     ApiRoute("POST", "/v1/recovery", handlers.recover_cluster, RecoverParams,
              action="replace the cluster key"),
 
@@ -277,7 +281,8 @@ class ControlApi:
         if exchange.request.user is not None:
             current_user.set(str(exchange.request.user))
         try:
-            await self._dispatch(exchange)
+            with collect_warnings() as exchange.warnings:
+                await self._dispatch(exchange)
         finally:
             self.active_requests -= 1
             self.last_request_at = trio.current_time()

@@ -19,10 +19,12 @@ from typing import TYPE_CHECKING
 import trio
 
 from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.client.arguments import AnyPath
 from gossipcache.client.autostart import read_settings
 from gossipcache.client.checkout_cache import CheckoutCache, list_task_ids
 from gossipcache.daemon.listeners import ControlServer
+from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
 from gossipcache.home.directory import Home, RunningNode, resolve_home
 from gossipcache.home.settings import Settings, check_network_settings
@@ -86,6 +88,8 @@ async def running_node(
     if config.listen is not None:
         if settings["forget_members"]:
             home.forget_members()
+            # The ring would keep waiting for them. Our own files are replayed into a new one.
+            (home.path / format_journal_name(LOOPBACK_CLUSTER.cluster_id)).unlink(missing_ok=True)
         if settings.origin("listen") in ("file", "default"):
             config = replace(config, listen=await _reuse_previous_port(home, config.listen))
         if credentials is not None and not config.join:

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from gossipcache.daemon.params import (
     ContentParams,
     CopyParams,
+    ForgetParams,
     GcParams,
     HistoryParams,
     IntRangeParser,
@@ -216,6 +217,10 @@ async def change_policy(call: ApiCall, params: PolicyParams) -> object:
 async def create_invite(call: ApiCall, params: InviteParams) -> object:
     addresses = [parse_address(text) for text in params.addresses]
     return await call.node.create_invite(params.role, params.ttl_s, addresses)
+
+
+async def forget_members(call: ApiCall, params: ForgetParams) -> object:
+    return await call.node.forget(params.names)
 
 
 async def revoke_access(call: ApiCall, params: RevokeParams) -> object:

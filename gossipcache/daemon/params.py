@@ -66,6 +66,12 @@ class RevokeParams(NamedTuple):
     with_nodes: bool = False
 
 
+class ForgetParams(NamedTuple):
+    """Parameters for forgetting offline members, by name or ID."""
+
+    names: tuple[str, ...]
+
+
 class RecoverParams(NamedTuple):
     """Parameters for replacing the cluster's signing key."""
 

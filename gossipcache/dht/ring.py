@@ -22,7 +22,7 @@ from gossipcache.model.ids import NodeId, TaskId
 VNODES_PER_NODE = 320
 RECORD_REPLICAS = 3
 LEASE_SCHEDULER_COUNT = 3
-EPOCH_BYTES = 16
+DIGEST_BYTES = 16
 _HASH_BYTES = 8
 _DIGEST_LAYOUT = struct.Struct(">8Q")
 _INDEX_BITS = 32
@@ -39,10 +39,12 @@ class Ring:
         self._replica_cache: dict[tuple[TaskId, int], tuple[NodeId, ...]] = {}
 
     @cached_property
-    def epoch(self) -> bytes:
+    def digest(self) -> bytes:
         """A 16-byte hash that identifies the set of members."""
         joined = b"".join(self.members)
-        return hashlib.blake2b(joined, digest_size=EPOCH_BYTES, person=b"gossipcache/epch").digest()
+        return hashlib.blake2b(
+            joined, digest_size=DIGEST_BYTES, person=b"gossipcache/epch"
+        ).digest()
 
     def replicas(self, task_id: TaskId, count: int = RECORD_REPLICAS) -> tuple[NodeId, ...]:
         """Return up to `count` distinct nodes responsible for `task_id`, owner first."""

@@ -17,6 +17,7 @@ from gossipcache.gateway.webdav import WebDavFrontend
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
+from gossipcache.node.warnings import collect_warnings
 from gossipcache.system.concurrency import BackgroundTasks
 
 FRONTENDS: dict[str, type[Frontend]] = {
@@ -72,7 +73,8 @@ class Gateway:
         check_permission(
             await frontend.authenticate(exchange), frontend.get_required_permission(request)
         )
-        await frontend.handle_request(exchange)
+        with collect_warnings() as exchange.warnings:
+            await frontend.handle_request(exchange)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response, or abort the connection if a response has already started."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TypeVar
@@ -16,6 +16,7 @@ import trio
 
 from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.httpd.connection import Headers, ServerConnection, build_response_head, close_fds
+from gossipcache.model.warnings import WARNING_HEADER
 from gossipcache.system.filesystem import Buffer
 
 MAX_REQUEST_TARGET_BYTES = 16 * 1024
@@ -41,6 +42,7 @@ _STATUS_BY_ERROR_CODE = {
     "no_space": 507,
     "interrupted": 503,
     "unreachable": 503,
+    "no_quorum": 503,
     "busy": 503,
     "not_ready": 503,
 }
@@ -95,6 +97,8 @@ class Exchange:
         self.response_started = False
         self.is_ndjson = False
         """Whether the response is line-based, so that its last line can still report an error."""
+        self.warnings: Collection[str] = ()
+        """The warnings to send as headers. They are read when the response starts."""
 
     def take_fd(self) -> int | None:
         """Return the file descriptor sent with the request, if any. The caller must close it."""
@@ -211,7 +215,8 @@ class Exchange:
         # A client that is still waiting for 100 Continue may or may not send its body now (RFC
         # 9110, 10.1.1), so we cannot tell where its next request starts.
         close_header = [("connection", "close")] if self._connection.expects_continue else []
-        return build_response_head(status, [*headers, *close_header])
+        warnings = [(WARNING_HEADER, text) for text in self.warnings]
+        return build_response_head(status, [*headers, *warnings, *close_header])
 
     async def write(self, data: bytes, fds: Sequence[int] = ()) -> None:
         """Send part of the response body, passing `fds` along with it."""

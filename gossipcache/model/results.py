@@ -94,7 +94,7 @@ class InviteInfo(Struct, frozen=True):
     invite: str
     """The invite id, as accepted by `cluster revoke`."""
     role: str
-    """With `auto`, the first five nodes become schedulers and later ones become peers."""
+    """With `auto`, nodes act as schedulers whenever the cluster has fewer than five."""
     ends_at: int | None
     """When the invite expires, as a Unix timestamp."""
 
@@ -327,6 +327,16 @@ class ClusterTasks(Struct, frozen=True):
     """Schedulers that did not respond. If there are any, the list may be incomplete."""
     next: tuple[str, str] | None = None
     """The (cid, tag) cursor for the next page, or None on the last page."""
+    degraded: bool = False
+    """Whether some records have no quorum, so that the list may be incomplete or out of date."""
+
+
+class ForgetResult(Struct, frozen=True):
+    """The result of `cluster forget`."""
+
+    forgotten: tuple[NamedNode, ...]
+    epoch: int
+    """The epoch of the records, which advances if a quorum needed the forgotten members."""
 
 
 class PrefixDeleteResult(Struct, frozen=True):
@@ -553,7 +563,7 @@ class RingShare(Struct, frozen=True):
 class RingResult(Struct, frozen=True):
     """The result of `ring`: each scheduler's share, and the record replicas if a cid was given."""
 
-    epoch: str
+    digest: str
     schedulers: tuple[RingShare, ...]
     owner: str | None = None
     replicas: tuple[str, ...] = ()
@@ -582,6 +592,10 @@ class NodeStatus(Struct, frozen=True):
     """
     quota_bytes: int = 0
     """The limit on `store_bytes`."""
+    epoch: int = 0
+    """The epoch of the records, or 0 if this node has not read any."""
+    degraded: bool = False
+    """Whether this scheduler knows of records that have no quorum."""
 
 
 class DrainResult(Struct, frozen=True):

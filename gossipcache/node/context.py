@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -48,6 +48,7 @@ from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
 MAX_RECORDED_EXPORT_FAILURES = 1000
+MAX_RECORDED_CONFLICTS = 100
 MAX_NAMES_IN_MESSAGE = 10
 DIAL_BACKS_PER_S = 1.0
 DIAL_BACK_BURST = 20.0
@@ -102,8 +103,10 @@ class NodeContext:
     """Limits how often other members can make this node send a reachability probe."""
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
     """Long polls for a new version that are in flight. The event is set when the poll ends."""
-    renamed_cids: dict[str, str] = field(default_factory=dict)
-    """New cids of local tasks whose names were already taken when this node joined the cluster."""
+    recent_conflicts: deque[tuple[float, str]] = field(
+        default_factory=lambda: deque(maxlen=MAX_RECORDED_CONFLICTS)
+    )
+    """The Trio time and the display name of the latest conflict copies that this node made."""
     failed_exports: dict[TaskId, FailedExport] = field(default_factory=dict)
     """The most recent export failure of each task, oldest first."""
     _publish_locks: WeakValueDictionary[TaskId, trio.Lock] = field(
@@ -123,9 +126,10 @@ class NodeContext:
         return self.membership.ring().replicas(task_id)
 
     def list_unexpired(self) -> list[Reference]:
-        """Return the current references that have not expired by the schedulers' clock."""
-        now_s = self.records.clock.confirmed_time()
-        return [item for item in self.store.index.iter_current() if not item.is_expired(now_s)]
+        """Return each task's current reference, unless it has expired by the schedulers' clock."""
+        now_s, index = self.records.clock.confirmed_time(), self.store.index
+        newest = filter(None, map(index.find_current, index.list_task_ids()))
+        return [item for item in newest if not item.is_expired(now_s)]
 
     def get_live_manifest(self, record: TaskRecord | None) -> SignedManifest | None:
         """Return a record's current manifest, unless the task is missing, deleted or expired."""

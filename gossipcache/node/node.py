@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from gossipcache.errors import (
     IntegrityError,
     NodeUnreachable,
     NoSpace,
+    QuorumLost,
     TimedOut,
     normalize_error,
 )
@@ -41,6 +43,7 @@ from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.cluster import admin, health_checks
+from gossipcache.node.cluster.forget import forget_members
 from gossipcache.node.commands import drain, export, import_, push, read
 from gossipcache.node.commands import stat as stat_commands
 from gossipcache.node.commands.copy import copy as copy_task
@@ -55,6 +58,7 @@ from gossipcache.node.context import (
     record_export_failure,
     run_with_progress,
 )
+from gossipcache.node.warnings import collect_warnings
 from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.protocol.signing import Identity
@@ -76,8 +80,8 @@ from gossipcache.transfer.store.recovery import open_store
 IMPORT_REACHABILITY_TIMEOUT_S = 1.0
 """How long an import waits for the check that other members can reach this node."""
 REACHABILITY_CACHE_TTL_S = 300.0
-RENAME_NOTICE_DURATION_S = 3600.0
-"""How long after startup `members` reports tasks that were renamed on joining the cluster."""
+CONFLICT_NOTICE_DURATION_S = 3600.0
+"""How long `members` and `doctor` report a conflict copy."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -282,10 +286,15 @@ class Node:
         """
         services = self.services
         command = export_selection if request.path_filter.has_patterns else export.open_export
-        with time_command(self.metrics, "export"), record_export_failure(services, request.task):
-            return await run_with_progress(
-                progress, partial(command, services, request, fallback_file)
-            )
+        work = partial(command, services, request, fallback_file)
+        with (
+            time_command(self.metrics, "export"),
+            record_export_failure(services, request.task),
+            collect_warnings() as warnings,
+        ):
+            handle = await run_with_progress(progress, work)
+        result = replace(handle.result, warnings=(*warnings, *handle.result.warnings))
+        return export.ExportHandle(handle.file, result)
 
     async def export_inline(
         self, requests: Sequence[FetchRequest]
@@ -348,6 +357,7 @@ class Node:
     cluster_policy = _bind(admin.describe_cluster)
     change_cluster_policy = _bind(admin.change_policy)
     create_invite = _bind(admin.create_invite)
+    forget = _bind(forget_members)
     revoke = _bind(admin.revoke_invite_or_node)
     rotate_signing_key = _bind(admin.rotate_key_with_recovery_file)
 
@@ -376,15 +386,28 @@ class Node:
         )
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
-        """Return warnings about join failures, duplicate node keys and recently renamed tasks."""
-        problems = self.services.membership.list_problems()
-        names = [f"{old} is now {new!r}" for old, new in self.services.renamed_cids.items()]
-        if not names or trio.current_time() >= self._started_at + RENAME_NOTICE_DURATION_S:
-            return problems
-        listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
-        message = f"local files were renamed because their names were already in use: {listed}"
-        hint = "run 'gossipcache ls' to list the files on this node"
-        return (*problems, JoinFailure("renamed", message, hint))
+        """Return warnings about join failures, duplicate keys, degraded records and conflicts."""
+        services = self.services
+        problems = list(services.membership.list_problems())
+        if services.records.is_degraded and (offline := services.records.list_offline_members()):
+            names = [services.get_member_name(node) for node in offline]
+            problems.append(
+                JoinFailure(
+                    QuorumLost.code,
+                    "some records have no quorum, so reads may be stale and writes provisional:"
+                    f" schedulers offline: {', '.join(names)}",
+                    f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
+                )
+            )
+        since = trio.current_time() - CONFLICT_NOTICE_DURATION_S
+        if names := [name for at, name in services.recent_conflicts if at > since]:
+            listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
+            message = (
+                f"writes were kept under another tag, because their names had changed: {listed}"
+            )
+            hint = "export or delete them; 'gossipcache ls --all' lists them"
+            problems.append(JoinFailure("conflict", message, hint))
+        return tuple(problems)
 
     async def wait_for_join(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for this node's attempt to join the cluster to finish."""
@@ -422,7 +445,7 @@ class Node:
             () if task is None else services.get_record_replicas(derive_task_id(task.cid, task.tag))
         )
         return RingResult(
-            epoch=ring.epoch.hex(),
+            digest=ring.digest.hex(),
             schedulers=tuple(
                 RingShare(node.hex(), services.get_member_name(node), share)
                 for node, share in ring.compute_ownership().items()
@@ -442,7 +465,7 @@ class Node:
             node=services.node_id.hex(),
             name=config.name,
             zone=config.zone,
-            roles=",".join(sorted(config.roles)),
+            roles=",".join(sorted(services.membership.me.claimed_roles)),
         )
         index = store.index
         partial_count = sum(
@@ -459,6 +482,8 @@ class Node:
         for state in get_args(MemberState):
             metrics.set("members", members[state], state=state)
         metrics.set("records", services.records.record_count)
+        metrics.set("records_degraded", services.records.is_degraded)
+        metrics.set("records_epoch", services.records.epoch_counter)
         metrics.set("downloads", services.downloads.running_count)
         metrics.set("uploads", services.limits.slots.running_count)
         metrics.set("uploads_waiting", services.limits.slots.waiting_count)
@@ -478,7 +503,7 @@ class Node:
             name=self._config.name,
             version=__version__,
             listen=None if self.address is None else str(self.address),
-            roles=tuple(sorted(self._config.roles)),
+            roles=tuple(sorted(services.membership.me.claimed_roles)),
             members_alive=self._count_alive_members(),
             tasks=services.store.index.task_count,
             store_bytes=services.store.index.used_bytes,
@@ -487,6 +512,8 @@ class Node:
             pid=0,
             metrics=self.metrics.snapshot(),
             records=services.records.record_count,
+            epoch=services.records.epoch_counter,
+            degraded=services.records.is_degraded,
         )
 
 

@@ -15,43 +15,47 @@ from gossipcache.dht.membership.service import MembershipService, keepalive_loop
 from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
 from gossipcache.dht.records.client import INITIAL_SYNC_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.server import RecordDependencies
+from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import UnsupportedVersion
-from gossipcache.model.config import NodeConfig
+from gossipcache.model.config import ALL_ROLES, NodeConfig
 from gossipcache.model.ids import Address, BlobId, NodeId
 from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
+from gossipcache.node.audit import log_event
 from gossipcache.node.cluster.admin import seed_addresses
 from gossipcache.node.cluster.enrollment import EnrollmentServer
+from gossipcache.node.cluster.forget import handle_forget_request
 from gossipcache.node.cluster.health_checks import (
     handle_clock_request,
     handle_dial_back_datagram,
     handle_dial_back_request,
 )
 from gossipcache.node.cluster.policy_sync import PolicyService, load_saved_trust_state
+from gossipcache.node.cluster.standby import step_down_when_surplus, wait_until_needed
 from gossipcache.node.commands.delete import tombstone_repair_loop
-from gossipcache.node.commands.drain import handle_successor_request
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.sweep import sweep_loop
 from gossipcache.node.content.availability import diagnose_stall, handle_availability_request
 from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.conflicts import conflict_loop, keep_conflicts
 from gossipcache.node.content.indexes import load_retained_members
 from gossipcache.node.content.inline_fetch import handle_inline_request
 from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
-from gossipcache.node.content.migration import migrate_local_tasks, publish_migrated
+from gossipcache.node.content.migration import migrate_local_tasks
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replication import copy_repair_loop
 from gossipcache.node.content.replication_queue import ReplicationQueue
 from gossipcache.node.content.storage_proofs import handle_storage_proof
 from gossipcache.node.context import NodeContext
-from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
     AvailabilityRequest,
     ClockRequest,
     DialBackDatagram,
     DialBackRequest,
 )
-from gossipcache.protocol.messages.replication import StorageProofRequest, SuccessorRequest
+from gossipcache.protocol.messages.records import ForgetRequest
+from gossipcache.protocol.messages.replication import StorageProofRequest
 from gossipcache.protocol.messages.transfer import InlineContentRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
@@ -94,6 +98,7 @@ class NodeServices:
         store: Store,
     ) -> None:
         self._config = config
+        self._is_first_join = False
         cluster = LOOPBACK_CLUSTER
         if credentials is not None:
             cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
@@ -165,6 +170,12 @@ class NodeServices:
                 is_alive=self._membership.is_alive,
                 schedulers=self._membership.schedulers,
                 is_sole_scheduler=self._is_sole_scheduler,
+                is_forgotten=lambda node: (
+                    self._membership.is_forgotten(node) or trust.is_node_revoked(node)
+                ),
+                may_found_ring=self._may_found_ring,
+                is_first_join=lambda: self._is_first_join,
+                on_reset=lambda: self._scheduler.reset(),
                 may_write=trust.may_write,
                 get_quota_invite=trust.quota_group,
                 ensure_policy=policy.ensure_policy,
@@ -176,7 +187,7 @@ class NodeServices:
                     node, count, trio.current_time()
                 ),
             ),
-            config.home / f"records-{cluster.cluster_id.hex()}",
+            config.home / format_journal_name(cluster.cluster_id),
             is_scheduler="scheduler" in config.roles,
         )
         self._scheduler = SchedulerServer(
@@ -199,7 +210,7 @@ class NodeServices:
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
             on_changed=lambda task_ids: reconciler.schedule(task_ids),
-            on_unknown=lambda task_ids: reconciler.schedule_restore(task_ids),
+            on_unknown=lambda task_ids: reconciler.on_unknown(task_ids),
         )
         limits = TransferLimits(config.transfer)
         downloader = Downloader(
@@ -226,6 +237,7 @@ class NodeServices:
         )
         reconciler: Reconciler = Reconciler(
             env,
+            cluster.cluster_id,
             store,
             self._records,
             announcer,
@@ -252,6 +264,11 @@ class NodeServices:
             batcher=Batcher(background),
             limits=limits,
         )
+        self._is_volunteer = (
+            bool(credentials and credentials.is_volunteer) and config.roles == ALL_ROLES
+        )
+        if self._is_volunteer and credentials and credentials.is_standby:
+            self._set_standby(True)
         self._register_handlers()
         self._replication_queue = ReplicationQueue(self.services)
         self.subscriptions = SubscriptionManager(self.services)
@@ -262,7 +279,7 @@ class NodeServices:
         services, scheduler = self.services, self._scheduler
         register = services.transport.register_handler
         register(StorageProofRequest, partial(handle_storage_proof, services))
-        register(SuccessorRequest, partial(handle_successor_request, services))
+        register(ForgetRequest, partial(handle_forget_request, services))
         register(ClockRequest, partial(handle_clock_request, services))
         register(DialBackRequest, partial(handle_dial_back_request, services))
         register(
@@ -301,9 +318,9 @@ class NodeServices:
             self._last_live_members = self._get_live_member_addresses()
             nursery.start_soon(supervise, metrics, "membership watcher", self._watch_membership)
             if self._membership.joined.is_set():
-                await self._join_ring(nursery)
+                await nursery.start(self._serve_roles)
             else:
-                nursery.start_soon(self._join_ring, nursery)
+                nursery.start_soon(self._serve_roles)
             migrated = await migrate_local_tasks(services)
             await self.subscriptions.load_subscriptions()
             await load_retained_members(services)
@@ -315,13 +332,17 @@ class NodeServices:
                 with log_errors(metrics, "import recovery"):
                     await services.reconciler.reconcile(interrupted, STARTUP_RECOVERY_WAIT_S)
             if migrated:
-                published = trio.Event()
-                nursery.start_soon(self._publish_migrated_tasks, migrated, published)
-                with trio.move_on_after(STARTUP_MIGRATION_WAIT_S):
-                    await published.wait()
+                # Wait briefly, so that `join` can report the names that were taken.
+                with (
+                    trio.move_on_after(STARTUP_MIGRATION_WAIT_S),
+                    log_errors(metrics, "publishing migrated tasks"),
+                ):
+                    await services.reconciler.reconcile(migrated)
+                    await keep_conflicts(services)
             for description, loop in (
                 ("store cleanup loop", cleanup_loop),
                 ("garbage collection loop", gc_loop),
+                ("conflict loop", conflict_loop),
                 ("sweep loop", sweep_loop),
                 ("scrub loop", scrub_loop),
                 ("copy repair loop", copy_repair_loop),
@@ -333,13 +354,6 @@ class NodeServices:
             nursery.start_soon(self._policy.run)
             task_status.started()
 
-    async def _publish_migrated_tasks(
-        self, migrated: list[SignedManifest], done: trio.Event
-    ) -> None:
-        with log_errors(self.services.metrics, "publishing migrated tasks"):
-            await publish_migrated(self.services, migrated)
-        done.set()
-
     async def start_networking(
         self, nursery: trio.Nursery, port: BoundPort | None, address: Address | None
     ) -> None:
@@ -348,6 +362,9 @@ class NodeServices:
         await nursery.start(self._pool.serve, port)
         datagrams = None if port is None else port.datagrams
         last_members = () if datagrams is None else await self._member_snapshot.load()
+        # Joining a real cluster changes the cluster ID, and with it the record journal.
+        is_loopback = not services.cluster.requires_admission
+        self._is_first_join = is_loopback and bool(self._config.join) and not last_members
         await nursery.start(self._membership.run, datagrams, address, last_members)
         if port is not None:
             loop = partial(self._member_snapshot.save_loop, self._membership)
@@ -373,6 +390,11 @@ class NodeServices:
             member.is_scheduler and (member.is_live or member.is_dead) for member in members
         )
         return count == 1 and self._membership.joined.is_set()
+
+    def _may_found_ring(self) -> bool:
+        members = self._membership.members()
+        is_missing = any(member.is_scheduler and not member.is_live for member in members)
+        return self._membership.joined.is_set() and not is_missing
 
     def _list_other_live_members(self) -> list[NodeId]:
         return [node for node in self._get_live_member_addresses() if node != self.services.node_id]
@@ -414,12 +436,37 @@ class NodeServices:
         members = self._membership.members()
         return {member.node_id: member.address for member in members if member.is_live}
 
+    async def _serve_roles(
+        self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Act as a scheduler or as a peer. A volunteer switches between them as needed."""
+        while True:
+            async with trio.open_nursery() as nursery:
+                await self._join_ring(nursery)
+                task_status.started()
+                task_status = trio.TASK_STATUS_IGNORED
+                if not self._is_volunteer:
+                    return
+                is_scheduler = self._membership.me.is_scheduler
+                await (step_down_when_surplus if is_scheduler else wait_until_needed)(self.services)
+                nursery.cancel_scope.cancel()
+            await self._policy.set_standby(is_scheduler)
+            self._set_standby(is_scheduler)
+            log_event(
+                self.services, "scheduler stepped down" if is_scheduler else "promoted to scheduler"
+            )
+
+    def _set_standby(self, is_standby: bool) -> None:
+        self._records.set_standby(is_standby)
+        self._scheduler.reset()
+        self._membership.set_roles(frozenset(("peer",)) if is_standby else frozenset(ALL_ROLES))
+
     async def _join_ring(self, nursery: trio.Nursery) -> None:
         """Join the ring once this node is a member and has synced its records.
 
-        If no seed responds, the node proceeds alone after a timeout, and its records are merged
-        later. A node that shares its key with a running member stores no records, because the
-        schedulers cannot tell the two apart.
+        If no seed responds, the node proceeds after a timeout, and its writes are provisional. A
+        node that shares its key with a running member stores no records, because the schedulers
+        cannot tell the two apart.
         """
         with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
             await self._membership.join_attempted.wait()

@@ -104,6 +104,11 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     """The total size of the tasks that an index lists."""
     segments: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=MAX_SEGMENTS)] = ()
     """The offset and size of a tree's largest files, which holders store as separate files."""
+    base: Digest | None = None
+    """The hash of the last confirmed manifest or tombstone that the publisher saw under this name.
+
+    If this manifest has to be replayed, it may displace only its base.
+    """
 
     @property
     def blob(self) -> BlobInfo:
@@ -217,12 +222,16 @@ class SignedTombstone:
         return self.signed.signer
 
     @property
+    def hash(self) -> bytes:
+        return hash_manifest(self.signed)
+
+    @property
     def task_id(self) -> TaskId:
         return TaskId(self.tombstone.task_id)
 
 
 def hash_manifest(signed: Signed) -> bytes:
-    """Return the BLAKE2b-256 digest of the encoded manifest and the publisher's key."""
+    """Return the BLAKE2b-256 digest of an encoded manifest or tombstone and its signer's key."""
     return hashlib.blake2b(signed.payload + signed.key, digest_size=32).digest()
 
 

@@ -133,7 +133,7 @@ class SchedulerClient:
         self._request_finished = trio.Event()
         self._sessions: dict[int, SchedulerSession] = {}
         self._last_session_id = 0
-        self._epoch: bytes | None = None
+        self._ring_digest: bytes | None = None
         self._nursery: trio.Nursery | None = None
         transport.register_handler(AssignParents, self._on_assign_parents)
 
@@ -162,9 +162,9 @@ class SchedulerClient:
 
     def on_ring_change(self) -> None:
         """Update announcements and sessions after a change of ring or membership."""
-        epoch = self._ring().epoch
-        if epoch != self._epoch:
-            self._epoch = epoch
+        digest = self._ring().digest
+        if digest != self._ring_digest:
+            self._ring_digest = digest
             self._announcer.on_ring_changed(trio.current_time())
         else:
             self._announcer.on_members_changed(trio.current_time())

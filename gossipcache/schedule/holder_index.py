@@ -257,7 +257,9 @@ class HolderIndex:
             _set_flag(lease.changed, task_id, is_changed)
             if is_changed:
                 changed.append(task_id)
-            elif held.is_current and (record is None or record.version < held.version):
+            elif held.is_current and (
+                record is None or record.is_degraded or record.version < held.version
+            ):
                 unknown.append(task_id)
         return AnnounceResponse(
             refused=tuple(refused), unknown=tuple(unknown), changed=tuple(changed)

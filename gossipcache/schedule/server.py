@@ -65,10 +65,10 @@ class SchedulerServer:
         self._cluster_id = cluster_id
         self._transport = transport
         self._metrics = metrics
-        cluster = ClusterState(
+        self._cluster = ClusterState(
             record_of, lambda task_id: ring().replicas(task_id), is_alive, zone_of
         )
-        self._scheduler = Scheduler(me, cluster, env.rng)
+        self._scheduler = Scheduler(me, self._cluster, env.rng)
         self._outbox: deque[PushAssignment] = deque()
         self._wakeup = Wakeup()
         transport.register_handler(AnnounceRequest, self._on_announce)
@@ -101,6 +101,10 @@ class SchedulerServer:
                     push,
                 )
             await self._wakeup.wait_until(self._scheduler.next_timeout())
+
+    def reset(self) -> None:
+        """Drop all holders and sessions. They register again, as they do after a restart."""
+        self._scheduler = Scheduler(self._node_id, self._cluster, self._env.rng)
 
     def on_member_down(self, node_id: NodeId) -> None:
         """Remove a member that died or left, and reassign its children."""

@@ -38,12 +38,16 @@ class RecordView(Protocol):
     def version(self) -> int:
         """A number that increases with every write."""
 
+    @property
+    def is_degraded(self) -> bool:
+        """Whether this is a holder's offer, which stands in for a record without a quorum."""
+
 
 class RingView(Protocol):
     """The parts of `gossipcache.dht.ring.Ring` that this package uses."""
 
     @property
-    def epoch(self) -> bytes:
+    def digest(self) -> bytes:
         """An identifier that changes whenever the ring does."""
 
     def replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:

@@ -258,6 +258,19 @@ METRICS = (
     # Records
     MetricDefinition("gauge", "records", "Records stored by this scheduler."),
     MetricDefinition(
+        "gauge",
+        "records_degraded",
+        "1 if this scheduler knows of records without a quorum, or else 0.",
+    ),
+    MetricDefinition(
+        "gauge", "records_epoch", "The epoch of the records, which 'cluster forget' may advance."
+    ),
+    MetricDefinition("counter", "degraded_reads", "Records that were read without a quorum."),
+    MetricDefinition("counter", "provisional_writes", "Imports that no quorum could confirm."),
+    MetricDefinition(
+        "counter", "write_conflicts", "Provisional writes that were kept under a conflict tag."
+    ),
+    MetricDefinition(
         "counter",
         "scheduler_requests_failed",
         "Record requests to another scheduler that got no response.",
@@ -270,8 +283,8 @@ METRICS = (
     MetricDefinition("counter", "record_journal_failures", "Failed writes to the record journal."),
     MetricDefinition(
         "counter",
-        "record_restores_failed",
-        "Failed attempts to restore a record that a replica had lost.",
+        "record_replays_failed",
+        "Failed attempts to write a provisional or lost manifest to its record.",
     ),
     MetricDefinition(
         "counter",

@@ -486,6 +486,16 @@ class SimCluster(Fleet):
             return False
         return True
 
+    async def forget_stopped_machines(self) -> None:
+        """Wait until the stopped machines are declared dead, and run `cluster forget` on them."""
+        running = self.running_names()
+        if not await self.wait_converged(len(running)):
+            return
+        live = {self.node(name).services.node_id for name in running}
+        stopped = {machine.identity.node_id for machine in self.machines.values()} - live
+        names = [node.hex() for node in sorted(stopped)]
+        await self.run_on_node(running[0], lambda node: node.forget(names))
+
     async def wait_converged(self, count: int, within_s: float = 60.0) -> bool:
         """Wait until every running node considers exactly the running nodes alive."""
         assert len(self.running_names()) == count, f"expected {count} running nodes"

@@ -131,7 +131,7 @@ async def _fail_owner_under_load(
 
 @scenario("two-replicas-killed", nodes=6)
 async def two_replicas_killed(ctx: ScenarioContext) -> None:
-    """Kill two random nodes; every record must have three replicas again within 10 s."""
+    """Kill and forget two random nodes; every record must get three replicas again."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     names = sorted(cluster.machines)
@@ -140,7 +140,7 @@ async def two_replicas_killed(ctx: ScenarioContext) -> None:
     cids = [f"task-{number}" for number in range(TASK_COUNT)]
     for number, cid in enumerate(cids):
         await cluster.import_content(others[number % len(others)], cid, FILE_BYTES)
-    await _kill_and_expect_repair(ctx, killed, cids, REPAIR_TIMEOUT_S)
+    await _kill_and_expect_repair(ctx, killed, cids, REPAIR_TIMEOUT_S, forget=True)
     await cluster.export(others[0], cids[-1])
 
 
@@ -175,11 +175,18 @@ async def _monitor_task_never_missing(cluster: SimCluster, name: str) -> None:
 
 
 async def _kill_and_expect_repair(
-    ctx: ScenarioContext, killed: list[str], cids: list[str], within_s: float
+    ctx: ScenarioContext,
+    killed: list[str],
+    cids: list[str],
+    within_s: float,
+    *,
+    forget: bool = False,
 ) -> None:
     cluster = ctx.cluster
     for name in killed:
         await ctx.faults.inject(Kill(node=name))
+    if forget:
+        await cluster.forget_stopped_machines()
 
     def count_replicas(cid: str) -> int:
         records = [

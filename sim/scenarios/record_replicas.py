@@ -8,7 +8,7 @@ import trio
 
 from gossipcache.dht.records.client import WRITE_HEDGE_DELAY_S
 from gossipcache.dht.ring import Ring
-from gossipcache.errors import Conflict, NotReady, TaskNotFound, TimedOut
+from gossipcache.errors import Conflict, NotReady, QuorumLost, TimedOut
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.requests import ImportRequest
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
@@ -61,7 +61,7 @@ async def replicas_die(ctx: ScenarioContext) -> None:
 
 @scenario("asked-while-recovering", nodes=7)
 async def stat_during_recovery(ctx: ScenarioContext) -> None:
-    """Kill all replicas of an unused name; stat must report it missing, not time out."""
+    """Kill all replicas of an unused name; stat must report the lost quorum promptly."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     owner, replicas, (reader, *_) = await cluster.find_record_replicas("n0", CID)
@@ -71,7 +71,7 @@ async def stat_during_recovery(ctx: ScenarioContext) -> None:
     try:
         await cluster.stat(reader, CID)
         cluster.report_violation("stat found a task that was never imported")
-    except TaskNotFound:
+    except QuorumLost:
         cluster.metrics["stat while recovering s"] = round(cluster.clock.now - started, 3)
     except TimedOut as error:
         cluster.report_violation(f"stat timed out: {error.message}")
@@ -221,7 +221,7 @@ async def wiped_replica(ctx: ScenarioContext) -> None:
         await ctx.faults.inject(Kill(node=name))
     await cluster.wait_converged(ctx.nodes - 2)
     await ctx.faults.inject(Restart(node="n1", wiped=True))
-    await cluster.wait_converged(ctx.nodes - 1)
+    await cluster.forget_stopped_machines()
     await cluster.expect_eventually(
         "all replicas agree",
         lambda: all(_replicas_agree(cluster, cid) for cid in cids),

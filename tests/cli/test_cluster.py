@@ -35,7 +35,7 @@ def test_members_exits_4_when_node_never_starts(run: RunCli) -> None:
 
 def test_ring_shows_record_owner(run: RunCli, daemon: FakeDaemon) -> None:
     result = run("--format", "json", "ring")
-    assert set(result.json) == {"epoch", "schedulers", "owner", "replicas"}
+    assert set(result.json) == {"digest", "schedulers", "owner", "replicas"}
     assert run("--format", "json", "ring", "-i", "x", "-t", "t").json["owner"] == NODE_ID
     assert "owner fake" in run("--format", "human", "ring", "x").out
 

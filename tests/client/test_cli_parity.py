@@ -16,7 +16,7 @@ FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "follow", "unfollow", "pin"
 
 PRESENTATION_OPTIONS = {"--format", "--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
-CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start"}
+CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start", "--consistent": "consistent"}
 METHOD_OPTIONS = {
     ("ls", "--all"): "list_all",
     ("ls", "--files"): "files",

@@ -43,7 +43,7 @@ def test_ring_is_independent_of_member_order(members: set[int], shuffler: random
     ids = [node(number) for number in members]
     shuffler.shuffle(ids)
     ring, other = Ring(ids), Ring(sorted(ids))
-    assert ring.epoch == other.epoch
+    assert ring.digest == other.digest
     assert ring.members == other.members
 
 
@@ -94,4 +94,4 @@ def test_ownership_is_balanced_and_sums_to_one() -> None:
 
 def test_epoch_depends_on_members() -> None:
     three = Ring([node(1), node(2), node(3)])
-    assert three.epoch != Ring([node(1), node(2)]).epoch
+    assert three.digest != Ring([node(1), node(2)]).digest

@@ -19,7 +19,7 @@ from gossipcache.client.exports import export
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
-from tests.forkserver import ForkedProcess
+from tests.forkserver import ForkedProcess, run_forked
 
 LIMIT_S = 60.0
 """Upper bound on any wait. No test depends on the exact value."""
@@ -97,6 +97,11 @@ class Node:
 
     def thaw(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
+
+    def run(self, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run a CLI command on this node's home directory."""
+        python = [sys.executable, "-P", "-m", "gossipcache"]
+        return run_forked([*python, "--home", str(self.home.path), *words])
 
     def metric(self, name: str) -> int:
         status = self.client.call("GET", "/v1/status", timeout_s=LIMIT_S)

@@ -146,7 +146,7 @@ def test_init_falls_back_when_default_port_is_in_use(
         run_on_loopback(node, "node", "stop")
 
 
-def test_join_renames_local_file_when_name_is_taken(
+def test_join_keeps_local_file_as_conflict_copy_when_name_is_taken(
     tmp_path: Path,
 ) -> None:
     with create_network(tmp_path, 2) as network:
@@ -158,10 +158,10 @@ def test_join_renames_local_file_when_name_is_taken(
         joined = two.gossipcache(
             "join", extract_invite_token(one.gossipcache("cluster", "init").stdout)
         )
-        (renamed,) = re.findall(r"'report' is now '(report-\w{8})'", joined.stderr)
+        (tag,) = re.findall(r"'report' \(tag (conflict-\w+)\)", joined.stderr)
         for machine in (one, two):
             machine.gossipcache("export", "report", "theirs")
-            machine.gossipcache("export", renamed, "own")
+            machine.gossipcache("export", "report", "own", "-t", tag)
             assert (machine.directory / "theirs").read_bytes() == (
                 one.directory / "mine"
             ).read_bytes()

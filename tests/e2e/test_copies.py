@@ -4,18 +4,10 @@ from __future__ import annotations
 
 import filecmp
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 from gossipcache import Cache
-from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
-from tests.forkserver import run_forked
-
-
-def run(node: Node, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(node.home.path), *words]
-    return run_forked(command)
+from tests.e2e.cluster import create_cluster, random_file, wait_until
 
 
 def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
@@ -32,14 +24,18 @@ def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
         (holder,) = [node for node in others if node.list()]
         (last,) = [node for node in others if node is not holder]
         holder.import_file(two, "two")
-        done = run(holder, "node", "drain")
+        wait_until(
+            lambda: holder.run("cluster", "forget", importer.name).returncode == 0,
+            "the importer is declared dead, and can be forgotten",
+        )
+        done = holder.run("node", "drain")
         assert (done.returncode, done.stderr) == (0, "")
         assert done.stdout.startswith("drained and stopped: copied ")
         wait_until(lambda: not holder.is_running, "the drained node ends")
         for source in (one, two):
             last.export(source.name, tmp_path / "out", overwrite=True)
             assert filecmp.cmp(source, tmp_path / "out", shallow=False)
-        done = run(last, "node", "drain")
+        done = last.run("node", "drain")
         assert done.returncode == 9
         assert "'one', 'two'" in done.stderr
         assert last.is_running
@@ -49,17 +45,17 @@ def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
     with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         here.import_file(random_file(tmp_path / "file", 3_000_000), "model", tag="v1")
-        done = run(here, "push", "model", "-t", "v1", "--to", "all")
+        done = here.run("push", "model", "-t", "v1", "--to", "all")
         assert (done.returncode, done.stderr) == (0, "")
         assert done.stdout == f"{here.name}: complete\n{there.name}: complete\n"
         assert [task["complete"] for task in there.list()] == [True]
         there.kill()
         pushed = Cache(here.home.path).push("model", "v1", to=[here.name, there.id])
         assert [copy.state for copy in pushed.copies] == ["complete", "missing"]
-        done = run(here, "--json", "push", "model", "-t", "v1", "--to", there.name)
+        done = here.run("--json", "push", "model", "-t", "v1", "--to", there.name)
         assert (done.returncode, json.loads(done.stdout)["copies"][0]["state"]) == (7, "missing")
         assert "model (tag v1) to 1 of 1 node" in done.stderr
-        assert run(here, "push", "model", "--to", "nobody").returncode == 2
+        assert here.run("push", "model", "--to", "nobody").returncode == 2
 
 
 def test_drain_exits_10_on_last_scheduler(tmp_path: Path) -> None:
@@ -67,5 +63,5 @@ def test_drain_exits_10_on_last_scheduler(tmp_path: Path) -> None:
         scheduler = cluster.add()
         cluster.add("--role", "peer")
         scheduler.expect_members(2)
-        assert run(scheduler, "node", "drain").returncode == 10
+        assert scheduler.run("node", "drain").returncode == 10
         assert scheduler.is_running

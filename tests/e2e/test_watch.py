@@ -89,7 +89,8 @@ def test_follower_catches_up_after_being_killed(tmp_path: Path) -> None:
         there.kill()
         digest = publish("two")
         cluster.restart(there)
-        wait_until(lambda: cache.followed()[0].state == "complete", "the second content is here")
+        complete = (FollowedTask("model", "latest", "complete", digest),)
+        wait_until(lambda: cache.followed() == complete, "the second content is here")
         assert follow("follow", "--list").split()[-4:] == ["model", "latest", "complete", digest]
         here.kill()
         assert cache.read("model", "latest") == b"two"

@@ -84,7 +84,7 @@ def manifest_for_ingest(ingested: IngestResult, **options: Any) -> SignedManifes
 
 def make_reference(signed: SignedManifest, state: ReferenceState = "current") -> Reference:
     """Create a reference whose record version equals the manifest's generation."""
-    return Reference.create(signed, state, signed.manifest.generation)
+    return Reference.create(signed, state, signed.manifest.generation, epoch=1)
 
 
 def make_signed_tombstone(manifest: SignedManifest, deleted_at: int = 0) -> SignedTombstone:

@@ -13,6 +13,7 @@ import trio
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import ALL_ROLES, Role, StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult
+from gossipcache.requests import TaskQuery
 from sim.cluster.client import SimNode
 from sim.cluster.security import SimAuthority
 from sim.faults import Isolation
@@ -178,7 +179,7 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
         await world.run_on_node(
             machine.name, lambda node: node.import_file(make_import_request(path, "free"))
         )
-        local = await world.run_on_node(
+        await world.run_on_node(
             machine.name, lambda node: node.import_file(make_import_request(path, "taken"))
         )
         await world.kill(machine.name)
@@ -188,12 +189,14 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
         await world.start(machine.name)
         await trio.sleep(30)
 
-        renamed = f"taken-{local.digest.partition(':')[2][:8]}"
-        for cid in ("free", renamed):
-            await world.run_on_node("n0", partial(export, cid))
-            assert read(world, "n0", cid) == b"local" * SIZE
+        (conflict,) = [task for task in world.node(machine.name).list_tasks() if task.tag]
+        assert conflict.cid == "taken"
+        for task in (TaskQuery("free"), TaskQuery("taken", conflict.tag)):
+            await world.run_on_node("n0", partial(export, task))
+            assert read(world, "n0", task.cid) == b"local" * SIZE
 
-    async def export(cid: str, node: SimNode) -> None:
-        await node.export(make_export_request(cid, cid, timeout_s=10.0))
+    async def export(task: TaskQuery, node: SimNode) -> None:
+        request = make_export_request(task.cid, task.cid, timeout_s=10.0)
+        await node.export(request._replace(task=task))
 
     run_in_cluster(test)

@@ -54,7 +54,9 @@ def commit_new_version(node: SimNode, cid: str) -> None:
     manifest = replace(
         old.signed.manifest, root=hashed.info.root, digest=hashed.digest, generation=old.version + 1
     )
-    new = Reference.create(sign_manifest(manifest, services.identity), "current", old.version + 1)
+    new = Reference.create(
+        sign_manifest(manifest, services.identity), "current", old.version + 1, old.epoch
+    )
     assert not services.store.commit([new], [NewBlob(hashed.info, hashed.tree, NEW)])
 
 

@@ -69,7 +69,7 @@ def test_encode_produces_canonical_cbor(message: msgspec.Struct) -> None:
 def test_decode_fills_in_omitted_defaults() -> None:
     data = cbor2.dumps({"c": b"cluster!", "q": 1, "s": b"n" * 16, "t": "k"}, canonical=True)
     assert decode(data, Ack) == Ack(cluster_id=b"cluster!", sender=b"n" * 16, sequence=1)
-    assert decode(cbor2.dumps([3, 5]), Ballot) == Ballot(ring=3, counter=5)
+    assert decode(cbor2.dumps([3, 5]), Ballot) == Ballot(epoch=3, ring=5)
 
 
 def test_decode_ignores_unknown_fields() -> None:

@@ -40,6 +40,7 @@ class FakeRecord:
     tombstone: SignedTombstone | None = None
     previous: SignedManifest | None = None
     renewals: int = 0
+    is_degraded: bool = False
 
     @property
     def version(self) -> int:
@@ -138,7 +139,7 @@ class FixedRing:
     nodes: tuple[NodeId, ...] = ()
 
     @property
-    def epoch(self) -> bytes:
+    def digest(self) -> bytes:
         return b"".join(self.nodes)
 
     def replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:

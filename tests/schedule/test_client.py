@@ -412,7 +412,7 @@ async def test_client_with_stale_ring_follows_redirect(
     lost = scenario.child
 
     class StaleRing:
-        epoch = b"stale"
+        digest = b"stale"
 
         def replicas(self, task_id: object) -> tuple[NodeId, ...]:
             return (identity(104).node_id,)

@@ -120,7 +120,7 @@ class PushPull:
                 self._join_targets.setdefault(target, saved.address)
         self._grace_deadline = trio.current_time() + JOIN_GRACE_PERIOD_S
         if not self._join_targets:
-            self._mark_joined()
+            self.mark_joined()
 
     async def sync_with_member(self, node: NodeId) -> None:
         """Run a push/pull with a member. Failures are not retried, because a later sync follows."""
@@ -184,7 +184,7 @@ class PushPull:
                 self.rejection = None
                 await self._exchange_member_lists(core, node, opened, rebroadcast=rebroadcast)
             if node != core.me.node_id or len(self._seeds) == 1:
-                self._mark_joined()
+                self.mark_joined()
         except SelfConnection:
             if isinstance(target, Address):
                 self._drop_own_address_from_seeds(target)
@@ -262,7 +262,7 @@ class PushPull:
         core = self._core
         return core is not None and core.table.is_alone and not self.joined.is_set()
 
-    def _mark_joined(self) -> None:
+    def mark_joined(self) -> None:
         self.joined.set()
         self.join_attempted.set()
 
@@ -275,7 +275,7 @@ class PushPull:
     def _remove_join_target(self, seed: Address) -> None:
         self._join_targets.pop(seed, None)
         if not self._join_targets:
-            self._mark_joined()
+            self.mark_joined()
 
     def _record_join_failure(self, target: NodeId | Address, error: GossipcacheError) -> None:
         if self._core is None:

@@ -206,6 +206,8 @@ class MembershipService:
         self._ring = Ring()
         self._is_ring_stale = False
         self._cached_members: tuple[Member, ...] | None = None
+        self._cached_schedulers: list[NodeId] | None = None
+        self._forgotten: set[NodeId] = set()
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
@@ -242,7 +244,7 @@ class MembershipService:
             self._trust.cluster.cluster_id,
             self._config.name,
             advertise or Address("localhost", 0),
-            frozenset(self._config.roles),
+            self._roles,
             self._admission,
             self._config.zone,
         )
@@ -286,6 +288,21 @@ class MembershipService:
         """Announce that this node is ready, which puts a scheduler on the ring."""
         self._set_phase("active")
 
+    def mark_inactive(self) -> None:
+        """Take this scheduler off the ring that routes requests, while it stays a member."""
+        self._set_phase("joining")
+
+    def set_roles(self, roles: frozenset[str]) -> None:
+        """Change the roles that this node claims. Call `mark_active` once it is ready for them."""
+        self._roles = roles
+        if self._core is not None:
+            self._apply_effects(self._core.update_roles(roles, trio.current_time()))
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether this is a peer that has not reached any scheduler for a while."""
+        return self._core is not None and self._core.is_isolated(trio.current_time())
+
     def reauthorize_members(self) -> None:
         """Recheck every member's roles after a policy change, and remove revoked nodes."""
         if self._core is not None:
@@ -323,16 +340,33 @@ class MembershipService:
             await trio.sleep(LEAVE_LINGER_S)
 
     def members(self) -> tuple[Member, ...]:
-        """Return all known members sorted by ID, including this node and dead members."""
+        """Return all members sorted by ID, including this node. Forgotten ones are omitted."""
         if self._cached_members is None:
-            self._cached_members = () if self._core is None else tuple(self._core.table)
+            known = () if self._core is None else self._core.table
+            self._cached_members = tuple(m for m in known if m.node_id not in self._forgotten)
         return self._cached_members
 
     def schedulers(self) -> list[NodeId]:
         """Return the alive and suspect schedulers, including this node if it is one."""
-        return [
-            member.node_id for member in self.members() if member.is_live and member.is_scheduler
-        ]
+        if self._cached_schedulers is None:
+            members = self.members()
+            self._cached_schedulers = [m.node_id for m in members if m.is_live and m.is_scheduler]
+        return list(self._cached_schedulers)
+
+    def forget(self, nodes: Iterable[NodeId]) -> None:
+        """Treat those of `nodes` that are not live as gone for good, unless they return.
+
+        They stay in the member table, so that we still find them if a partition heals.
+        """
+        for node in nodes:
+            if not self.is_alive(node):
+                self._forgotten.add(node)
+                self._down_since.pop(node, None)
+        self._push_pull.mark_joined()  # They may be all that a restarted survivor is waiting for.
+        self._notify_changed()
+
+    def is_forgotten(self, node_id: NodeId) -> bool:
+        return node_id in self._forgotten
 
     @property
     def me(self) -> Member:
@@ -471,7 +505,8 @@ class MembershipService:
             self._is_ring_stale = True
         if member.is_live:
             self._down_since.pop(member.node_id, None)
-        else:
+            self._forgotten.discard(member.node_id)
+        elif member.node_id not in self._forgotten:
             self._down_since.setdefault(member.node_id, self._env.wall_time())
         if member.node_id == self._identity.node_id and member.roles != self._roles:
             self._roles = member.roles
@@ -486,7 +521,7 @@ class MembershipService:
     def _notify_changed(self) -> None:
         self.version += 1
         self._changed_at = trio.current_time()
-        self._cached_members = None
+        self._cached_members = self._cached_schedulers = None
         self._changed.set()
         self._changed = trio.Event()
 

@@ -307,6 +307,11 @@ class MembershipState:
         self._profile = replace(self._profile, address=address)
         self.set_phase(self.me.phase)
 
+    def update_roles(self, roles: frozenset[str]) -> None:
+        """Publish a new record with other roles, in which this node is not active yet."""
+        self._profile = replace(self._profile, roles=roles)
+        self.set_phase("joining")
+
     def set_phase(self, phase: MemberPhase) -> None:
         """Publish a new record with the given phase and the next incarnation."""
         self._publish_own_record(self.me.incarnation + 1, phase)

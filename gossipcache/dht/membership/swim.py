@@ -371,6 +371,18 @@ class SwimCore:
         self.state.update_admission(admission)
         return self._drain_effects(now)
 
+    def update_roles(self, roles: frozenset[str], now: float) -> list[SwimEffect]:
+        """Announce that this node has become a scheduler, or has ceased to be one."""
+        # Without a live scheduler, peers would never hear of the new one.
+        recipients = list(self.table.live_peers) if self.is_isolated(now) else []
+        self.state.update_roles(roles)
+        self._renewed_at = self._last_received_at = now
+        for node in (*recipients, *self.table.get_lease_schedulers(self.me.node_id)):
+            self._emit(StartPushPull(node))
+        for member in self.table.sample_schedulers(self.table.live_count) if recipients else ():
+            self._start_probe(member.node_id, now)
+        return self._drain_effects(now)
+
     def update_address(self, address: Address, now: float) -> list[SwimEffect]:
         """Announce this node's new address."""
         self.state.update_address(address)

@@ -18,7 +18,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.model.ids import NodeId, TaskId
@@ -52,7 +52,7 @@ from gossipcache.protocol.messages.paxos import (
     TransferredRegister,
     VersionedRing,
 )
-from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordValue
+from gossipcache.protocol.messages.records import RecordValue
 
 MAX_SCANNED_PER_PAGE = 5000
 """Limits how long one state transfer request can block the event loop."""
@@ -87,25 +87,8 @@ def quorum_size(group: Collection[object]) -> int:
 
 
 def pick_newest_register(registers: Iterable[Register]) -> Register:
-    """Return the register whose value supersedes all the others."""
-    return list_newest_per_lineage(registers)[0]
-
-
-def list_newest_per_lineage(registers: Iterable[Register]) -> list[Register]:
-    """Return the latest register of each ring lineage, newest first.
-
-    Within a lineage the highest ballot wins, as in Paxos. Ballots from different lineages, which
-    arise from a partition, are not comparable, so between lineages the highest version wins.
-    """
-    latest: dict[bytes, Register] = {}
-    for register in registers:
-        known = latest.get(register.accepted.lineage)
-        if known is None or register.accepted > known.accepted:
-            latest[register.accepted.lineage] = register
-    order = sorted(
-        latest.values(), key=lambda register: (register.version, register.accepted), reverse=True
-    )
-    return order or [Register()]
+    """Return the register with the highest accepted ballot."""
+    return max(registers, key=lambda register: register.accepted, default=Register())
 
 
 def decode_value(register: Register) -> RecordValue | None:
@@ -180,6 +163,10 @@ class Acceptor:
         """The keys written since `RecordIndex` last processed them."""
         self.wiped_members: set[NodeId] = set()
         """The ring members known to have lost their data."""
+        self.leaving_members: set[NodeId] = set()
+        """The schedulers that have asked to be removed from the ring, possibly including us."""
+        self.reset_count = 0
+        """How often `reset` has been called."""
         self.max_loaded_version = 0
         """The highest version found in the journal at startup."""
         self._pending_writes: list[PendingWrite] = []
@@ -253,7 +240,8 @@ class Acceptor:
         match message:
             case RingExchangeRequest():
                 self.observe_ring(sender, message.ring)
-                return RingExchangeResponse(ring=self.ring, is_ready=self.state.is_ready)
+                self.set_leaving(sender, message.is_leaving)
+                return self.describe_ring()
             case StateTransferRequest():
                 return self._handle_state_transfer(message, sender)
         assert isinstance(message, PaxosReadRequest | PaxosPrepareRequest | PaxosAcceptRequest)
@@ -318,28 +306,46 @@ class Acceptor:
             return self.me in get_replicas(members, key)
         return has_remained_replica(self.me, key, self.state.rings_since_ready, members)
 
-    def adopt_ring(self, ring: VersionedRing) -> bool:
-        """Switch to `ring` if it succeeds ours, and return whether we did.
+    def describe_ring(self) -> RingExchangeResponse:
+        return RingExchangeResponse(
+            ring=self.ring,
+            is_ready=self.state.is_ready,
+            born=self.state.first_ring_number,
+            is_leaving=self.me in self.leaving_members,
+        )
 
-        From then on, requests that carry the old ring are rejected. A ring of another lineage is
-        adopted only if it lists ours as a predecessor, because records could otherwise be lost.
-        `Reconfigurer` creates such rings.
+    def set_leaving(self, node: NodeId, is_leaving: bool) -> None:
+        if is_leaving:
+            self.leaving_members.add(node)
+        else:
+            self.leaving_members.discard(node)
+
+    def reset(self) -> None:
+        """Discard the ring and all records, as if the disk had been wiped."""
+        self._update_state(**asdict(AcceptorState()))
+        for key in list(self.registers):
+            self._delete_register(key)
+        self.wiped_members.clear()
+        self.reset_count += 1
+
+    def adopt_ring(self, ring: VersionedRing) -> bool:
+        """Switch to `ring` if it supersedes ours, and return whether we did.
+
+        From then on, requests that carry the old ring are rejected. Our records are void in a
+        higher epoch, unless we are one of the survivors that started it.
 
         A scheduler with an empty disk refuses any ring that lists it as a member. The other members
         must first remove and re-add the scheduler, which forces a full state transfer.
         """
-        current = self.ring
-        if ring.ring_id == current.ring_id or not ring.number:
+        if ring.ring_id <= self.ring.ring_id:
             return False
+        is_survivor = any(item.is_forced and self.me in item.members for item in ring.earlier)
+        if self.ring.number and ring.epoch != self.ring.epoch and not is_survivor:
+            self.reset()
+        current = self.ring
         if not current.number and self.me in ring.members:
             return False
-        is_next = ring.lineage == current.lineage and ring.number > current.number
-        if not (is_next or not current.number or current.as_previous in ring.earlier):
-            return False
-        is_direct = ring.number == current.number + 1 and {
-            current.as_previous,
-            *current.earlier,
-        }.issuperset(ring.earlier)
+        is_direct = ring.ring_id == (current.epoch, current.number + 1)
         since = () if self.state.is_ready else self.state.rings_since_ready
         since = (*since, current.members) if is_direct and since is not None else None
         gains_nothing = (
@@ -355,25 +361,22 @@ class Acceptor:
             next_ring=Register(),
         )
         self.wiped_members.clear()
-        if len(ring.earlier) < 2:
+        if len(ring.earlier) < 2 and not any(item.is_forced for item in ring.earlier):
             self._delete_unassigned_records()
         return True
 
     def observe_ring(self, other: NodeId, ring: VersionedRing) -> None:
         """Process the ring reported by `other`, adopting it if it is newer.
 
-        If `other` is a member of our ring but can never adopt that ring, its disk was wiped or
-        restored from an old backup.
+        If `other` is a member of our ring but has none, its disk was wiped.
         """
         self.adopt_ring(ring)
-        current = self.ring
-        can_adopt = ring.lineage == current.lineage or ring.as_previous in current.earlier
-        if other in current.members and not (ring.number and can_adopt):
+        if other in self.ring.members and not ring.number:
             self.wiped_members.add(other)
 
-    def bootstrap_ring(self, lineage: bytes) -> None:
-        """Create the first ring of a cluster, with this scheduler as its only member."""
-        self._update_state(ring=VersionedRing(1, lineage, (self.me,)), first_ring_number=1)
+    def bootstrap_ring(self, epoch: int) -> None:
+        """Create the first ring of an epoch, with this scheduler as its only member."""
+        self._update_state(ring=VersionedRing(1, epoch, (self.me,)), first_ring_number=1)
 
     def _delete_unassigned_records(self) -> None:
         """Delete the records that we neither replicate nor have to hand off."""
@@ -425,7 +428,7 @@ class Acceptor:
             if (
                 requester in get_replicas(members, key)
                 and not has_remained_replica(requester, key, message.since, members)
-                and any(self.me in get_replicas(ring.members, key) for ring in earlier)
+                and any(r.is_forced or self.me in get_replicas(r.members, key) for r in earlier)
                 and (register := self.registers.get(key)) is not None
                 and register.version >= message.newer_than
             ):
@@ -469,11 +472,11 @@ class Acceptor:
                 row.value == known.value and row.accepted == known.accepted for row in rows
             )
             if not is_same and not self.can_vote_on(key):
-                best = _merge_registers(
-                    [Register(row.accepted, row.accepted, row.version, row.value) for row in rows]
-                )
+                best = max(rows, key=lambda row: row.accepted)
                 promised = max(known.promised, best.accepted)
-                self._store_register(key, replace(best, promised=promised))
+                self._store_register(
+                    key, Register(promised, best.accepted, best.version, best.value)
+                )
                 changed.append(key)
         self._update_state(
             is_ready=True,
@@ -504,35 +507,6 @@ def has_remained_replica(
     return node in current and all(
         node in replicas and len(replicas) <= len(current) for replicas in before
     )
-
-
-def _merge_registers(registers: Sequence[Register]) -> Register:
-    """Choose the winning register, and add any conflicting writes that lost to its history.
-
-    Such writes occur when both sides of a partition change the same record.
-    """
-    best, *losers = list_newest_per_lineage(registers)
-    if (
-        len({candidate.value for candidate in registers}) == 1
-        or (value := decode_value(best)) is None
-    ):
-        return best
-    # A replica that merged earlier has the same ballot but a longer history.
-    same = [
-        decode_value(candidate) for candidate in registers if candidate.accepted == best.accepted
-    ]
-    revisions = {
-        revision.write_id: revision
-        for candidate in same
-        if candidate is not None
-        for revision in candidate.history
-    }
-    for loser in map(decode_value, losers):
-        if loser is not None:
-            revisions |= {revision.write_id: revision for revision in loser.history[-1:]}
-    ordered = sorted(revisions.values(), key=lambda revision: revision.version)
-    history = tuple(ordered[-MAX_HISTORY_ENTRIES:])
-    return replace(best, value=encode_value(replace(value, history=history)))
 
 
 def _estimate_row_size(result: RegisterResult) -> int:

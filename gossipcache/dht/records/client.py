@@ -3,16 +3,21 @@
 Each request goes to one scheduler, which coordinates it with the record's three replicas. If that
 scheduler is slow, the request is hedged to the next one. Writes carry a unique ID, which makes
 retries idempotent.
+
+A record is *degraded* while its quorum needs a scheduler that is declared dead. Reading it then
+returns the newest version within reach, and writing it raises `QuorumLost`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import dataclasses
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from math import inf
+from operator import attrgetter
 from pathlib import PurePath
 from typing import Any, TypeVar
 
@@ -21,6 +26,7 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import quorum_size
 from gossipcache.dht.records.clock import ClusterClock
+from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.mutations import TaskRecord, decode_record
 from gossipcache.dht.records.proposer import make_quorum_timeout_error
 from gossipcache.dht.records.server import (
@@ -31,12 +37,12 @@ from gossipcache.dht.records.server import (
 from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.errors import (
     Busy,
-    Conflict,
     GossipcacheError,
     NodeUnreachable,
     NotPermitted,
     NotReady,
     ProtocolError,
+    QuorumLost,
     StaleVersion,
     TimedOut,
     from_code,
@@ -53,9 +59,14 @@ from gossipcache.protocol.messages.records import (
     ListedTask,
     ListTasksRequest,
     ListTasksResponse,
+    OfferRecordsRequest,
+    OfferRecordsResponse,
+    PeekRecordsRequest,
+    PeekRecordsResponse,
     ReadRecordsRequest,
     ReadRecordsResponse,
     RecordChange,
+    RecordOffer,
     TaskName,
     WatchRecordRequest,
     WatchRecordResponse,
@@ -75,7 +86,9 @@ WRITE_HEDGE_DELAY_S = 0.5
 INITIAL_SYNC_TIMEOUT_S = 8.0
 """How long a listing waits for a starting scheduler to join the ring and load its records."""
 BATCH_TIMEOUT_S = 10.0
-RESTORE_TIMEOUT_S = 10.0
+PEEK_TIMEOUT_S = 2.0
+EPOCH_TTL_S = 30.0
+"""How long we ignore lower epochs after reading from a higher one, whose schedulers may all die."""
 RETRY_INTERVAL_S = 0.1
 MAX_CONCURRENT_WRITES = 32
 RETRY_VERSION_INCREMENT_MS = 10
@@ -90,6 +103,7 @@ WATCH_POLL_INTERVAL_S = 5.0
 """The polling interval for watches beyond `MAX_WATCHES`."""
 
 _TRANSIENT_ERRORS = (Busy, NodeUnreachable, NotReady, ProtocolError, TimedOut)
+_MISSING_RECORD = TaskRecord(None, None, 0, ())
 ResponseT = TypeVar("ResponseT", ReadRecordsResponse, WriteRecordsResponse)
 
 
@@ -128,6 +142,8 @@ class TaskListPage:
     """The cursor for the next page, or None if this is the last."""
     unresponsive: tuple[NodeId, ...]
     """The schedulers that did not respond. Empty unless the listing may be incomplete."""
+    is_degraded: bool = False
+    """Whether some records are degraded, so that the listing may be incomplete or out of date."""
 
 
 class RecordClient:
@@ -154,12 +170,15 @@ class RecordClient:
         self._config = config
         self._me = me
         self._rpc = rpc
+        self._metrics = metrics
         self._dependencies = dependencies
         self._server: RecordServer | None = None
+        """None on a peer, and on a scheduler that is on standby."""
         if is_scheduler:
             self._server = RecordServer(
-                env, me, cluster_id, rpc, metrics, dependencies, journal_path
+                env, me, cluster_id, rpc, metrics, dependencies, journal_path, lambda: self.epoch
             )
+        self._own_server = self._server
         self._ring_changed = trio.Event()
         """Set when schedulers join or leave, which may give a record a new owner."""
         self._cache: dict[TaskId, TaskRecord] = {}
@@ -167,6 +186,9 @@ class RecordClient:
         self.clock = ClusterClock(env.wall_time, trio.lowlevel.current_clock().current_time)
         """The cluster time, updated by every read."""
         self._watch_count = 0
+        self.epoch = 0
+        """The epoch of the latest response, or 0 before the first."""
+        self._epoch_expires_at = -inf
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the record server until cancelled. On a peer, return immediately."""
@@ -174,6 +196,12 @@ class RecordClient:
             task_status.started()
         else:
             await self._server.run(task_status)
+
+    def set_standby(self, is_standby: bool) -> None:
+        """Make a scheduler act as a peer, or stop doing so. Call this only outside `run`."""
+        self._server = None if is_standby else self._own_server
+        if self._server is not None:
+            self._server.synced = trio.Event()
 
     async def wait_synced(self) -> None:
         """Wait until this scheduler has joined the ring and copied its records.
@@ -185,11 +213,39 @@ class RecordClient:
 
     @property
     def is_stable(self) -> bool:
-        """Whether no ring change is in progress. Always true on a peer.
+        """Whether no ring change is in progress. Always true on a peer."""
+        return self._server is None or self._server.reconfigurer.is_stable
 
-        During a ring change, records may be missing from the local replica.
+    @property
+    def is_degraded(self) -> bool:
+        """Whether this scheduler knows of degraded records. Always false on a peer."""
+        return self._server is not None and self._server.reconfigurer.is_degraded()
+
+    @property
+    def epoch_counter(self) -> int:
+        """The number of the latest epoch that this node knows of, or 0."""
+        return get_epoch_counter(self.ring.epoch or self.epoch)
+
+    def list_offline_members(self) -> list[NodeId]:
+        """Return the offline schedulers that the ring still needs. Always empty on a peer."""
+        return [] if self._server is None else self._server.reconfigurer.list_offline_members()
+
+    async def leave_ring(self) -> None:
+        """Hand this scheduler's records to the others, and wait until they no longer need it.
+
+        If this is cancelled, the scheduler rejoins. On a peer, it returns immediately.
         """
-        return self._server is None or self._server.is_stable
+        if (server := self._server) is None:
+            return
+        try:
+            server.acceptor.set_leaving(self._me, True)
+            server.trigger_reconfiguration()
+            while self._me in server.reconfigurer.list_needed_members():  # noqa: ASYNC110
+                await trio.sleep(RETRY_INTERVAL_S)
+        except BaseException:
+            server.acceptor.set_leaving(self._me, False)
+            server.trigger_reconfiguration()
+            raise
 
     def on_members_changed(self) -> None:
         """Restart watches and reconfiguration after the set of schedulers has changed."""
@@ -201,10 +257,8 @@ class RecordClient:
     # The local replica (schedulers only)
 
     def get_local(self, task_id: TaskId) -> TaskRecord | None:
-        """Return the local replica's record, which may be stale or expired."""
-        if self._server is None:
-            return None
-        return decode_record(self._server.acceptor.get_register(task_id).value)
+        """Return this scheduler's newest version of a record, which may be stale or expired."""
+        return None if self._server is None else self._server.get_record(task_id)
 
     def has_local_members(self) -> bool:
         """Return whether the local replica has a live task with the retention "indexed"."""
@@ -235,6 +289,8 @@ class RecordClient:
 
     async def read(self, task_id: TaskId, *, timeout_s: float) -> TaskRecord | None:
         """Return a task's record, or None if it does not exist or has expired.
+
+        A degraded record is never None, so that callers can tell that it may be stale.
 
         Raises:
             TimedOut: A quorum did not respond in time.
@@ -272,15 +328,78 @@ class RecordClient:
                     estimate_remote_time(self._env, response.latest_wall_s, sent_at),
                     is_confirmed=response.is_time_confirmed,
                 )
-                for task_id, value in zip(batch, response.values, strict=False):
-                    if value is not None:
-                        record = _decode_record_unless_expired(value, response.wall_s)
-                        found[task_id] = decode_record(value) if include_expired else record
-                        self._update_cache(task_id, record)
+                records = {
+                    task_id: _decode_record(value, response.epoch)
+                    for task_id, value in zip(batch, response.values, strict=False)
+                    if value is not None
+                }
+                if degraded := [task_id for task_id in batch if task_id in response.degraded]:
+                    self._metrics.count("degraded_reads", len(degraded))
+                    records |= await self._peek_records(degraded)
+                for task_id, record in records.items():
+                    unexpired = _hide_expired(record, response.wall_s)
+                    found[task_id] = record if include_expired else unexpired
+                    self._update_cache(task_id, unexpired)
                 if batch[0] not in found:
                     await self._sleep_before_retry(deadline)
                 remaining = [task_id for task_id in remaining if task_id not in found]
         return found
+
+    async def _peek_records(self, task_ids: Sequence[TaskId]) -> dict[TaskId, TaskRecord]:
+        """Return the newest reachable version of degraded records, if any scheduler responds."""
+        found: dict[TaskId, TaskRecord] = {}
+
+        async def peek(node: NodeId, batch: list[TaskId]) -> None:
+            while batch:
+                request = PeekRecordsRequest(task_ids=tuple(batch))
+                response = await self._rpc.request(
+                    node, request, PeekRecordsResponse, PEEK_TIMEOUT_S
+                )
+                for task_id, item in zip(batch, response.records, strict=False):
+                    record = dataclasses.replace(
+                        decode_record(item.value) or _MISSING_RECORD, epoch=item.epoch
+                    )
+                    known = filter(None, (found.get(task_id), self.get_cached(task_id)))
+                    newest = max(record, *known, record, key=attrgetter("version", "epoch"))
+                    found[task_id] = dataclasses.replace(newest, is_degraded=True)
+                del batch[: len(response.records) or None]
+
+        await self._query_live_replicas(task_ids, peek)
+        return found
+
+    async def offer(self, manifests: Mapping[TaskId, tuple[SignedManifest, int]]) -> set[TaskId]:
+        """Offer manifests for degraded records, and return the tasks that a scheduler accepted.
+
+        Each manifest comes with the epoch that confirmed it, or 0 if it is provisional.
+        """
+        accepted: set[TaskId] = set()
+
+        async def send_offers(node: NodeId, task_ids: list[TaskId]) -> None:
+            offers = [
+                RecordOffer(signed.signed, signed.renewal, epoch)
+                for signed, epoch in map(manifests.__getitem__, task_ids)
+            ]
+            for batch in split_into_messages(offers, _estimate_offer_size):
+                request = OfferRecordsRequest(offers=tuple(batch))
+                response = await self._rpc.request(
+                    node, request, OfferRecordsResponse, PEEK_TIMEOUT_S
+                )
+                accepted.update(map(TaskId, response.accepted))
+
+        await self._query_live_replicas(manifests, send_offers)
+        return accepted
+
+    async def _query_live_replicas(
+        self, task_ids: Iterable[TaskId], query: Callable[[NodeId, list[TaskId]], Awaitable[None]]
+    ) -> None:
+        """Call `query` for each scheduler that takes the tasks' announcements, ignoring errors."""
+        by_node: dict[NodeId, list[TaskId]] = {}
+        for task_id in task_ids:
+            for node in self._rank_coordinators(task_id, owner_first=True):
+                by_node.setdefault(node, []).append(task_id)
+        async with trio.open_nursery() as nursery:
+            for node, assigned in by_node.items():
+                nursery.start_soon(result_or_error, partial(query, node, assigned))
 
     def get_cached(self, task_id: TaskId) -> TaskRecord | None:
         """Return the record from this node's last read, if it is still cached."""
@@ -299,7 +418,7 @@ class RecordClient:
 
     def _update_cache(self, task_id: TaskId, record: TaskRecord | None) -> None:
         self._cache.pop(task_id, None)
-        if record is not None:
+        if record is not None and record.version:
             self._cache[task_id] = record
         if len(self._cache) > RECORD_CACHE_SIZE:
             del self._cache[next(iter(self._cache))]
@@ -365,7 +484,8 @@ class RecordClient:
                 "run 'gossipcache members' to check for offline schedulers",
             )
         missing = tuple(node for node in schedulers if node not in responses)
-        unresponsive = missing if len(missing) > 1 else ()
+        offline = {NodeId(node) for response in responses.values() for node in response.offline}
+        unresponsive = (*(missing if len(missing) > 1 else ()), *sorted(offline))
         until = min(
             (item.until for item in responses.values() if item.until is not None), default=None
         )
@@ -378,6 +498,7 @@ class RecordClient:
             name: max(tasks, key=lambda task: (task.version, task.copies))
             for name, tasks in sorted(listed.items())
         }
+        is_degraded = any(response.is_degraded for response in responses.values())
         if len(responses) > 1 and not unresponsive:
             unconfirmed = {
                 derive_task_id(name.cid, name.tag): name
@@ -387,7 +508,7 @@ class RecordClient:
             for task_id, record in (await self.read_many(tuple(unconfirmed))).items():
                 if record is None or record.manifest is None:
                     del found[unconfirmed[task_id]]
-        return TaskListPage(tuple(found.values()), until, unresponsive)
+        return TaskListPage(tuple(found.values()), until, unresponsive, is_degraded)
 
     async def _fetch_pages_from_schedulers(
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
@@ -418,7 +539,8 @@ class RecordClient:
             if after is not None and response.until is not None and response.until <= after:
                 return  # A cursor that does not advance would make the listing loop forever.
             responses[node] = response
-            if len(schedulers) - len(responses) < min(2, len(schedulers)):
+            is_complete = len(schedulers) - len(responses) < min(2, len(schedulers))
+            if is_complete and not any(item.is_degraded for item in responses.values()):
                 nursery.cancel_scope.cancel()
 
         with trio.move_on_after(LIST_PAGE_TIMEOUT_S):
@@ -440,6 +562,7 @@ class RecordClient:
             Conflict: The condition does not hold.
             NotPermitted: The cluster policy forbids replacing the current content.
             ClockSkew: The manifest's version is too far in the future.
+            QuorumLost: The record is degraded. An earlier attempt may still take effect.
             TimedOut: The outcome is unknown, and the write may still take effect.
         """
         deadline = trio.current_time() + timeout_s
@@ -463,10 +586,12 @@ class RecordClient:
                 )
                 for at, result in zip(positions, response.results, strict=False):
                     if not result.code:
-                        outcomes[at] = _build_publish_result(writes[at].manifest, result)
+                        outcomes[at] = _build_publish_result(
+                            writes[at].manifest, result, response.epoch
+                        )
                         continue
                     error = from_code(result.code, result.message)
-                    if not isinstance(error, (StaleVersion, *_TRANSIENT_ERRORS)):
+                    if not (isinstance(error, StaleVersion) or _is_transient(error)):
                         outcomes[at] = error
 
         async def write_one(at: int) -> None:
@@ -488,15 +613,13 @@ class RecordClient:
         manifest = write.manifest
         for attempt in count(1):
             try:
-                result = await self._write_with_retries(change, deadline, is_retry=is_retry)
+                return await self._write_with_retries(manifest, change, deadline, is_retry=is_retry)
             except StaleVersion as error:
                 # Increase the headroom exponentially, so that contention cannot starve us.
                 manifest = write.sign_for_version(
                     self.next_version(error.version) + RETRY_VERSION_INCREMENT_MS * 2**attempt
                 )
                 change, is_retry = replace(change, manifest=manifest.signed), False
-            else:
-                return _build_publish_result(manifest, result)
         raise AssertionError
 
     def _build_change(self, task_id: TaskId, **fields: Any) -> RecordChange:
@@ -514,8 +637,8 @@ class RecordClient:
             Conflict: The task was deleted or replaced, or this would undo part of another renewal.
         """
         change = self._build_change(renewed.task_id, renewal=renewed.renewal)
-        result = await self._write_with_retries(change, trio.current_time() + timeout_s)
-        return _build_publish_result(renewed, result).record
+        deadline = trio.current_time() + timeout_s
+        return (await self._write_with_retries(renewed, change, deadline)).record
 
     async def delete(
         self, tombstone: SignedTombstone, timeout_s: float, version: int | None = None
@@ -531,42 +654,41 @@ class RecordClient:
         change = self._build_change(
             tombstone.task_id, tombstone=tombstone.signed, condition=condition
         )
-        await self._write_with_retries(change, trio.current_time() + timeout_s)
+        await self._write_with_retries(tombstone.manifest, change, trio.current_time() + timeout_s)
         return self.write_quorum
 
-    async def restore(
-        self,
-        manifest: SignedManifest,
-        timeout_s: float = RESTORE_TIMEOUT_S,
-        *,
-        disproves: SignedManifest | None = None,
-    ) -> bool:
-        """Recreate a record that its replicas have lost, and return whether `manifest` is current.
+    async def replay(
+        self, manifest: SignedManifest, timeout_s: float, *, disproves: SignedManifest | None = None
+    ) -> TaskRecord:
+        """Write a manifest that this epoch has not confirmed, and return the record.
 
-        This overwrites only older content or its tombstone. A scheduler may also overwrite a forged
-        manifest, by passing it as `disproves`.
+        Nothing is written if the record has this content, or has had this manifest.
+
+        A scheduler may overwrite a forged manifest, by passing it as `disproves`.
 
         Raises:
+            Conflict: The record holds something other than the manifest's base.
+            TaskNotFound: The record is missing, and the task may have been deleted long ago.
             TimedOut: The outcome is unknown, and the write may still take effect.
         """
         change = self._build_change(
             manifest.task_id,
             manifest=manifest.signed,
             renewal=manifest.renewal,
-            is_restore=True,
+            is_replay=True,
             disproves=None if disproves is None else disproves.hash,
         )
-        try:
-            result = await self._write_with_retries(change, trio.current_time() + timeout_s)
-        except Conflict:
-            return False
-        record = decode_record(result.value)
-        current = None if record is None else record.manifest
-        return not result.value or (current is not None and current.hash == manifest.hash)
+        deadline = trio.current_time() + timeout_s
+        return (await self._write_with_retries(manifest, change, deadline)).record
 
     async def _write_with_retries(
-        self, change: RecordChange, deadline: float, *, is_retry: bool = False
-    ) -> WriteResult:
+        self,
+        manifest: SignedManifest,
+        change: RecordChange,
+        deadline: float,
+        *,
+        is_retry: bool = False,
+    ) -> PublishResult:
         """Commit one change, retrying transient errors until `deadline`."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
@@ -578,11 +700,11 @@ class RecordClient:
             request = retry_request
             for result in response.results:
                 if not result.code:
-                    return result
+                    return _build_publish_result(manifest, result, response.epoch)
                 error = from_code(result.code, result.message)
                 if isinstance(error, StaleVersion):
                     error.version = result.version
-                if not isinstance(error, _TRANSIENT_ERRORS):
+                if not _is_transient(error):
                     raise error
             await self._sleep_before_retry(deadline)
 
@@ -611,7 +733,9 @@ class RecordClient:
         async def send_to(node: NodeId, request: ReadRecordsRequest | WriteRecordsRequest) -> None:
             try:
                 timeout_s = config.request_timeout_s
-                outcomes.append(await self._rpc.request(node, request, response_type, timeout_s))
+                response = await self._rpc.request(node, request, response_type, timeout_s)
+                if self._accept_epoch(response.epoch):
+                    outcomes.append(response)
             except _TRANSIENT_ERRORS:
                 pass
             except GossipcacheError as error:
@@ -645,6 +769,13 @@ class RecordClient:
             raise outcomes[0]
         return outcomes[0]
 
+    def _accept_epoch(self, epoch: int) -> bool:
+        """Return False for a response from an epoch that we know to be superseded."""
+        now = trio.current_time()
+        if epoch >= self.epoch or (epoch and now >= self._epoch_expires_at):
+            self.epoch, self._epoch_expires_at = epoch, now + EPOCH_TTL_S
+        return epoch in (0, self.epoch)  # A scheduler without a ring confirms nothing.
+
     def _rank_coordinators(self, task_id: TaskId, *, owner_first: bool) -> list[NodeId]:
         """Return the schedulers to try, in order of preference.
 
@@ -656,13 +787,32 @@ class RecordClient:
         return list(dict.fromkeys(order)) or list(self._dependencies.schedulers())[:RECORD_REPLICAS]
 
 
-def _decode_record_unless_expired(value: bytes, now_s: float) -> TaskRecord | None:
+def _is_transient(error: GossipcacheError) -> bool:
+    return isinstance(error, _TRANSIENT_ERRORS) and not isinstance(error, QuorumLost)
+
+
+def _estimate_offer_size(offer: RecordOffer) -> int:
+    return sum(item.encoded_size_bound for item in (offer.manifest, offer.renewal) if item)
+
+
+def _decode_record(value: bytes, epoch: int) -> TaskRecord | None:
     record = decode_record(value)
-    task = None if record is None else record.manifest
-    return None if task is not None and task.manifest.is_expired(now_s) else record
+    return None if record is None else dataclasses.replace(record, epoch=epoch)
 
 
-def _build_publish_result(submitted: SignedManifest, result: WriteResult) -> PublishResult:
-    record = decode_record(result.value) or TaskRecord(submitted, None, result.version, ())
+def _hide_expired(record: TaskRecord | None, now_s: float) -> TaskRecord | None:
+    if record is None or record.manifest is None or record.get_live_manifest(now_s):
+        return record
+    if record.is_degraded:
+        return dataclasses.replace(_MISSING_RECORD, epoch=record.epoch, is_degraded=True)
+    return None
+
+
+def _build_publish_result(
+    submitted: SignedManifest, result: WriteResult, epoch: int
+) -> PublishResult:
+    record = _decode_record(result.value, epoch) or TaskRecord(
+        submitted, None, result.version, (), epoch=epoch
+    )
     is_written = record.manifest is not None and record.manifest.hash == submitted.hash
     return PublishResult(record, is_written)

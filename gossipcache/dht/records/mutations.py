@@ -1,4 +1,4 @@
-"""The rules for publishing, renewing, deleting and restoring a task record.
+"""The rules for publishing, renewing, deleting and replaying a task record.
 
 The coordinating scheduler validates every write in `RecordMutation.apply`, so readers decode
 records without verifying their signatures again.
@@ -14,7 +14,14 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value, get_replicas
-from gossipcache.errors import ClockSkew, Conflict, NotPermitted, StaleVersion, TimedOut
+from gossipcache.errors import (
+    ClockSkew,
+    Conflict,
+    NotPermitted,
+    StaleVersion,
+    TaskNotFound,
+    TimedOut,
+)
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import decode, decode_noncanonical
 from gossipcache.protocol.manifest import (
@@ -26,6 +33,7 @@ from gossipcache.protocol.manifest import (
     SignedTombstone,
     Tombstone,
     apply_renewal,
+    hash_manifest,
     verify_renewal,
     verify_tombstone,
 )
@@ -69,6 +77,18 @@ class TaskRecord:
     history: tuple[RecordRevision, ...]
     previous: SignedManifest | None = None
     """The manifest that `manifest` replaced."""
+    epoch: int = 0
+    """The epoch in which the record was read or written, or 0 if it is provisional."""
+    is_degraded: bool = False
+    """Whether this is only the newest version within reach. If there is none, `version` is 0."""
+
+    @property
+    def base(self) -> bytes | None:
+        """The `Manifest.base` of a write that replaces this record."""
+        if self.manifest is not None and self.is_degraded and not self.epoch:
+            return self.manifest.manifest.base
+        head = self.manifest or self.tombstone
+        return None if head is None else head.hash
 
     @property
     def generation(self) -> int:
@@ -85,12 +105,23 @@ class TaskRecord:
         """Return the previous manifest, unless it or the task is deleted or expired."""
         return self.get_live_manifest(now_s) and _unless_expired(self.previous, now_s)
 
+    def has_revision(self, manifest: Manifest) -> bool:
+        """Return whether the history shows `manifest`, or a later write of the same content."""
+        return _has_revision(self.history, manifest)
+
     def get_generation(self, version: int) -> int:
         """Translate a version in `history` to the generation of its manifest.
 
         The two are usually equal. They differ for a renewal, and if the publisher's clock lagged.
         """
         return next((item.generation for item in self.history if item.version == version), version)
+
+
+def _has_revision(history: Iterable[RecordRevision], manifest: Manifest) -> bool:
+    return any(
+        item.digest == manifest.digest and item.generation >= manifest.generation
+        for item in history
+    )
 
 
 def _unless_expired(signed: SignedManifest | None, now_s: float) -> SignedManifest | None:
@@ -147,6 +178,7 @@ class RecordMutation:
 
         Raises:
             Conflict: The write's precondition does not hold.
+            TaskNotFound: A replayed manifest is older than a purged deletion.
             NotPermitted: The sender is not authorized.
             ClockSkew: The manifest's version is too far in the future.
             StaleVersion: The manifest must be signed again for a higher version.
@@ -182,13 +214,13 @@ class RecordMutation:
         version = max(last + 1, int(self.now_s * 1000))
         if change.tombstone is not None:
             return self._apply_tombstone(value, version)
-        if change.renewal is not None and not change.is_restore:
+        if change.renewal is not None and not change.is_replay:
             return self._apply_renewal(value, version)
         if self.manifest is None:
             raise NotPermitted("invalid record change: no manifest, renewal or tombstone")
         version = self.manifest.manifest.generation
-        if change.is_restore:
-            if not self._should_restore(value, self.manifest):
+        if change.is_replay:
+            if not self._should_replay(value, self.manifest):
                 return None
         elif not self._should_publish(value, self.manifest):
             return None
@@ -197,12 +229,11 @@ class RecordMutation:
         # Allow for `last`, so that a record at the maximum skew can still be overwritten.
         if version > max(last, self.now_s * 1000) + MAX_CLOCK_SKEW_MS:
             raise ClockSkew("the publisher's clock is ahead of the scheduler's")
-        if not change.is_restore:
-            # Keep the version recent, because `find_missed_writes` only looks at recent ones.
-            version = max(version, int(self.now_s * 1000) - MAX_CLOCK_SKEW_MS)
+        # Keep the version recent, because `find_missed_writes` only looks at recent ones.
+        version = max(version, int(self.now_s * 1000) - MAX_CLOCK_SKEW_MS)
         renewal = None
         if change.renewal is not None:
-            # Keep the renewal, or the restored task would revert to its original, shorter TTL.
+            # Keep the renewal, or the replayed task would revert to its original, shorter TTL.
             renewed = verify_renewal(self.manifest, change.renewal)
             if self._may_request_copies(change.renewal.signer, self.manifest, renewed):
                 renewal = change.renewal
@@ -224,24 +255,35 @@ class RecordMutation:
         limit = max(current.manifest.copies, MAX_COPIES_BY_NON_PUBLISHER)
         return renewed.manifest.copies <= limit or self.may_write(node, current.publisher)
 
-    def _should_restore(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
-        """Return whether `manifest` may be restored over the current value.
+    def _should_replay(self, value: RecordValue | None, signed: SignedManifest) -> bool:
+        """Return whether a manifest that no quorum has confirmed has yet to be written.
 
-        That requires an empty record, or an older generation that is deleted, forged or from the
-        same publisher. Older generations reappear when a replica starts from an old disk.
+        It may displace only its base, so that no write is lost without its publisher's knowledge.
         """
-        generation = manifest.manifest.generation
+        manifest = signed.manifest
         known = None if value is None else decode_manifest(value)
-        if value is not None and known is not None:
-            if generation <= known.manifest.generation:
+        if value is None or known is None:
+            if manifest.generation <= self.max_purged_version:
+                raise TaskNotFound("the record may have been deleted and purged")
+            return True
+        if self.is_trusted and self.change.disproves == known.hash:
+            return True
+        if _has_revision(value.history, manifest):
+            return False
+        live = decode_live_manifest(value, self.now_s)
+        is_newer = manifest.generation > known.manifest.generation
+        is_base = manifest.base == hash_manifest(value.tombstone or known.signed)
+        if live is None:
+            if is_base or (is_newer and value.tombstone is None):
+                return True
+        else:
+            is_same = live.blob_id == signed.blob_id
+            is_harmless = is_base or (is_same and is_newer and manifest.outlasts(live.manifest))
+            if is_harmless and self.may_write(signed.publisher, live.publisher):
+                return True
+            if is_same:
                 return False
-            is_own = manifest.publisher == known.publisher
-            is_forged = self.is_trusted and self.change.disproves == known.hash
-            if not (value.tombstone is not None or is_own or is_forged):
-                return False
-        if generation <= self.max_purged_version:
-            raise Conflict("the record may have been deleted and purged")
-        return True
+        raise Conflict("the entry has changed since the manifest was signed")
 
     def _should_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
         live = decode_live_manifest(value, self.now_s)

@@ -17,7 +17,7 @@ from gossipcache.dht.records.acceptor import (
     pick_newest_register,
     quorum_size,
 )
-from gossipcache.errors import GossipcacheError, TimedOut
+from gossipcache.errors import GossipcacheError, QuorumLost, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
@@ -159,7 +159,7 @@ class Proposer:
         """
         ring = self.acceptor.ring
         self._counter += 1
-        ballot = Ballot(ring.number, self._counter, self._proposer_id, ring.lineage)
+        ballot = Ballot(ring.epoch, ring.number, self._counter, self._proposer_id)
         promised = await self._run_phase(
             ring,
             changes,
@@ -253,3 +253,7 @@ def make_quorum_timeout_error() -> TimedOut:
         "timed out waiting for a quorum of schedulers",
         "run 'gossipcache members' to check for offline schedulers",
     )
+
+
+def make_quorum_lost_error() -> QuorumLost:
+    return QuorumLost("cannot reach a quorum: too many schedulers are offline")

@@ -4,22 +4,23 @@ When the live schedulers reported by SWIM differ from the ring, the first live r
 the next ring. The proposal is a Paxos register replicated on all members of the current ring, so a
 majority decides.
 
-If no majority is reachable for a few seconds, the live schedulers choose availability and fork a
-new *lineage*. Lineages meet when a partition heals or a standalone node joins a cluster. The ring
-with the higher number then absorbs the other, every replica copies from both, and conflicts are
-resolved by last writer wins.
+A timeout never weakens a quorum. If the records cannot be transferred because too many members are
+offline, the ring stays as it is, and the records that need those members are *degraded*. Only when
+they are all gone for good do the survivors start a new epoch from the records that they have.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from gossipcache.dht.records.acceptor import NEXT_RING_KEY, hash_rows
+from gossipcache.dht.records.acceptor import NEXT_RING_KEY, get_replicas, hash_rows, quorum_size
+from gossipcache.dht.records.epoch import create_epoch
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.dht.records.proposer import Proposer
+from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.messages.paxos import (
@@ -33,12 +34,21 @@ from gossipcache.protocol.messages.paxos import (
     VersionedRing,
 )
 
-RING_FORK_TIMEOUT_S = 6.0
-"""How long to wait for a majority before forking a new lineage."""
-TRANSFER_QUORUM_TIMEOUT_S = 3.0
-"""How long a new replica waits for a majority of the previous replicas."""
-SMALL_RING_QUORUM_TIMEOUT_S = 1.0
-"""The timeout for rings of one or two members, where any failure makes a majority impossible."""
+RingResponses = dict[NodeId, RingExchangeResponse]
+
+
+@dataclass(frozen=True, slots=True)
+class SchedulerView:
+    """What a scheduler knows of the others, apart from the ring."""
+
+    list_live: Callable[[], Iterable[NodeId]]
+    """Returns the live schedulers, including this one."""
+    is_forgotten: Callable[[NodeId], bool]
+    """Returns whether a member that is not live is known to be gone for good."""
+    may_found_ring: Callable[[], bool]
+    """Returns whether every scheduler that could have a ring is live."""
+    get_known_epoch: Callable[[], int] = lambda: 0
+    """Returns the highest epoch from which this node has read a record."""
 
 
 @dataclass
@@ -56,175 +66,213 @@ class Reconfigurer:
     """One scheduler's side of ring reconfiguration. Call `step` repeatedly to make progress.
 
     Args:
-        get_live_schedulers: Returns the live schedulers, including this one.
         on_transferred: Called with the keys of the records that a state transfer has installed.
-        allow_minority: Whether to proceed without a majority. Only tests disable this.
     """
 
     def __init__(
         self,
         proposer: Proposer,
-        get_live_schedulers: Callable[[], Iterable[NodeId]],
+        view: SchedulerView,
         *,
         on_transferred: Callable[[list[TaskId]], None] = lambda _keys: None,
-        allow_minority: bool = True,
     ) -> None:
         self._on_transferred = on_transferred
-        self._allow_minority = allow_minority
         self._proposer = proposer
         self._acceptor = proposer.acceptor
         self._transport = proposer.transport
-        self._rng = proposer.rng
-        self._get_live_schedulers = get_live_schedulers
-        self._stalled_since: tuple[tuple[int, bytes], float] | None = None
-        """The ID of the ring that lacks a majority, and when we first noticed."""
+        self._view = view
+        self._consulted: set[NodeId] = set()
+        """The live schedulers as of the last step, which would have revealed a newer ring."""
+        self._has_seen_ring = False
+        """Whether another scheduler had a ring at the last step in which we had none."""
 
     @property
     def is_stable(self) -> bool:
-        """Whether the ring matches the live schedulers and every record has been transferred."""
+        """Whether the ring has the right members and every record has been transferred."""
         acceptor = self._acceptor
         return (
-            acceptor.ring.members == tuple(sorted(self._get_live_schedulers()))
+            acceptor.ring.members == self._choose_members(self._list_live())
             and acceptor.state.is_ready
             and _is_handoff_complete(acceptor.ring)
             and not acceptor.wiped_members
         )
 
-    async def step(self, now: float) -> None:
-        """Exchange rings, copy missing records and propose the next ring, as needed."""
-        acceptor, live = self._acceptor, tuple(sorted(self._get_live_schedulers()))
+    def list_needed_members(self) -> list[NodeId]:
+        """Return the schedulers that may store records."""
+        ring = self._acceptor.ring
+        needed = {
+            NodeId(node) for item in (ring.as_previous, *ring.earlier) for node in item.members
+        }
+        return sorted(needed)
+
+    def list_offline_members(self) -> list[NodeId]:
+        """Return the schedulers that may store records, but are not live."""
+        live = self._list_live()
+        return [node for node in self.list_needed_members() if node not in live]
+
+    def is_degraded(self, key: TaskId | None = None) -> bool:
+        """Return whether a record, by default any, needs an offline scheduler for its quorum."""
+        ring, live = self._acceptor.ring, self._list_live()
+        if not self._consulted.issuperset(live):
+            return False
+        if not ring.number:
+            return not (self._view.may_found_ring() or self._has_seen_ring)
+        live = [node for node in live if node not in self._acceptor.wiped_members]
+        if key is None:
+            return self.is_transfer_blocked or not _has_quorums(ring.as_previous, live)
+        replicas = get_replicas(ring.members, key)
+        return sum(node in live for node in replicas) < quorum_size(replicas)
+
+    @property
+    def is_transfer_blocked(self) -> bool:
+        """Whether new replicas cannot copy their records. Those that lack a quorum are degraded."""
+        ring, live = self._acceptor.ring, self._list_live()
+        return not all(_has_quorums(earlier, live) for earlier in ring.earlier)
+
+    async def step(self, now_s: float) -> None:
+        """Exchange rings, copy missing records and propose the next ring, as needed.
+
+        `now_s` is the Unix time, which a new epoch records.
+        """
+        acceptor, live = self._acceptor, self._list_live()
+        acceptor.leaving_members.intersection_update(live)
         if self.is_stable or acceptor.me not in live:
+            self._consulted = set(live)
             return  # If we have missed a ring, the next request will reveal it.
         leader = self._choose_leader(live)
         # A scheduler restored from an old disk may consider itself stable. Contacting it prompts it
         # to check with the leader.
-        targets = (leader, *sorted(acceptor.wiped_members))
-        remote_rings = await self._exchange_rings(live if leader == acceptor.me else targets)
+        targets = (leader, *sorted(acceptor.wiped_members | acceptor.leaving_members))
+        is_broadcast = leader == acceptor.me or not acceptor.ring.number
+        responses = await self._exchange_rings(live if is_broadcast else targets)
+        self._consulted = set(live)
         if not acceptor.ring.number:
-            if (
-                not any(response.ring.number for response in remote_rings.values())
-                and live[0] == acceptor.me
-            ):
-                acceptor.bootstrap_ring(self._rng.randbytes(8))
+            self._has_seen_ring = any(other.ring.number for other in responses.values())
+            is_first = live[0] == acceptor.me and len(responses) == len(live) - 1
+            if is_first and not self._has_seen_ring and self._view.may_found_ring():
+                known_epoch = self._view.get_known_epoch()
+                acceptor.bootstrap_ring(create_epoch(known_epoch, now_s, self._proposer.rng))
             return
         if not acceptor.state.is_ready:
-            await self._copy_missing_records(live, now)
+            await self._copy_missing_records(live)
         if leader == acceptor.me == self._choose_leader(live):
-            await self._propose_next_ring(live, remote_rings, now)
+            responses[acceptor.me] = acceptor.describe_ring()
+            await self._advance_ring(live, responses, now_s)
 
-    def _choose_leader(self, live: tuple[NodeId, ...]) -> NodeId:
+    def _list_live(self) -> list[NodeId]:
+        return sorted(self._view.list_live())
+
+    def _choose_leader(self, live: list[NodeId]) -> NodeId:
         """Return the scheduler that proposes the next ring.
 
         The others contact only the leader, so a change costs O(n) messages rather than O(n^2).
         """
         ring, wiped = self._acceptor.ring, self._acceptor.wiped_members
-        eligible = (NodeId(node) for node in ring.members if node in live and node not in wiped)
-        return next(eligible, live[0])
+        return min(live, key=lambda node: (node in wiped, node not in ring.members))
 
-    async def _exchange_rings(self, nodes: Iterable[bytes]) -> dict[NodeId, RingExchangeResponse]:
+    def _choose_members(self, eligible: Collection[NodeId]) -> tuple[NodeId, ...]:
+        """Return the members that the ring should have, given the live schedulers that may join.
+
+        Offline members stay if the ring would otherwise have fewer than three. Removing them would
+        let a single scheduler commit records, which its death would then lose.
+        """
+        acceptor, live = self._acceptor, self._list_live()
+        members = [node for node in eligible if node not in acceptor.leaving_members]
+        offline = [
+            node
+            for node in map(NodeId, acceptor.ring.members)
+            if node not in live and not self._view.is_forgotten(node)
+        ]
+        return tuple(sorted([*members, *offline[: max(0, RECORD_REPLICAS - len(members))]]))
+
+    async def _exchange_rings(self, nodes: Iterable[bytes]) -> RingResponses:
         """Exchange rings with `nodes`, adopt any newer one, and return the responses."""
-        me, request = self._acceptor.me, RingExchangeRequest(ring=self._acceptor.ring)
-        responses = await self._transport.multicast(
-            {NodeId(node): request for node in nodes if node != me}, lambda _responses: False
+        acceptor = self._acceptor
+        request = RingExchangeRequest(
+            ring=acceptor.ring, is_leaving=acceptor.me in acceptor.leaving_members
         )
-        remote_rings = {
+        received = await self._transport.multicast(
+            {NodeId(node): request for node in nodes if node != acceptor.me}, lambda _: False
+        )
+        responses = {
             node: response
-            for node, response in responses.items()
+            for node, response in received.items()
             if isinstance(response, RingExchangeResponse)
         }
-        for node, response in remote_rings.items():
-            self._acceptor.observe_ring(node, response.ring)
-        return remote_rings
+        for node, response in responses.items():
+            acceptor.observe_ring(node, response.ring)
+            acceptor.set_leaving(node, response.is_leaving)
+        return responses
 
-    # Proposing a ring
+    # Choosing the next ring
 
-    async def _propose_next_ring(
-        self, live: tuple[NodeId, ...], remote_rings: dict[NodeId, RingExchangeResponse], now: float
+    async def _advance_ring(
+        self, live: list[NodeId], responses: RingResponses, now_s: float
     ) -> None:
-        acceptor = self._acceptor
-        ring = acceptor.ring
-        foreign: dict[PreviousRing, None] = {}
-        for response in remote_rings.values():
-            if response.ring.lineage != ring.lineage and response.ring.number:
-                leader = next((node for node in response.ring.members if node in live), None)
-                if response.ring.ring_id > ring.ring_id and leader not in (None, acceptor.me):
-                    return  # The leader of that ring will absorb ours.
-                foreign |= dict.fromkeys((response.ring.as_previous, *response.ring.earlier))
+        acceptor, ring = self._acceptor, self._acceptor.ring
         # Keep live members that did not respond this time, but not those without a ring, which have
         # lost their disk.
-        eligible = {
-            acceptor.me,
-            *(node for node, other in remote_rings.items() if other.ring.number),
-        }
-        eligible |= {NodeId(node) for node in ring.members if node not in remote_rings}
-        members = tuple(node for node in live if node in eligible - acceptor.wiped_members)
-        ready = {
+        members = self._choose_members(
+            [
+                node
+                for node in live
+                if node not in acceptor.wiped_members
+                and (responses[node].ring.number if node in responses else node in ring.members)
+            ]
+        )
+        ready = [
             node
-            for node, other in remote_rings.items()
+            for node, other in responses.items()
             if other.is_ready and other.ring.ring_id == ring.ring_id
-        }
-        if acceptor.state.is_ready:
-            ready.add(acceptor.me)
-        all_ready = ready.issuperset(ring.members)
-        if (
-            members == ring.members
-            and not foreign
-            and (_is_handoff_complete(ring) or not all_ready)
-        ):
+        ]
+        # A transfer reads two replicas of each record, so one offline member may be unready.
+        is_ready = _has_quorums(ring.as_previous, ready) and all(
+            node in ready or node not in members or node not in live for node in ring.members
+        )
+        earlier = (ring.as_previous, *(() if is_ready else ring.earlier))
+        proposed = VersionedRing(ring.number + 1, ring.epoch, members, earlier)
+        if not all(_has_quorums(item, _list_sources(item, live, responses)) for item in earlier):
+            self._start_epoch_if_forgotten(members, responses, now_s)
+        elif members == ring.members and (_is_handoff_complete(ring) or not is_ready):
             return
-        earlier = (ring.as_previous, *foreign, *(() if all_ready else ring.earlier))
-        if len(earlier) > MAX_PREVIOUS_RINGS:
-            return  # Let the pending handoffs finish first.
-        number = max([ring.number, *(other.number for other in foreign)]) + 1
-        proposed = VersionedRing(number, ring.lineage, members, tuple(dict.fromkeys(earlier)))
-        results = await self._proposer.run_write_round({NEXT_RING_KEY: ProposeRing(proposed)})
-        decided = results.get(NEXT_RING_KEY)
-        if isinstance(decided, Register):
-            acceptor.adopt_ring(decode(decided.value, VersionedRing))
-            self._stalled_since = None
-        elif ring == acceptor.ring and self._should_proceed_without_quorum(
-            ring, now, RING_FORK_TIMEOUT_S
-        ):
-            lineage = self._rng.randbytes(8)
-            acceptor.adopt_ring(VersionedRing(number, lineage, members, proposed.earlier))
-        await self._exchange_rings(acceptor.ring.members)
+        elif _has_quorums(proposed.as_previous, live) and len(earlier) <= MAX_PREVIOUS_RINGS:
+            results = await self._proposer.run_write_round({NEXT_RING_KEY: ProposeRing(proposed)})
+            if isinstance(decided := results.get(NEXT_RING_KEY), Register):
+                acceptor.adopt_ring(decode(decided.value, VersionedRing))
+        if acceptor.ring != ring:
+            await self._exchange_rings(live)
 
-    def _should_proceed_without_quorum(
-        self, ring: VersionedRing, now: float, timeout_s: float
-    ) -> bool:
-        """Return whether `ring` has been stalled long enough to proceed without a majority.
-
-        This also records that the ring is currently stalled.
-        """
-        if self._stalled_since is None or self._stalled_since[0] != ring.ring_id:
-            self._stalled_since = ring.ring_id, now
-        if len(ring.members) < 3:
-            timeout_s = SMALL_RING_QUORUM_TIMEOUT_S
-        return self._allow_minority and now - self._stalled_since[1] >= timeout_s
+    def _start_epoch_if_forgotten(
+        self, members: tuple[NodeId, ...], responses: RingResponses, now_s: float
+    ) -> None:
+        """Start a new epoch if every scheduler that may store records has responded or is gone."""
+        ring, needed = self._acceptor.ring, self.list_needed_members()
+        if members and all(node in responses or self._view.is_forgotten(node) for node in needed):
+            survivors = tuple(sorted(node for node in responses if responses[node].ring.number))
+            epoch = create_epoch(ring.epoch, now_s, self._proposer.rng)
+            earlier = (PreviousRing(ring.number, survivors, is_forced=True),)
+            self._acceptor.adopt_ring(VersionedRing(ring.number + 1, epoch, members, earlier))
 
     # State transfer
 
-    async def _copy_missing_records(self, live: tuple[NodeId, ...], now: float) -> None:
+    async def _copy_missing_records(self, live: list[NodeId]) -> None:
         """Copy the records that this scheduler is missing.
 
         They are read from a majority of their replicas on each earlier ring.
         """
         acceptor = self._acceptor
         ring = acceptor.ring
-        sources = {NodeId(node): None for earlier in ring.earlier for node in earlier.members}
+        if not all(_has_quorums(earlier, live) for earlier in ring.earlier):
+            return
+        sources = {node: None for node in live for item in ring.earlier if node in item.members}
         request = StateTransferRequest(ring=ring, since=acceptor.state.rings_since_ready)
         pages, done = await self._fetch_state_transfer_pages(request, sources)
-        if acceptor.ring.ring_id != ring.ring_id:
-            return
-        has_quorum = all(_has_transfer_quorum(done, earlier) for earlier in ring.earlier)
-        skip_quorum = ring.earlier[
-            0
-        ].lineage != ring.lineage or self._should_proceed_without_quorum(
-            ring, now, TRANSFER_QUORUM_TIMEOUT_S
-        )
-        if has_quorum or (skip_quorum and done.keys() >= sources.keys() & set(live)):
+        # A source whose disk is newer than a ring has none of its data.
+        if acceptor.ring.ring_id == ring.ring_id and all(
+            _has_quorums(item, [node for node, born in done.items() if born <= item.number])
+            for item in ring.earlier
+        ):
             self._on_transferred(acceptor.install_transferred_records(pages))
-            self._stalled_since = None
 
     async def find_missed_writes(self) -> list[TaskId] | None:
         """Return the records whose writes this scheduler missed due to downtime or a disk restore.
@@ -237,7 +285,9 @@ class Reconfigurer:
         newest = acceptor.max_loaded_version or max(
             (register.version for register in acceptor.registers.values()), default=0
         )
-        sources = [NodeId(node) for node in ring.members if node != acceptor.me]
+        sources = [
+            node for node in self._list_live() if node in ring.members and node != acceptor.me
+        ]
         # Versions are timestamps, and two clocks can be skewed in opposite directions.
         request = StateTransferRequest(ring=ring, newer_than=max(0, newest - 2 * MAX_CLOCK_SKEW_MS))
         pages, done = await self._fetch_state_transfer_pages(request, sources)
@@ -287,14 +337,18 @@ class Reconfigurer:
 
 def _is_handoff_complete(ring: VersionedRing) -> bool:
     """Return whether all the previous rings of `ring` have the same members as `ring` itself."""
-    return all(earlier.members == ring.members for earlier in ring.earlier)
+    return all(item.members == ring.members and not item.is_forced for item in ring.earlier)
 
 
-def _has_transfer_quorum(done: dict[NodeId, int], ring: PreviousRing) -> bool:
-    """Return whether a majority of every replica set in `ring` has finished sending its records.
+def _has_quorums(ring: PreviousRing, available: Collection[NodeId]) -> bool:
+    """Return whether `available` includes a majority of every replica set of `ring`."""
+    missing_count = sum(node not in available for node in ring.members)
+    tolerated_count = 0 if ring.is_forced or len(ring.members) < RECORD_REPLICAS else 1
+    return bool(ring.members) and missing_count <= tolerated_count
 
-    `done` maps each source to its first ring number. A source whose disk is newer than `ring` has
-    none of its data, and counts as missing.
-    """
-    missing = sum(done.get(NodeId(node), ring.number + 1) > ring.number for node in ring.members)
-    return missing <= (1 if len(ring.members) > 2 else 0)
+
+def _list_sources(ring: PreviousRing, live: list[NodeId], responses: RingResponses) -> list[NodeId]:
+    """Return the live schedulers, except those known to have lost their disk since `ring`."""
+    return [
+        node for node in live if node not in responses or 0 < responses[node].born <= ring.number
+    ]

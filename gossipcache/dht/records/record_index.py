@@ -13,6 +13,7 @@ from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.mutations import TaskRecord, decode_record
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
+from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.records import (
     MAX_LISTED_ETAG_BYTES,
     MAX_LISTED_HOLDERS,
@@ -35,9 +36,15 @@ _IndexEntry = tuple[str, str]
 
 
 class RecordIndex:
-    """The tasks stored in an acceptor, sorted by cid and tag."""
+    """The tasks stored in an acceptor, sorted by cid and tag.
 
-    def __init__(self, acceptor: Acceptor) -> None:
+    `get_offer` returns the record that a holder has offered in place of the acceptor's, if any.
+    """
+
+    def __init__(
+        self, acceptor: Acceptor, get_offer: Callable[[TaskId], TaskRecord | None]
+    ) -> None:
+        self._get_offer = get_offer
         self._acceptor = acceptor
         self._entries: list[_IndexEntry] = []
         """The sorted index. Deleted tasks are removed lazily, when a listing encounters them."""
@@ -86,6 +93,9 @@ class RecordIndex:
             self._ends_at[key] = manifest.expires_at
         if manifest.retention == "indexed":
             self._index_members.add(key)
+        self.add_name(manifest)
+
+    def add_name(self, manifest: Manifest) -> None:
         entry = manifest.cid, manifest.tag
         position = bisect_left(self._entries, entry)
         if self._entries[position : position + 1] != [entry]:
@@ -133,14 +143,17 @@ class RecordIndex:
         get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
     ) -> ListedTask | None:
         key = derive_task_id(*name)
-        record = decode_record(self._acceptor.get_register(key).value)
+        offer = self._get_offer(key)
+        record = offer or decode_record(self._acceptor.get_register(key).value)
         if record is None or (task := record.manifest) is None:
             del self._entries[bisect_left(self._entries, name)]
             return None
         manifest = task.manifest
         if manifest.is_expired(now_s):
             return None
-        if self._acceptor.me not in get_replicas(self._acceptor.ring.members, key):
+        if offer is None and self._acceptor.me not in get_replicas(
+            self._acceptor.ring.members, key
+        ):
             return None  # We no longer replicate this record, so it may be stale.
         holders = get_holders(key, task.blob_id)
         return ListedTask(

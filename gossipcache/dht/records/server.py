@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import logging
 from collections import Counter
 from collections.abc import (
     AsyncIterator,
@@ -31,17 +33,28 @@ from gossipcache.dht.records.acceptor import (
     ROW_OVERHEAD_BYTES,
     Acceptor,
     decode_value,
+    get_replicas,
 )
+from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.mutations import (
+    MAX_CLOCK_SKEW_MS,
     TOMBSTONE_RETENTION_S,
     RecordMutation,
+    TaskRecord,
     decode_manifest,
+    decode_record,
     find_purgeable,
     get_required_policy_number,
     is_purgeable,
 )
-from gossipcache.dht.records.proposer import Proposer, RegisterResults, ResponsesByNode
-from gossipcache.dht.records.reconfiguration import Reconfigurer
+from gossipcache.dht.records.offers import OfferTable
+from gossipcache.dht.records.proposer import (
+    Proposer,
+    RegisterResults,
+    ResponsesByNode,
+    make_quorum_lost_error,
+)
+from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.dht.records.record_index import RecordIndex
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
@@ -50,7 +63,7 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, encode_unchecked, take_response_page
-from gossipcache.protocol.manifest import SignedManifest, verify_manifest
+from gossipcache.protocol.manifest import SignedManifest, verify_manifest, verify_renewal
 from gossipcache.protocol.messages.diagnostics import (
     MAX_CHANGED_TASKS,
     ChangedTask,
@@ -72,9 +85,15 @@ from gossipcache.protocol.messages.records import (
     MAX_TASKS_PER_MESSAGE,
     ListTasksRequest,
     ListTasksResponse,
+    OfferRecordsRequest,
+    OfferRecordsResponse,
+    PeekedRecord,
+    PeekRecordsRequest,
+    PeekRecordsResponse,
     ReadRecordsRequest,
     ReadRecordsResponse,
     RecordChange,
+    RecordOffer,
     TaskName,
     WatchRecordRequest,
     WatchRecordResponse,
@@ -109,6 +128,8 @@ RECENT_CHANGES_TTL_S = 1.0
 SCAN_BATCH_SIZE = 10_000
 """How many records to scan between Trio checkpoints (about 3 ms of work)."""
 
+_log = logging.getLogger(__name__)
+
 _RESPONSE_TYPES: dict[type[Message], type[Message]] = {
     PaxosReadRequest: PaxosResponse,
     PaxosPrepareRequest: PaxosResponse,
@@ -129,6 +150,12 @@ class RecordDependencies:
     """Returns the live schedulers, including this node if it is one."""
     is_sole_scheduler: Callable[[], bool]
     """Returns whether the cluster has no other scheduler, not even an unreachable one."""
+    is_forgotten: Callable[[NodeId], bool]
+    """Returns whether a member that is not live is known to be gone for good."""
+    may_found_ring: Callable[[], bool]
+    """Returns whether every scheduler that could have a ring is live."""
+    is_first_join: Callable[[], bool]
+    """Returns whether this node has been standalone so far, and is now joining others."""
     may_write: Callable[[NodeId, NodeId], bool]
     """Called as `may_write(node, publisher)` to authorize a replacement or deletion."""
     get_quota_invite: Callable[[NodeId], bytes | None]
@@ -141,6 +168,8 @@ class RecordDependencies:
     """Returns the nodes known to have a complete copy of a task's blob."""
     on_changed: Callable[[TaskId], None]
     """Called when this replica accepts or copies a new version of a record."""
+    on_reset: Callable[[], None]
+    """Called when this replica has discarded its records, because it met a higher epoch."""
 
 
 class RecordServer:
@@ -155,6 +184,7 @@ class RecordServer:
         metrics: Metrics,
         dependencies: RecordDependencies,
         journal_path: PurePath,
+        get_known_epoch: Callable[[], int],
     ) -> None:
         self._env = env
         self._me = me
@@ -162,6 +192,13 @@ class RecordServer:
         self._rpc = rpc
         self._metrics = metrics
         self._dependencies = dependencies
+        self._view = SchedulerView(
+            dependencies.schedulers,
+            dependencies.is_forgotten,
+            dependencies.may_found_ring,
+            get_known_epoch,
+        )
+        self._offers = OfferTable()
         self._path = journal_path
         self._nursery: trio.Nursery | None = None
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
@@ -184,25 +221,27 @@ class RecordServer:
         self.is_loading = False
         """Whether the journal is being loaded, which takes time in proportion to its size."""
         self.synced = trio.Event()
-        """Set once we have joined the ring and copied our records, or all its members are dead."""
+        """Set once we have joined the ring and copied our records, or found it degraded."""
         self._reset_paxos_state()
         for message_type in _RESPONSE_TYPES:
             rpc.register_handler(message_type, self._handle_paxos_request)
         rpc.register_handler(ReadRecordsRequest, self._handle_read)
         rpc.register_handler(WriteRecordsRequest, self._handle_write)
+        rpc.register_handler(PeekRecordsRequest, self._handle_peek)
+        rpc.register_handler(OfferRecordsRequest, self._handle_offers)
         rpc.register_handler(WatchRecordRequest, self._handle_watch)
         rpc.register_handler(ListTasksRequest, self._handle_list_tasks)
         rpc.register_handler(ListChangesRequest, self._handle_list_changes)
 
     def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self._me)
-        self._index = RecordIndex(self.acceptor)
+        self._index = RecordIndex(self.acceptor, self._get_offer)
         self._log = WriteAheadLog(self._env, self._path, self._metrics, self.acceptor)
         self._proposer = Proposer(self.acceptor, self, self._env.rng)
-        self._transferred: list[TaskId] = []
-        """The records from a state transfer that `on_changed` has not been called for yet."""
-        self._reconfigurer = Reconfigurer(
-            self._proposer, self._dependencies.schedulers, on_transferred=self._transferred.extend
+        self._unreported_changes: list[TaskId] = []
+        """The transferred records and expired offers that have yet to be reported."""
+        self.reconfigurer = Reconfigurer(
+            self._proposer, self._view, on_transferred=self._unreported_changes.extend
         )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -216,6 +255,8 @@ class RecordServer:
         try:
             self.is_loading = True
             await self._log.open()
+            if self.acceptor.ring.members == (self._me,) and self._dependencies.is_first_join():
+                self.acceptor.reset()  # Our own epoch must not compete with the cluster's.
             await self._update_index()
             self.is_loading = False
             async with trio.open_nursery() as self._nursery:
@@ -288,24 +329,26 @@ class RecordServer:
             for proposal in proposals
             if proposal.key != NEXT_RING_KEY
         }
-        known = self.acceptor.ring, set(self.acceptor.wiped_members)
+        known = self._snapshot_ring_state()
         response = self.acceptor.handle_request(message, peer.node_id)
         await self._log.commit()
         for key, old in before.items():
-            if (watch := self._watches.pop(key, None)) is not None:
-                watch.set()
+            self._wake_watches(key)
             if self.acceptor.get_register(key).value != old.value:
                 self._dependencies.on_changed(key)
-        if known != (self.acceptor.ring, self.acceptor.wiped_members):
+        if known != self._snapshot_ring_state():
             self.trigger_reconfiguration()
         if isinstance(response, PaxosResponse):
             return replace(response, wall_s=int(self._env.wall_time()))
         return response
 
-    @property
-    def is_stable(self) -> bool:
-        """Whether no ring change is in progress, as far as this scheduler knows."""
-        return self._reconfigurer.is_stable
+    def _snapshot_ring_state(self) -> object:
+        acceptor = self.acceptor
+        return acceptor.ring, set(acceptor.wiped_members), set(acceptor.leaving_members)
+
+    def _wake_watches(self, key: TaskId) -> None:
+        if (watch := self._watches.pop(key, None)) is not None:
+            watch.set()
 
     def trigger_reconfiguration(self) -> None:
         """Run a reconfiguration step now, because the members or the ring have changed."""
@@ -313,24 +356,33 @@ class RecordServer:
 
     async def _reconfigure_loop(self) -> None:
         wait_s, has_caught_up = MIN_RECONFIGURE_INTERVAL_S, False
+        reset_count, epoch, was_degraded = (
+            self.acceptor.reset_count,
+            self.acceptor.ring.epoch,
+            False,
+        )
         while True:
             self._wakeup = wakeup = trio.Event()
             ring = self.acceptor.ring
-            await self._reconfigurer.step(trio.current_time())
+            await self.reconfigurer.step(self._env.wall_time())
             await self._log.commit()
             state = self.acceptor.state
-            is_orphan = state.ring.number and not set(state.ring.members) & set(
-                self._dependencies.schedulers()
-            )
-            if is_orphan or (self._me in state.ring.members and state.is_ready):
+            if reset_count != self.acceptor.reset_count:
+                reset_count = self.acceptor.reset_count
+                self._dependencies.on_reset()
+            is_degraded = self.reconfigurer.is_degraded()
+            _log_ring_change(epoch, state.ring.epoch, was_degraded, is_degraded)
+            epoch, was_degraded = state.ring.epoch or epoch, is_degraded
+            if is_degraded or (self._me in state.ring.members and state.is_ready):
                 self.synced.set()
-            await self._report_transferred()
-            if not has_caught_up and self._reconfigurer.is_stable:
-                missed = await self._reconfigurer.find_missed_writes()
+            await self._report_changes()
+            if not has_caught_up and self.reconfigurer.is_stable:
+                missed = await self.reconfigurer.find_missed_writes()
                 has_caught_up = missed is not None
                 self._repair_queue |= dict.fromkeys(missed or ())
-            if self._reconfigurer.is_stable and has_caught_up:
-                await self._purge_old_records()
+            if self.reconfigurer.is_stable and has_caught_up:
+                if not self.reconfigurer.list_offline_members():  # A purge needs every replica.
+                    await self._purge_old_records()
                 wait_s = IDLE_RECONFIGURE_INTERVAL_S
             elif self.acceptor.ring != ring or wait_s == IDLE_RECONFIGURE_INTERVAL_S:
                 wait_s = MIN_RECONFIGURE_INTERVAL_S
@@ -339,10 +391,10 @@ class RecordServer:
             with trio.move_on_after(wait_s):
                 await wakeup.wait()
 
-    async def _report_transferred(self) -> None:
-        while self._transferred:
-            self._dependencies.on_changed(self._transferred.pop())
-            if not len(self._transferred) % REPORT_BATCH_SIZE:
+    async def _report_changes(self) -> None:
+        while self._unreported_changes:
+            self._dependencies.on_changed(self._unreported_changes.pop())
+            if not len(self._unreported_changes) % REPORT_BATCH_SIZE:
                 await trio.lowlevel.checkpoint()  # Each call may decode a record.
 
     def _enqueue_repairs(self, keys: Iterable[TaskId]) -> None:
@@ -355,8 +407,11 @@ class RecordServer:
         while True:
             await trio.sleep(REPAIR_INTERVAL_S)
             await self._update_index()
-            if not self._reconfigurer.is_stable:
+            await self._expire_offers()
+            if not self.reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
+            if self.reconfigurer.list_offline_members():
+                continue  # A repair needs every replica.
             keys = tuple(islice(self._repair_queue, MAX_TASKS_PER_MESSAGE))
             repaired = await self._proposer.repair(keys)
             for key in keys:
@@ -388,22 +443,114 @@ class RecordServer:
                     ),
                 )
 
+    # Degraded records
+
+    def get_record(self, key: TaskId) -> TaskRecord | None:
+        """Return our newest version of a record, which may be stale, expired or offered."""
+        return self._get_offer(key) or decode_record(self.acceptor.get_register(key).value)
+
+    def _get_offer(self, key: TaskId) -> TaskRecord | None:
+        """Return the offer for a degraded record, if it is newer than our register."""
+        if (offer := self._offers.get(key)) is None or not self._accepts_offers(key):
+            return None
+        record = decode_record(offer.value)
+        if record is None or record.version <= self.acceptor.get_register(key).version:
+            return None
+        return dataclasses.replace(record, epoch=offer.epoch, is_degraded=True)
+
+    def _accepts_offers(self, key: TaskId) -> bool:
+        return self.reconfigurer.is_degraded(key) or self.reconfigurer.is_transfer_blocked
+
+    async def _expire_offers(self) -> None:
+        if self._offers:
+            has_recovered = self.reconfigurer.is_stable and not self.reconfigurer.is_degraded()
+            now = inf if has_recovered else trio.current_time()
+            self._unreported_changes += self._offers.expire(now)
+            await self._report_changes()
+
+    async def _handle_peek(self, _peer: Peer, message: PeekRecordsRequest) -> PeekRecordsResponse:
+        if self._nursery is None:
+            raise NotReady("scheduler is starting or stopping")
+        records = (self._peek_record(TaskId(task_id)) for task_id in message.task_ids)
+        return PeekRecordsResponse(
+            records=take_response_page(records, lambda item: len(item.value) + ROW_OVERHEAD_BYTES)
+        )
+
+    def _peek_record(self, key: TaskId) -> PeekedRecord:
+        if self._get_offer(key) and (offer := self._offers.get(key)):
+            return offer
+        ring, value = self.acceptor.ring, self.acceptor.get_register(key).value
+        rings = (ring.as_previous, *ring.earlier) if self.acceptor.state.is_ready else ring.earlier
+        is_replica = any(self._me in get_replicas(item.members, key) for item in rings)
+        return PeekedRecord(value, ring.epoch if value or is_replica else 0)
+
+    async def _handle_offers(
+        self, peer: Peer, message: OfferRecordsRequest
+    ) -> OfferRecordsResponse:
+        if self._nursery is None or not self._dependencies.is_alive(peer.node_id):
+            raise NotReady("the scheduler does not know this node yet")
+        try:
+            manifests = await self._env.workers.run(
+                lambda: list(map(self._verify_offer, message.offers))
+            )
+        except IntegrityError:
+            self._dependencies.on_invalid_signatures(peer.node_id, 1)
+            raise
+        accepted = [
+            signed.task_id
+            for signed, offer in zip(manifests, message.offers, strict=True)
+            if self._accept_offer(signed, offer.epoch, peer.node_id)
+        ]
+        return OfferRecordsResponse(accepted=tuple(accepted))
+
+    def _verify_offer(self, offer: RecordOffer) -> SignedManifest:
+        signed = verify_manifest(offer.manifest, self._cluster_id)
+        return signed if offer.renewal is None else verify_renewal(signed, offer.renewal)
+
+    def _accept_offer(self, signed: SignedManifest, epoch: int, sender: NodeId) -> bool:
+        """Apply the rules for a write to the newest version that we know."""
+        key, generation, now_s = (
+            signed.task_id,
+            signed.manifest.generation,
+            self._get_cluster_time(),
+        )
+        if not self._accepts_offers(key) or generation > now_s * 1000 + MAX_CLOCK_SKEW_MS:
+            return False
+        known = self.get_record(key)
+        live = None if known is None else known.get_live_manifest(now_s)
+        is_repeated = known is not None and known.is_degraded and live == signed
+        if known is not None and known.version >= generation and not is_repeated:
+            return True
+        if live is not None and not self._dependencies.may_write(signed.publisher, live.publisher):
+            return False
+        if not self._offers.put(signed, epoch, sender, trio.current_time()):
+            return False
+        self._index.add_name(signed.manifest)
+        if not is_repeated:
+            self._wake_watches(key)
+            self._dependencies.on_changed(key)
+        return True
+
     # Requests from any node
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
         key = TaskId(message.task_id)
         with trio.move_on_after(LONG_POLL_TIMEOUT_S):
-            while self.acceptor.get_register(key).version <= message.version:
+            while (record := self.get_record(key)) is None or record.version <= message.version:
                 await self._watches.setdefault(key, trio.Event()).wait()
         return WatchRecordResponse()
 
     async def _handle_list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
-        if self._nursery is None or not self.acceptor.state.is_ready:
+        is_degraded = self.reconfigurer.is_degraded()
+        if self._nursery is None or not (self.acceptor.state.is_ready or is_degraded):
             raise NotReady("scheduler is still loading its records")
         await self._update_index()
-        return self._index.list_page(
+        page = self._index.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
+        offline = tuple(self.reconfigurer.list_offline_members()) if is_degraded else ()
+        is_incomplete = len(offline) >= min(RECORD_REPLICAS, len(self.acceptor.ring.members))
+        return replace(page, is_degraded=is_degraded, offline=offline if is_incomplete else ())
 
     async def _handle_list_changes(
         self, _peer: Peer, _message: ListChangesRequest
@@ -454,12 +601,19 @@ class RecordServer:
         return tuple(task.name.tag for task in page.tasks if task.name.cid == cid)
 
     async def _handle_read(self, _peer: Peer, message: ReadRecordsRequest) -> ReadRecordsResponse:
-        found = await self._proposer.read(map(TaskId, message.task_ids))
-        registers = (found.get(TaskId(task_id)) for task_id in message.task_ids)
+        keys, epoch = list(map(TaskId, message.task_ids)), self.acceptor.ring.epoch
+        is_degraded = self.reconfigurer.is_degraded
+        found = await self._proposer.read([key for key in keys if not is_degraded(key)])
         values = [
-            register.value if isinstance(register, Register) else None for register in registers
+            register.value if isinstance(register := found.get(key), Register) else None
+            for key in keys
         ]
-        if all(value is None for value in values):
+        degraded = tuple(
+            key
+            for key, value in zip(keys, values, strict=True)
+            if value is None and self._accepts_offers(key)
+        )
+        if not degraded and all(value is None for value in values):
             raise NotReady("scheduler cannot reach a quorum")  # The client tries another.
         page = take_response_page(values, lambda value: len(value or b"") + ROW_OVERHEAD_BYTES)
         earliest_s, latest_s = self._compute_median_times()
@@ -469,6 +623,8 @@ class RecordServer:
             latest_wall_s=int(latest_s),
             is_time_confirmed=len(self._estimate_scheduler_times()) > 1
             or self._dependencies.is_sole_scheduler(),
+            epoch=epoch,
+            degraded=degraded,
         )
 
     async def _handle_write(self, peer: Peer, message: WriteRecordsRequest) -> WriteRecordsResponse:
@@ -480,6 +636,9 @@ class RecordServer:
         )
         manifests, outcomes = await self._env.workers.run(partial(self._verify_manifests, changes))
         self._penalize_invalid_signatures(sender, outcomes)
+        epoch = self.acceptor.ring.epoch
+        for key in filter(self.reconfigurer.is_degraded, changes):
+            outcomes.setdefault(key, make_quorum_lost_error())
         is_trusted = sender == self._me or self._dependencies.get_quota_invite(sender) is None
         writes = {
             key: RecordMutation(
@@ -502,13 +661,14 @@ class RecordServer:
             written = await self._proposer.write(writes)
         self._penalize_invalid_signatures(sender, written)
         outcomes |= written
-        # A redundant restore means that the holder saw a replica without the record.
+        # A redundant replay means that the holder saw a replica without the record.
         self._enqueue_repairs(
-            key for key, item in writes.items() if item.change.is_restore and item.is_redundant
+            key for key, item in writes.items() if item.change.is_replay and item.is_redundant
         )
         results = [_build_write_result(outcomes[key], writes.get(key)) for key in changes]
         return WriteRecordsResponse(
-            results=take_response_page(results, lambda item: len(item.value) + ROW_OVERHEAD_BYTES)
+            results=take_response_page(results, lambda item: len(item.value) + ROW_OVERHEAD_BYTES),
+            epoch=epoch,
         )
 
     def _penalize_invalid_signatures(self, sender: NodeId, results: RegisterResults) -> None:
@@ -601,6 +761,15 @@ class RecordServer:
     def _is_clock_skew_tolerable(self) -> bool:
         earliest_s, latest_s = self._compute_median_times()
         return latest_s - earliest_s <= CLOCK_TOLERANCE_S
+
+
+def _log_ring_change(old_epoch: int, epoch: int, was_degraded: bool, is_degraded: bool) -> None:
+    if old_epoch and epoch not in (0, old_epoch):
+        _log.warning("the records are now in epoch %d", get_epoch_counter(epoch))
+    if is_degraded and not was_degraded:
+        _log.info("records are degraded: too many schedulers are offline")
+    elif was_degraded and not is_degraded:
+        _log.info("records are no longer degraded")
 
 
 def estimate_remote_time(env: Env, wall_s: int, sent_at: float) -> float:

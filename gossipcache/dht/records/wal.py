@@ -15,6 +15,11 @@ from gossipcache.system.journal import Journal
 from gossipcache.system.metrics import Metrics
 
 
+def format_journal_name(cluster_id: bytes) -> str:
+    """Return the name of the file in a node's home that holds a cluster's records."""
+    return f"records-{cluster_id.hex()}"
+
+
 @dataclass(eq=False)
 class _CommitBatch:
     changes: list[PendingWrite] = field(default_factory=list)

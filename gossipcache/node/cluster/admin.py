@@ -66,7 +66,7 @@ async def create_invite(
 
     Args:
         services: The node, which must be a scheduler.
-        role: The role of joining nodes. If None, they become schedulers until there are five.
+        role: The role of joining nodes. If None, they are volunteers (see `standby`).
         ttl_s: The token's lifetime, or None if it never expires.
         addresses: Where joining nodes should connect. Defaults to the current schedulers.
 
@@ -114,7 +114,7 @@ async def rotate_key_with_recovery_file(
     current_keys = services.policy.trust.keys
     if current_keys is None:
         raise NotPermitted("this node is not in a cluster", "run 'gossipcache cluster init'")
-    revoked = [_resolve_node_id(services, name) for name in without]
+    revoked = [resolve_node_id(services, name) for name in without]
     seed = services.env.entropy(SEED_BYTES)
     new_key = await services.env.workers.run(
         lambda: rotate_signing_key(root_seed, seed, current_keys)
@@ -124,7 +124,7 @@ async def rotate_key_with_recovery_file(
     return KeyRotationProgress(*renewed)
 
 
-def _resolve_node_id(services: NodeContext, name: str) -> NodeId:
+def resolve_node_id(services: NodeContext, name: str) -> NodeId:
     """Return the ID of the node with the given name or ID.
 
     Members are reaped after a day offline, and can then only be referred to by ID.
@@ -179,7 +179,7 @@ async def revoke_invite_or_node(
         await policy_service.amend_policy(**{field: [bytes.fromhex(name)]}, revoked_nodes=nodes)
         log_event(services, "invite revoked", invite=name, with_nodes=with_nodes)
     else:
-        node = _resolve_node_id(services, name)
+        node = resolve_node_id(services, name)
         _check_revocable(services, node, name)
         await policy_service.amend_policy(revoked_nodes=[node])
         log_event(services, "node revoked", revoked=node, name=name)

@@ -8,10 +8,10 @@ from typing import Any
 import trio
 
 from gossipcache.auth.invites import (
-    MAX_AUTO_SCHEDULERS,
     ROLE_AUTO_SCHEDULER,
     ROLE_PEER,
     ROLE_SCHEDULER,
+    WANTED_SCHEDULERS,
     InviteClaims,
     verify_invite_claims,
 )
@@ -115,7 +115,11 @@ class EnrollmentServer:
             # Rejected attempts are not charged, or retrying nodes would lock each other out.
             raise Busy("too many nodes are joining with this invite token")
         limiter.consume(1.0, trio.current_time())
-        roles = self._assign_roles(token, signed.signer)
+        is_volunteer = bool(token.roles & ROLE_AUTO_SCHEDULER)
+        is_standby = is_volunteer and not self._is_scheduler_needed(signed.signer)
+        roles = _list_granted_roles(token)
+        if "scheduler" in roles and not is_standby:
+            self._pending_schedulers[signed.signer] = trio.current_time()
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(signed.key, roles, token.invite)
         )
@@ -129,23 +133,24 @@ class EnrollmentServer:
             signing_keys=trust.signed_keys,
             policy=trust.signed_policy,
             members=tuple(str(address) for address in self._get_seed_addresses())[:8],
+            is_volunteer=is_volunteer,
+            is_standby=is_standby,
         )
 
-    def _assign_roles(self, token: InviteClaims, node: NodeId) -> tuple[Role, ...]:
-        is_scheduler = bool(token.roles & ROLE_SCHEDULER)
-        if token.roles & ROLE_AUTO_SCHEDULER:
-            now = trio.current_time()
-            pending = {
-                scheduler
-                for scheduler, enrolled_at in self._pending_schedulers.items()
-                if now < enrolled_at + PENDING_SCHEDULER_TTL_S
-            }
-            known = {*self._get_schedulers(), *pending}
-            is_scheduler = node in known or len(known) < MAX_AUTO_SCHEDULERS
-        if is_scheduler:
-            self._pending_schedulers[node] = trio.current_time()
-        roles: list[Role] = ["peer"] if token.roles & ROLE_PEER else []
-        return (*roles, "scheduler") if is_scheduler else ("peer",)
+    def _is_scheduler_needed(self, node: NodeId) -> bool:
+        pending = {
+            scheduler
+            for scheduler, enrolled_at in self._pending_schedulers.items()
+            if trio.current_time() < enrolled_at + PENDING_SCHEDULER_TTL_S
+        }
+        known = {*self._get_schedulers(), *pending}
+        return node in known or len(known) < WANTED_SCHEDULERS
+
+
+def _list_granted_roles(token: InviteClaims) -> tuple[Role, ...]:
+    if not token.roles & (ROLE_SCHEDULER | ROLE_AUTO_SCHEDULER):
+        return ("peer",)
+    return ("peer", "scheduler") if token.roles & ROLE_PEER else ("scheduler",)
 
 
 async def _receive_request(stream: ByteStream) -> RootCertificateRequest | EnrollmentRequest | None:

@@ -478,6 +478,13 @@ class PolicyService:
 
     # Persistence
 
+    async def set_standby(self, is_standby: bool) -> None:
+        """Record the role in which this volunteer starts next time."""
+        assert self.credentials is not None
+        self.credentials = self.credentials._replace(is_standby=is_standby)
+        with suppress(GossipcacheError, OSError):  # It is retried.
+            await self._save_credentials()
+
     async def _save_credentials(self) -> None:
         """Write the credentials to disk. On failure, `_save_retry_loop` tries again.
 

@@ -51,7 +51,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
     action, query = "move" if request.move else "copy", request.source
     task_id = derive_task_id(request.cid, request.tag)
     with _fail_after(request.timeout_s, action, query):
-        source = await read_manifest(services, query, LOOKUP_TIMEOUT_S)
+        source = await read_manifest(services, query._replace(consistent=True), LOOKUP_TIMEOUT_S)
         old, record = source.manifest, services.records.get_cached(source.task_id)
         if is_digest_cid(request.cid) and request.cid != old.digest:
             raise UsageError(
@@ -116,7 +116,7 @@ async def rollback(
         NotPermitted, TimedOut
     """
     with _fail_after(timeout_s, "roll back", query):
-        record = await read_record(services, query, LOOKUP_TIMEOUT_S)
+        record = await read_record(services, query._replace(consistent=True), LOOKUP_TIMEOUT_S)
         if record is None or record.manifest is None:
             raise await explain_not_found(services, query, record)
         if (previous := record.get_live_previous(services.records.clock.now())) is None:

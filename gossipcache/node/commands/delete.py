@@ -39,12 +39,15 @@ async def delete(
         TaskNotFound: The task does not exist.
         NotPermitted: This node or user may not delete it.
         Conflict: It was replaced in the meantime, or the record is not at `record_version`.
+        QuorumLost: Its record is degraded.
         TimedOut: The tombstone could not be made durable in time.
     """
     if request.local:
         return await _delete_local_copy(services, request)
     deadline = trio.current_time() + request.timeout_s
-    signed = await read_manifest(services, request.task, request.timeout_s)
+    signed = await read_manifest(
+        services, request.task._replace(consistent=True), request.timeout_s
+    )
     members = await _list_released_members(services, signed, request.timeout_s / 2)
     remaining_s = max(0.0, deadline - trio.current_time())
     result = await delete_manifest(services, signed, request._replace(timeout_s=remaining_s))
@@ -89,7 +92,8 @@ async def delete_manifest(
     log_task_event(services, "delete", signed.manifest)
     await services.env.workers.run(partial(_remember_deletion, services, tombstone))
     version = services.store.index.get_known_version(signed.task_id)
-    record = TaskRecord(None, tombstone, max(version, signed.manifest.generation), ())
+    version = max(version, signed.manifest.generation)
+    record = TaskRecord(None, tombstone, version, (), epoch=services.records.epoch)
     await services.reconciler.apply({signed.task_id: record})
     others = [holder for holder in holders if holder != services.node_id]
     failures = await _notify_holders(services, signed.task_id, others, deadline)
@@ -144,7 +148,11 @@ async def _find_holders_and_offline_copies(
     holders = [holder.node_id for holder in found.online]
     if services.node_id not in holders and services.store.index.get_references(task.task_id):
         holders.append(services.node_id)  # The local copy has not been announced yet.
-    offline = {node: _describe_deleted_copy(services, node, "offline") for node in found.offline}
+    offline = {
+        node: _describe_deleted_copy(services, node, "offline")
+        for node in found.offline
+        if not services.membership.is_forgotten(node)
+    }
     now = services.env.wall_time()
     for copy in known.offline:
         node = NodeId(copy.node_id)

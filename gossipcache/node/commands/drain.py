@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 
 import trio
 
-from gossipcache.errors import Busy, NoSpace, NotPermitted
+from gossipcache.dht.ring import RECORD_REPLICAS
+from gossipcache.errors import Busy, NoSpace, NotPermitted, QuorumLost
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
-from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import format_truncated_list
-from gossipcache.net.interface import Peer
 from gossipcache.node.content.replication import CopyGoal, ensure_copies, list_storage_nodes
 from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import (
@@ -22,7 +23,6 @@ from gossipcache.node.context import (
 )
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import split_into_messages
-from gossipcache.protocol.messages.replication import SuccessorRequest, SuccessorResponse
 from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.transfer.store.rows import Reference
 
@@ -30,7 +30,8 @@ MAX_CONCURRENT_BATCHES = 4
 MAX_REPLICATION_ATTEMPTS = 3
 """Each attempt adds one more copy, in case another holder is trying to drop its copy too."""
 ANNOUNCE_FLUSH_TIMEOUT_S = 5.0
-SUCCESSOR_SCHEDULER_TIMEOUT_S = 10.0
+HANDOFF_TIMEOUT_S = 15.0
+MIN_HANDOFF_RECORDS_PER_S = 1000
 UNREPLICATED_CHECK_TIMEOUT_S = 2.0
 
 
@@ -45,6 +46,7 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
     Raises:
         NoSpace: No other node can accept some tasks. The message names them.
         NotPermitted: Other members would be left without a scheduler.
+        QuorumLost: The ring cannot do without this scheduler while others are offline.
         Busy: A drain is already in progress.
     """
     try:
@@ -53,9 +55,9 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
         raise Busy("a drain is already in progress") from None
     work = _DrainOperation(services, tracker)
     try:
-        await _require_remaining_scheduler(services)
+        _check_successor(services)
         result = await work.run()
-        await _require_remaining_scheduler(services)  # It may have died while we were copying.
+        await _hand_off_records(services)
         return result
     except BaseException:
         services.drain_lock.release()
@@ -63,43 +65,48 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
         raise
 
 
-async def _require_remaining_scheduler(services: NodeContext) -> None:
-    """Raise `NotPermitted` if other members would be left without a scheduler.
-
-    The caller must already hold `services.drain_lock`. This ensures that if two schedulers drain
-    concurrently, at least one of them learns that the other is leaving.
-    """
+def _check_successor(services: NodeContext) -> bool:
+    """Return whether other members depend on our records. Raises if nobody can take them over."""
     membership = services.membership
+    others = [member for member in membership.members() if member.node_id != services.node_id]
     # An offline peer needs a scheduler when it returns; an offline scheduler does not.
-    has_dependents = any(
-        member.is_live or (member.is_dead and not member.is_scheduler)
-        for member in membership.members()
-        if member.node_id != services.node_id
-    )
+    has_dependents = any(m.is_live or (m.is_dead and not m.is_scheduler) for m in others)
     if not (membership.me.is_scheduler and has_dependents):
+        return False
+    if membership.schedulers() == [services.node_id]:
+        raise _make_last_scheduler_error()
+    if services.records.is_degraded or len(membership.schedulers()) < RECORD_REPLICAS:
+        _check_no_offline_member(services)
+    return True
+
+
+async def _hand_off_records(services: NodeContext) -> None:
+    """Wait until the ring no longer needs this scheduler, or else it would count as crashed."""
+    if not _check_successor(services):
         return
-    # A scheduler that has just joined needs a moment to copy its records.
-    with trio.move_on_after(SUCCESSOR_SCHEDULER_TIMEOUT_S):
-        while others := [node for node in membership.schedulers() if node != services.node_id]:
-            responses = await services.request_all(
-                others, SuccessorRequest(), SuccessorResponse, RPC_TIMEOUT_S
-            )
-            if any(response.is_staying for response in responses.values()):
-                return
-            await trio.sleep(RPC_RETRY_INTERVAL_S)
-    raise NotPermitted(
+    record_count = services.records.record_count
+    with trio.move_on_after(HANDOFF_TIMEOUT_S + record_count / MIN_HANDOFF_RECORDS_PER_S):
+        await services.records.leave_ring()
+        return
+    _check_no_offline_member(services)
+    raise _make_last_scheduler_error()  # The others are draining too.
+
+
+def _check_no_offline_member(services: NodeContext) -> None:
+    if names := list(map(services.get_member_name, services.records.list_offline_members())):
+        raise QuorumLost(
+            "cannot drain this scheduler: the records need it for a quorum while others are"
+            f" offline ({', '.join(names)})",
+            f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
+        )
+
+
+def _make_last_scheduler_error() -> NotPermitted:
+    return NotPermitted(
         "cannot drain the last scheduler while other members depend on it",
         "add another scheduler first with 'gossipcache cluster invite --role scheduler', or run"
         " 'gossipcache node stop' to shut the cluster down",
     )
-
-
-async def handle_successor_request(
-    services: NodeContext, _peer: Peer, _request: SuccessorRequest
-) -> SuccessorResponse:
-    """Report whether this node can take over from a draining scheduler."""
-    is_staying = services.membership.me.is_on_ring and not services.drain_lock.locked()
-    return SuccessorResponse(is_staying=is_staying)
 
 
 class _DrainOperation:
@@ -119,7 +126,7 @@ class _DrainOperation:
         # An import can add or replace a task during a pass.
         while references := [
             item
-            for item in index.iter_current()
+            for item in filter(None, map(index.find_current, index.list_task_ids()))
             if index.has_complete_blob(item.blob_id)
             and self.released.get(item.task_id) != item.generation
         ]:

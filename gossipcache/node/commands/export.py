@@ -96,7 +96,7 @@ async def export_inline(
 ) -> dict[int, InlineExport]:
     """Return the content of small files, by position.
 
-    Whatever needs a download, a file descriptor or an error message is left to `open_export`.
+    Whatever needs a download, a file descriptor, a warning or an error is left to `open_export`.
     """
     index = services.store.index
     plain = {
@@ -109,7 +109,7 @@ async def export_inline(
     cached: dict[int, Reference] = {}
     for number, resolution in zip(plain, resolutions, strict=True):
         reference, inline = resolution.reference, resolution.inline
-        if reference is None or reference.size > MAX_BATCHED_FILE_BYTES:
+        if reference is None or resolution.is_stale or reference.size > MAX_BATCHED_FILE_BYTES:
             continue
         signed, blob = reference.signed, index.find_blob(reference.blob_id)
         if signed.manifest.kind != "file":

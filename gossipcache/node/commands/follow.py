@@ -32,6 +32,7 @@ from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import wait_for_version
 from gossipcache.node.content.fetch import fetch_blob
 from gossipcache.node.content.indexes import retain_members
+from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.context import NodeContext, format_task_name
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import supervise
@@ -190,12 +191,12 @@ class SubscriptionManager:
         entry.version = 0 if record is None else record.version
         entry.digest = "" if current is None else current.manifest.digest
         entry.state, entry.cause = "waiting" if current is None else "fetching", ""
-        if current is None:
+        if record is None or current is None:
             return
         is_cached = services.store.index.has_complete_blob(current.blob_id)
         if services.drain_lock.locked() and not is_cached:
             raise Busy("the node is being drained")
-        reference = Reference.create(current, "current", entry.version)
+        reference = create_reference(current, record)
         await self._fetch_or_displace(reference)
         await retain_members(services, reference)
         await services.announcer.flush_all([entry.task_id], ANNOUNCE_TIMEOUT_S)

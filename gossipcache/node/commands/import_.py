@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from gossipcache.errors import GossipcacheError, IntegrityError, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ImportResult
+from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import current_user
 from gossipcache.node.content.eviction import retry_after_eviction
 from gossipcache.node.content.publish import (
@@ -26,6 +27,7 @@ from gossipcache.node.content.publish import (
     publish,
 )
 from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
+from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import Manifest, is_digest_cid
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.filesystem import Buffer, BytesFile, DiskFile
@@ -84,7 +86,7 @@ async def import_file(
             raise item.error
         published = item.manifest
         await complete_copies(services, [item], tracker)
-        return replace(build_result(services, item, started_at), method=method)
+        return _report_warnings(replace(build_result(services, item, started_at), method=method))
     if published is None:
         raise TimedOut(
             f"cannot import {request.path or 'the stream'}: timed out after {request.timeout_s:g} s"
@@ -112,7 +114,7 @@ async def import_bytes(services: NodeContext, request: ImportRequest, data: byte
     outcome = await services.batcher.submit(key, import_batch, (request, data))
     if isinstance(outcome, GossipcacheError):
         raise outcome
-    return outcome
+    return _report_warnings(outcome)
 
 
 async def import_files(
@@ -142,6 +144,14 @@ async def import_files(
         else item
         for item in prepared
     ]
+
+
+def _report_warnings(result: ImportResult) -> ImportResult:
+    """Pass on a lack of quorum, because a gateway's response has no place for the result."""
+    for warning in (PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING):
+        if warning in result.warnings:
+            warn(warning)
+    return result
 
 
 def _needs_sha256(request: ImportRequest) -> bool:

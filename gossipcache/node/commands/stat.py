@@ -35,6 +35,7 @@ from gossipcache.model.timeouts import (
     RPC_RETRY_INTERVAL_S,
     RPC_TIMEOUT_S,
 )
+from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.availability import (
     ANNOUNCE_DELAY_S,
@@ -49,6 +50,7 @@ from gossipcache.node.content.availability import (
 )
 from gossipcache.node.content.fetch import find_local, read_manifest, read_record, resolve
 from gossipcache.node.context import NodeContext
+from gossipcache.node.warnings import collect_warnings, warn
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
@@ -93,11 +95,14 @@ async def stat(
     """
     task_id = derive_task_id(query.cid, query.tag)
     if local:
-        reference, _ = await resolve(services, query, local=True)
-        return build_stat_result(services, reference.signed, ())
+        with collect_warnings() as warnings:
+            reference, _ = await resolve(services, query, local=True)
+        return build_stat_result(services, reference.signed, (), warnings=tuple(warnings))
     deadline = trio.current_time() + timeout_s
     while True:
-        signed, holders, unreachable = await _find_manifest_and_holders(services, query, timeout_s)
+        with collect_warnings() as warnings:
+            found = await _find_manifest_and_holders(services, query, timeout_s)
+        signed, holders, unreachable = found
         if holders.has_all_pieces or signed.manifest.size == 0:
             break
         may_change = _is_record_recent(services, task_id) or not are_announcements_stable(services)
@@ -105,7 +110,7 @@ async def stat(
             lost = await list_unavailable_copies(services, signed, holders.online)
             raise make_unavailable_error(query.cid, query.tag, lost)
         await trio.sleep(RPC_RETRY_INTERVAL_S)
-    return build_stat_result(services, signed, holders.online, unreachable)
+    return build_stat_result(services, signed, holders.online, unreachable, tuple(warnings))
 
 
 def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
@@ -227,6 +232,7 @@ def build_stat_result(
     signed: SignedManifest,
     holders: tuple[HolderInfo, ...],
     unreachable: frozenset[NodeId] = frozenset(),
+    warnings: tuple[str, ...] = (),
 ) -> StatResult:
     """Build the result of `stat`. `unreachable` lists the holders that failed the probe."""
     manifest = signed.manifest
@@ -234,7 +240,8 @@ def build_stat_result(
     names = {node: services.get_member_name(node) for node in (signed.publisher, *replicas)}
     ambiguous = {name for name, count in Counter(names.values()).items() if count > 1}
     complete = [holder for holder in holders if holder.complete]
-    warnings = ("only one node has a complete copy",) if len(complete) == 1 else ()
+    if len(complete) == 1:
+        warnings += ("only one node has a complete copy",)
     return StatResult(
         cid=manifest.cid,
         tag=manifest.tag,
@@ -285,8 +292,8 @@ async def history(
 ) -> HistoryResult:
     """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
     record = await read_record(services, query, timeout_s)
-    if record is None:
-        raise await explain_not_found(services, query, None)
+    if record is None or not record.version:
+        raise await explain_not_found(services, query, record)
     versions = tuple(_describe_version(services, revision) for revision in record.history)
     return HistoryResult(query.cid, query.tag, versions)
 
@@ -352,10 +359,13 @@ async def list_cluster_tasks(
 ) -> ClusterTasks:
     """Return one page of the tasks whose cid starts with `prefix`, after the given cid and tag."""
     page = await services.records.list_tasks(prefix, None if after is None else TaskName(*after))
+    if page.is_degraded:
+        warn(STALE_READ_WARNING)
     return ClusterTasks(
         tasks=tuple(_describe_task(services, task) for task in page.tasks),
         silent=tuple(_describe_node(services, node) for node in page.unresponsive),
         next=None if page.until is None else (page.until.cid, page.until.tag),
+        degraded=page.is_degraded,
     )
 
 

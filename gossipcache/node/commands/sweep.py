@@ -22,6 +22,7 @@ from functools import partial
 
 import trio
 
+from gossipcache.dht.records.proposer import make_quorum_lost_error
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -211,6 +212,8 @@ async def _list_tasks(
     after: TaskName | None = None
     while True:
         page = await services.records.list_tasks(prefix, after)
+        if page.is_degraded:
+            raise make_quorum_lost_error()
         if page.unresponsive:
             raise Busy("cannot list all names: too few schedulers responded")
         found += filter(is_wanted, page.tasks)

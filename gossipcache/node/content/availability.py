@@ -16,6 +16,7 @@ from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
+    QuorumLost,
     TaskNotFound,
     TimedOut,
 )
@@ -114,6 +115,9 @@ async def explain_not_found(
         deleter = services.get_member_name(record.tombstone.signer)
         return not_found_error(query, f"it was deleted by {deleter} at {at}", "import it again")
     if (live := services.get_live_manifest(record)) is None:
+        if record is not None and record.is_degraded:
+            cause = "no reachable scheduler knows it, but too few of them are online to be sure"
+            return not_found_error(query, cause, QuorumLost.default_hint)
         return await _explain_missing_record(services, query)
     if query.version is not None:
         cause = f"version {query.version} is neither its current nor its previous version"
@@ -325,7 +329,7 @@ async def list_unavailable_copies(
         offline = await list_offline_copies(services, signed.manifest.cid, signed.manifest.tag)
         publisher = signed.publisher
         is_online = publisher == services.node_id or services.membership.is_alive(publisher)
-        if not (offline or is_online):
+        if not (offline or is_online or services.membership.is_forgotten(publisher)):
             offline = [_describe_offline_copy(services, publisher)]
         copies += offline
     return [copy for copy in copies if not copy.is_partial] or copies

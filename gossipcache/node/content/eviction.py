@@ -435,6 +435,13 @@ class _Eviction:
             return None
         if not reference.is_current:
             return "superseded", 0
+        is_own_write = (
+            reference.is_provisional and reference.key == self._services.identity.public_key
+        )
+        if is_own_write and reference.retention != "cache":
+            return None
+        if reference != self._index.find_current(reference.task_id):
+            return None  # A grant would cover only the newer, unconfirmed content.
         if blob.state == "suspect" or eviction_class < _Class.INCOMPLETE:
             return None
         if blob.state == "partial":

@@ -17,7 +17,7 @@ from typing import TypeVar
 import trio
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.dht.records.proposer import make_quorum_lost_error, make_quorum_timeout_error
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -28,15 +28,18 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
+from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.content.availability import check_not_evicted, explain_not_found
 from gossipcache.node.content.eviction import evict_for, evict_for_directory
 from gossipcache.node.content.inline_fetch import InlineContent, InlineFetch, is_inline_size
+from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.context import (
     NodeContext,
     ProgressTracker,
     matches_query,
     not_found_error,
 )
+from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_with_background
@@ -46,8 +49,8 @@ from gossipcache.transfer.store.integrity import make_corruption_error
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import NewBlob
 
-RING_CHANGE_TIMEOUT_S = 5.0
-"""How long a missing record is read again while schedulers join or leave."""
+OFFER_WAIT_S = 2.0
+"""How long to wait for the holders of a name to notice that all of its replicas are offline."""
 INLINE_WAIT_S = 0.5
 """How long a single read waits for inline content before it starts a download instead."""
 MAX_RECENT_MANIFESTS = 1024
@@ -64,8 +67,10 @@ class Resolution:
     reference: Reference | None = None
     """The selected content, which may not be stored yet."""
     record: TaskRecord | None = None
-    has_quorum: bool = False
-    """Whether the record could be read."""
+    has_response: bool = False
+    """Whether a scheduler responded, though `record` may be degraded."""
+    is_stale: bool = False
+    """Whether the outcome may be out of date, because no quorum has vouched for it."""
     inline: InlineContent | None = None
     """The content, if it is small and has just been fetched."""
 
@@ -100,13 +105,18 @@ async def resolve_many(
 
     async def read_records() -> None:
         records = await services.reconciler.reconcile(task_ids, timeout_s) if task_ids else {}
+        wanted = set(task_ids)
         for item in unresolved:
-            item.record, item.has_quorum = records.get(item.task_id), item.task_id in records
-            if not item.has_quorum and (known := index.get_known_version(item.task_id)):
+            item.record, item.has_response = records.get(item.task_id), item.task_id in records
+            if not item.has_response and (known := index.get_known_version(item.task_id)):
                 # Our references may reflect a version whose content we do not have.
                 cached = services.records.get_cached(item.task_id)
                 item.record = cached if cached and cached.version >= known else None
-            item.reference = _select_reference(services, item, local=local)
+            item.reference = reference = _select_reference(services, item, local=local)
+            is_degraded = item.record is not None and item.record.is_degraded
+            is_provisional = reference is not None and reference.is_provisional
+            is_read = item.task_id in wanted
+            item.is_stale = is_read and (is_degraded or is_provisional or not item.has_response)
 
     if local or not fetch_inline:
         await read_records()
@@ -138,20 +148,32 @@ async def resolve(
     # A cached name waits only briefly for a quorum, so it must not share a batch with others.
     is_cached = services.store.index.find_current(derive_task_id(query.cid, query.tag)) is not None
     key = ("resolve", local, fetch_inline, timeout_s, is_cached)
-    deadline = trio.current_time() + min(timeout_s, RING_CHANGE_TIMEOUT_S)
-    while True:
-        is_ring_stable = services.records.is_stable
+    found = await services.batcher.submit(key, resolve_batch, query)
+    if not local and found.reference is None and _is_unknown(found.record):
+        await read_record(services, query, timeout_s)
         found = await services.batcher.submit(key, resolve_batch, query)
-        if found.reference is not None:
-            return found.reference, found.inline
-        if local:
-            hint = "omit --local to fetch it from other nodes"
-            raise not_found_error(query, "it is not fully cached on this node", hint)
-        if not found.has_quorum:
+    if found.reference is None and local:
+        hint = "omit --local to fetch it from other nodes"
+        raise not_found_error(query, "it is not fully cached on this node", hint)
+    if found.is_stale:
+        if not found.has_response and (query.consistent or found.reference is None):
             raise make_quorum_timeout_error()
-        if found.record is not None or is_ring_stable or trio.current_time() >= deadline:
-            raise await explain_not_found(services, query, found.record)
-        await trio.sleep(RPC_RETRY_INTERVAL_S)
+        _accept_stale_read(query, found.record if found.reference is None else None)
+    if found.reference is None:
+        raise await explain_not_found(services, query, found.record)
+    return found.reference, found.inline
+
+
+def _accept_stale_read(query: TaskQuery, record: TaskRecord | None) -> None:
+    """Warn, or raise `QuorumLost` if that is not enough or if nothing is known of `record`."""
+    if query.consistent or _is_unknown(record):
+        raise make_quorum_lost_error()
+    warn(STALE_READ_WARNING)
+
+
+def _is_unknown(record: TaskRecord | None) -> bool:
+    """Return whether a record is degraded, and neither a replica nor a holder has supplied it."""
+    return record is not None and record.is_degraded and not (record.version or record.epoch)
 
 
 async def resolve_for_later_read(
@@ -174,15 +196,16 @@ async def resolve_for_later_read(
 async def read_record(
     services: NodeContext, query: TaskQuery, timeout_s: float
 ) -> TaskRecord | None:
-    """Read a task's record, retrying a missing one while the ring changes. Raises `TimedOut`."""
+    """Read a task's record, with a warning if it is degraded. Raises `TimedOut`."""
     task_id = derive_task_id(query.cid, query.tag)
-    deadline = trio.current_time() + min(timeout_s, RING_CHANGE_TIMEOUT_S)
-    while True:
-        is_ring_stable = services.records.is_stable
-        record = await services.records.read(task_id, timeout_s=timeout_s)
-        if record is not None or is_ring_stable or trio.current_time() >= deadline:
-            return record
+    deadline = trio.current_time() + min(timeout_s, OFFER_WAIT_S)
+    record = await services.records.read(task_id, timeout_s=timeout_s)
+    while _is_unknown(record) and trio.current_time() < deadline:
         await trio.sleep(RPC_RETRY_INTERVAL_S)
+        record = await services.records.read(task_id, timeout_s=timeout_s)
+    if record is not None and record.is_degraded:
+        _accept_stale_read(query, record)
+    return record
 
 
 async def read_manifest(
@@ -223,8 +246,9 @@ def _find_immutable(services: NodeContext, resolution: Resolution) -> Reference 
     elif is_digest_cid(query.cid) and services.announcer.is_confirmed(task_id):
         current = find_local(services, query)  # A replica would have reported its deletion.
         blob = services.store.index.find_blob(current.blob_id) if current else None
+        is_partitioned = any(m.is_dead and m.is_scheduler for m in services.membership.members())
         if current and blob and current.expires_at is None and query.cid in blob.digests:
-            return current
+            return None if is_partitioned or current.is_provisional else current
     return None
 
 
@@ -240,6 +264,8 @@ def _select_reference(
     # has just added it.
     generation = 0 if record is None else record.generation
     candidates = [item for item in references if item.is_current and item.generation >= generation]
+    if record is not None and not record.is_degraded:
+        candidates = [item for item in candidates if not item.is_provisional]
     candidates = candidates or recorded[:1]
     if query.version is not None or query.blob_id is not None:
         candidates += [*(item for item in references if item.state == "previous"), *recorded[1:]]
@@ -262,10 +288,10 @@ def _iter_recorded(
     now_s = services.records.clock.now()
     if record is None or (current := record.get_live_manifest(now_s)) is None:
         return
-    yield Reference.create(current, "current", record.version)
+    yield create_reference(current, record)
     selects_version = query.version is not None or query.blob_id is not None
     if selects_version and (previous := record.get_live_previous(now_s)) is not None:
-        yield Reference.create(previous, "previous", record.version)
+        yield create_reference(previous, record, "previous")
 
 
 def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:

@@ -8,7 +8,15 @@ from functools import partial
 import trio
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotFound, TaskNotFound, TimedOut
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    NoSpace,
+    NotFound,
+    QuorumLost,
+    TaskNotFound,
+    TimedOut,
+)
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.fetch import fetch_blob, read_with_failover, resolve
@@ -149,6 +157,8 @@ async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
         renewed = renew_manifest(current, None, 1, services.identity, "indexed", force=True)
         try:
             return await records.renew(renewed, LOOKUP_TIMEOUT_S)
+        except QuorumLost:
+            return await records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)  # Sweeps abort too.
         except Conflict:
             failed, current = current, await read()
             if current == failed:

@@ -7,6 +7,9 @@
 
 The content is durable before the record names it, so any node may die at any point. If the outcome
 of step 3 is unknown, the references stay pending, and `Reconciler` finds out later.
+
+If the record is degraded, an unconditional import is *provisional*: step 3 makes the reference
+current on this node only, and offers the manifest to the schedulers that are left.
 """
 
 from __future__ import annotations
@@ -23,19 +26,21 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.client import ManifestWrite
 from gossipcache.dht.records.mutations import TaskRecord, check_condition
-from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.dht.records.proposer import make_quorum_lost_error, make_quorum_timeout_error
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
     NoSpace,
+    QuorumLost,
     TimedOut,
     normalize_error,
 )
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
+from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.eviction import evict_for
 from gossipcache.node.content.reconciler import PENDING_TTL_S
@@ -109,6 +114,15 @@ class Publication:
     @property
     def record_version(self) -> int:
         return 0 if self.record is None else self.record.version
+
+    @property
+    def is_degraded(self) -> bool:
+        return self.record is not None and self.record.is_degraded
+
+    @property
+    def may_be_provisional(self) -> bool:
+        """Whether this write can be acknowledged without a quorum."""
+        return self.condition in ("", "any") and isinstance(self.content, NewBlob)
 
     @property
     def is_forged(self) -> bool:
@@ -191,6 +205,10 @@ def build_result(
     """Describe a successful publication that began at the Trio time `started_at`."""
     goal = publication.goal
     manifest, warnings = goal.signed.manifest, []
+    if publication.is_degraded:
+        warnings.append(
+            STALE_READ_WARNING if publication.is_redundant else PROVISIONAL_WRITE_WARNING
+        )
     if goal.missing_count and not goal.is_obsolete:
         warnings.append(
             f"only {len(goal.holders)} of {goal.count} copies were created"
@@ -209,7 +227,7 @@ def build_result(
         piece_size=manifest.piece_size,
         pieces=manifest.piece_count,
         publisher=goal.signed.publisher.hex(),
-        record_copies=services.records.write_quorum,
+        record_copies=0 if publication.is_degraded else services.records.write_quorum,
         already_present=publication.is_redundant,
         seconds=trio.current_time() - started_at,
         warnings=tuple(warnings),
@@ -224,6 +242,11 @@ def _track_goals(
 ) -> CopyProgressCallback | None:
     total_bytes = sum(goal.signed.manifest.size * goal.missing_count for goal in goals)
     return track_copies(tracker, total_bytes) if goals else None
+
+
+def _build_provisional_record(item: Publication) -> TaskRecord:
+    signed = item.goal.signed
+    return TaskRecord(signed, None, signed.manifest.generation, (), is_degraded=True)
 
 
 def _is_disputed(live: Manifest, new: Manifest) -> bool:
@@ -279,6 +302,7 @@ class _PublishBatch:
                     await self._store_locally()
                     await self._store_remotely()
                     await self._write_records()
+                    await self._write_provisionally()
                     await for_each_concurrent(
                         [item for item in self._active if item.is_redundant],
                         self._renew,
@@ -326,21 +350,14 @@ class _PublishBatch:
             item.goal = CopyGoal(signed, item.manifest.copies)
 
     async def _read_records(self) -> None:
-        """Read the records, after restoring any that the schedulers have lost."""
-        services, index = self._services, self._services.store.index
-        read = partial(services.reconciler.reconcile, timeout_s=PUBLISH_TIMEOUT_S)
-        records = await read([item.task_id for item in self._items])
-        for task_id, record in list(records.items()):
-            current = index.find_current(task_id)
-            if current is None or current.generation <= (record.generation if record else 0):
-                continue
-            if current.signed.manifest.cluster_id == services.cluster.cluster_id:
-                await services.reconciler.restore(task_id)
-                records |= await read([task_id])
+        task_ids = [item.task_id for item in self._items]
+        records = await self._services.reconciler.reconcile(task_ids, PUBLISH_TIMEOUT_S)
         for item in self._items:
             item.record = records.get(item.task_id)
             if item.task_id not in records:
                 item.error = make_quorum_timeout_error()
+            elif item.is_degraded and not item.may_be_provisional:
+                item.error = make_quorum_lost_error()
 
     def _complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
         records, template = self._services.records, item.manifest
@@ -349,6 +366,7 @@ class _PublishBatch:
         manifest = replace(
             template,
             generation=records.next_version(max(deleted, item.record_version)),
+            base=None if item.record is None else item.record.base,
             created_at=int(now_s),
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
             copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
@@ -423,7 +441,7 @@ class _PublishBatch:
             item: CopyGoal(item.goal.signed, 2, [self._services.node_id])
             for item in self._active
             if item.replaced and item.goal.count > 1 and isinstance(item.content, NewBlob)
-            if not (item.is_redundant or item.no_wait or item.is_forged)
+            if not (item.is_redundant or item.no_wait or item.is_forged or item.is_degraded)
         }
         goals, started_at = list(backups.values()), trio.current_time()
         on_progress = _track_goals(self._tracker, goals)
@@ -464,7 +482,11 @@ class _PublishBatch:
                 with _record_failure([item]):
                     await self._replace_forged_manifest(item, item.replaced)
                 item.is_in_doubt = False
-        items = [item for item in self._active if not (item.is_redundant or item.is_forged)]
+        items = [
+            item
+            for item in self._active
+            if not (item.is_redundant or item.is_forged or item.is_degraded)
+        ]
 
         def sign_for_version(item: Publication, version: int) -> SignedManifest:
             manifest = replace(item.manifest, generation=version)
@@ -485,12 +507,30 @@ class _PublishBatch:
         outcomes = await services.records.publish(writes, PUBLISH_TIMEOUT_S)
         for item, outcome in zip(items, outcomes, strict=True):
             item.is_in_doubt = isinstance(outcome, TimedOut)
-            if isinstance(outcome, GossipcacheError):
+            if isinstance(outcome, QuorumLost) and item.may_be_provisional:
+                # If an earlier attempt took effect, the replay will find it in the history.
+                item.is_in_doubt, item.record = False, _build_provisional_record(item)
+                item.goal.holders = [services.node_id]
+            elif isinstance(outcome, GossipcacheError):
                 item.error = outcome
             elif outcome.is_written:
                 item.record = dataclasses.replace(outcome.record, previous=item.replaced)
             else:
                 self._adopt_record(item, outcome.record)
+
+    async def _write_provisionally(self) -> None:
+        reconciler = self._services.reconciler
+        items = [item for item in self._active if item.is_degraded and not item.is_redundant]
+        if not items:
+            return
+        for item in items:
+            item.record = _build_provisional_record(item)
+        await reconciler.apply({item.task_id: item.record for item in items}, durability="required")
+        accepted = await reconciler.offer(item.task_id for item in items)
+        self._services.metrics.count("provisional_writes", len(items))
+        for item in items:
+            if item.task_id not in accepted:
+                item.error = make_announce_timeout_error()
 
     def _adopt_record(self, item: Publication, record: TaskRecord) -> None:
         """Take over the record's manifest if another node published the same content first."""

@@ -2,6 +2,10 @@
 
 This is the only code that changes what a reference means. It runs whenever a name is resolved,
 after a publish, when a replica reports a change, and when a pending reference expires.
+
+A degraded record never supersedes or deletes a confirmed reference. Once a quorum responds, each
+current reference that its epoch has not confirmed is *replayed*: it is written to the record, or
+else handed to `conflicts`. This covers provisional writes, lost records and joining a cluster.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.client import BATCH_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, QuorumLost, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import MAX_OTHER_BLOBS, AnnouncedTask
@@ -28,7 +32,13 @@ from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent, supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.store.rows import Reference, RemovalReason
+from gossipcache.transfer.store.index import Durability
+from gossipcache.transfer.store.rows import (
+    Reference,
+    ReferenceState,
+    RemovalReason,
+    supersede_references,
+)
 from gossipcache.transfer.store.store import Store
 
 PENDING_TTL_S = 60.0
@@ -37,7 +47,9 @@ SUPERSEDED_IDLE_TTL_S = 600.0
 """How long unused content stays once it is neither current nor previous. It may have readers."""
 RETRY_INTERVAL_S = 2.0
 BATCH_SIZE = 512
-MAX_CONCURRENT_RESTORES = 4
+PROBE_BATCH_SIZE = 32
+"""How many unconfirmed tasks are polled to find out whether their quorum has returned."""
+MAX_CONCURRENT_REPLAYS = 16
 
 Records = dict[TaskId, TaskRecord | None]
 
@@ -75,6 +87,7 @@ class Reconciler:
     def __init__(
         self,
         env: Env,
+        cluster_id: bytes,
         store: Store,
         records: RecordClient,
         announcer: SchedulerClient,
@@ -83,6 +96,7 @@ class Reconciler:
         on_changed: Callable[[Sequence[TaskId]], None],
     ) -> None:
         self._workers = env.workers
+        self._cluster_id = cluster_id
         self._store = store
         self._index = store.index
         self._records = records
@@ -97,14 +111,26 @@ class Reconciler:
         self._due_at: dict[TaskId, float] = {}
         self._timers: list[tuple[float, TaskId]] = []
         """A heap of scheduled tasks. Entries that disagree with `_due_at` are stale."""
-        self._to_restore: dict[TaskId, None] = {}
-        self._timer_wakeup, self._restore_wakeup = Wakeup(), Wakeup()
+        self._unknown: dict[TaskId, None] = {}
+        """The tasks whose record a replica lacks."""
+        self._unconfirmed: dict[TaskId, None] = {}
+        """The tasks to reconcile once their records have a quorum."""
+        self._scanned_epoch = 0
+        self.conflicts: dict[tuple[TaskId, BlobId], None] = {}
+        """The provisional references whose replay was refused."""
+        self.conflict_found = Wakeup()
+        self._timer_wakeup, self._unknown_wakeup = Wakeup(), Wakeup()
+        self._unconfirmed_wakeup = Wakeup()
 
     async def run(self) -> None:
-        """Reconcile scheduled tasks and restore lost records until cancelled."""
+        """Reconcile scheduled tasks and replay unconfirmed ones until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(supervise, self._metrics, "reconcile loop", self._reconcile_loop)
-            nursery.start_soon(supervise, self._metrics, "record restore loop", self._restore_loop)
+            for name, loop in (
+                ("reconcile loop", self._reconcile_loop),
+                ("lost record loop", self._unknown_loop),
+                ("unconfirmed reference loop", self._unconfirmed_loop),
+            ):
+                nursery.start_soon(supervise, self._metrics, name, loop)
 
     def resume_publishes(self) -> list[TaskId]:
         """Restart the deadlines of pending references after a restart, and return their tasks."""
@@ -127,8 +153,38 @@ class Reconciler:
     ) -> Records:
         """Read the records of some tasks, apply them, and return them, even if expired.
 
-        Tasks whose read timed out are omitted from the result.
+        Tasks whose read timed out are omitted from the result. For a degraded record, the result is
+        the newest version that this node or a reachable scheduler knows.
         """
+        deadline = trio.current_time() + timeout_s
+        records = await self._read_and_apply(task_ids, timeout_s)
+        degraded = {key: item for key, item in records.items() if item and item.is_degraded}
+        held = [task_id for task_id in records if self._index.get_references(task_id)]
+        replayable = [
+            task_id
+            for task_id in held
+            if task_id not in degraded and self._list_replayable(task_id)
+        ]
+        for task_id in held:
+            self._unconfirmed.pop(task_id, None)
+        self._poll_unconfirmed(task_id for task_id in held if task_id in degraded)
+        if replayable:
+            self._poll_unconfirmed(replayable)
+            with trio.move_on_at(deadline):
+                await for_each_concurrent(replayable, self._replay, limit=MAX_CONCURRENT_REPLAYS)
+                records |= await self._read_and_apply(replayable, timeout_s)
+        newer = {
+            task_id: TaskRecord(
+                item.signed, None, item.generation, (), epoch=item.epoch, is_degraded=True
+            )
+            for task_id, record in degraded.items()
+            if (item := self._index.find_current(task_id)) and item.generation > record.generation
+        }
+        if newer:
+            await self.offer(newer)
+        return records | newer
+
+    async def _read_and_apply(self, task_ids: Sequence[TaskId], timeout_s: float) -> Records:
         known = {task_id: self._index.get_known_version(task_id) for task_id in task_ids}
         records = await self._records.read_many(task_ids, timeout_s, include_expired=True)
         # Without a quorum, a record that another command has read is better than none.
@@ -136,12 +192,19 @@ class Reconciler:
             task_id: record
             for task_id in task_ids
             if task_id not in records and (record := self._records.get_cached(task_id))
-            if record.version > known[task_id]
+            if record.version > known[task_id] and not record.is_degraded
         }
         await self.apply(records | cached, known)
+        if self._records.epoch != self._scanned_epoch:
+            self._unconfirmed_wakeup.notify()
         return records
 
-    async def apply(self, records: Records, known_versions: Mapping[TaskId, int] = {}) -> None:
+    async def apply(
+        self,
+        records: Records,
+        known_versions: Mapping[TaskId, int] = {},
+        durability: Durability = "lazy",
+    ) -> None:
         """Update the references of the given tasks.
 
         A record that is older than the references is either a slow read or a real loss. It is a
@@ -156,13 +219,17 @@ class Reconciler:
             task_id: TaskId, references: Sequence[Reference]
         ) -> Sequence[Reference | RemovalReason]:
             record, version = records[task_id], index.get_known_version(task_id)
+            pending = [hold.blob_id for hold in self._holds.get(task_id, ())]
             is_older = version > (0 if record is None else record.version)
-            is_slow_read = is_older and version != known_versions.get(task_id)
-            if is_slow_read or (record is None and not is_ring_stable):
+            if record is not None and record.is_degraded:
+                planned = plan_degraded_references(references, record, pending)
+            elif is_older and version != known_versions.get(task_id):
                 postponed.append(task_id)
                 return references
-            pending = [hold.blob_id for hold in self._holds.get(task_id, ())]
-            planned = plan_references(references, record, now_s, pending, self.is_idle)
+            else:
+                planned = plan_references(
+                    references, record, now_s, pending, self.is_idle, self._can_replay
+                )
             for old, new in zip(references, planned, strict=True):
                 # The idle time starts now, because a reader may have just resolved this version.
                 if isinstance(new, Reference) and old.state != new.state == "superseded":
@@ -174,9 +241,8 @@ class Reconciler:
             self._store.set_owners(
                 {item.task_id: None for item in deleted if item.task_id not in self._holds}
             )
-            return self._store.update_references(outdated, update)
+            return self._store.update_references(outdated, update, durability)
 
-        is_ring_stable = self._records.is_stable
         outdated = [
             task_id
             for task_id in records
@@ -186,20 +252,13 @@ class Reconciler:
         deleted = [
             record.tombstone
             for task_id in outdated
-            if (record := records[task_id]) and record.tombstone
+            if (record := records[task_id]) and record.tombstone and not record.is_degraded
         ]
         if outdated:
             with trio.CancelScope(shield=True):  # Every change must be announced.
                 await self._workers.run(write)
                 self.announce(outdated)
         self.schedule(postponed, RETRY_INTERVAL_S)
-        # Replicas report missing records, but a restored tombstone looks newer to them than ours.
-        self.schedule_restore(
-            task_id
-            for task_id, record in records.items()
-            if record is not None and record.tombstone is not None
-            if _is_record_lost(index.get_references(task_id), record, now_s)
-        )
 
     def _update_invite(
         self, old: Reference, new: Reference | RemovalReason
@@ -297,39 +356,122 @@ class Reconciler:
         else:
             self._holds.pop(task_id, None)
 
-    # Lost records
+    # Unconfirmed references
 
-    def schedule_restore(self, task_ids: Iterable[TaskId]) -> None:
-        """Call `restore` in the background, because a replica lacks these tasks' records."""
-        self._to_restore |= dict.fromkeys(task_ids)
-        if self._to_restore:
-            self._restore_wakeup.notify()
+    async def offer(self, task_ids: Iterable[TaskId]) -> set[TaskId]:
+        """Offer the current manifests of degraded tasks, and return those that were accepted."""
+        current = filter(None, map(self._index.find_current, task_ids))
+        offers = {
+            item.task_id: (item.signed, item.epoch) for item in current if self._can_replay(item)
+        }
+        self._poll_unconfirmed(offers)
+        return await self._records.offer(offers)
 
-    async def restore(self, task_id: TaskId) -> None:
-        """Write a task's current manifest back to a record that is missing or older."""
-        current = self._index.find_current(task_id)
-        if current is not None:
-            await self._records.restore(current.signed)
+    async def supersede(self, reference: Reference) -> None:
+        """Release a provisional reference that has been copied to another name."""
 
-    async def _restore_loop(self) -> None:
-        async def restore(task_id: TaskId) -> None:
+        def update(item: Reference) -> Reference:
+            is_same = item.is_provisional and item.payload == reference.payload
+            return item.with_state("superseded") if is_same else item
+
+        await self.update([reference.task_id], update)
+        self.schedule([reference.task_id])
+
+    def on_unknown(self, task_ids: Iterable[TaskId]) -> None:
+        """Replay or offer some tasks in the background, because a replica lacks their records."""
+        self._unknown |= dict.fromkeys(task_ids)
+        self._unknown_wakeup.notify()
+
+    def _can_replay(self, reference: Reference) -> bool:
+        """Return False if the name would refer to content that we lack, or to another cluster's."""
+        blob = self._index.find_blob(reference.blob_id)
+        is_stored = blob is not None and blob.state != "partial"
+        return is_stored and reference.signed.manifest.cluster_id == self._cluster_id
+
+    def _list_replayable(self, task_id: TaskId) -> list[Reference]:
+        return [
+            item
+            for item in self._index.get_references(task_id)
+            if item.is_provisional and (task_id, item.blob_id) not in self.conflicts
+            if self._can_replay(item)
+        ]
+
+    async def _replay(self, task_id: TaskId) -> None:
+        for item in self._list_replayable(task_id):
             try:
-                await self.restore(task_id)
-            except GossipcacheError:  # The replica reports it again.
-                self._metrics.count("record_restores_failed")
-            self._to_restore.pop(task_id, None)
+                record = await self._records.replay(item.signed, BATCH_TIMEOUT_S)
+            except (Conflict, NotPermitted):
+                self.conflicts[task_id, item.blob_id] = None
+                self.conflict_found.notify()
+            except TaskNotFound:  # It may have been deleted, so only this node keeps it.
+                self._unconfirmed.pop(task_id, None)
+            except GossipcacheError:
+                self._metrics.count("record_replays_failed")
+                return
+            else:
+                if (kept := record.manifest) and kept.hash != item.manifest_hash:
+                    await self.update([task_id], partial(_adopt_equal_content, kept))
+
+    async def _unknown_loop(self) -> None:
+        async def replay(task_id: TaskId) -> None:
+            current = self._index.find_current(task_id)
+            if current is not None and self._can_replay(current):
+                try:
+                    # If the record has it already, this makes the coordinator repair the replica.
+                    await self._records.replay(current.signed, BATCH_TIMEOUT_S)
+                except QuorumLost:
+                    degraded.append(task_id)
+                except GossipcacheError:  # The replica reports it again.
+                    self._metrics.count("record_replays_failed")
+            self._unknown.pop(task_id, None)
 
         while True:
-            while batch := list(islice(self._to_restore, BATCH_SIZE)):
-                await for_each_concurrent(batch, restore, limit=MAX_CONCURRENT_RESTORES)
-                self.schedule(batch, RETRY_INTERVAL_S)
-            await self._restore_wakeup.wait_until(None)
+            while batch := list(islice(self._unknown, BATCH_SIZE)):
+                degraded: list[TaskId] = []
+                await for_each_concurrent(batch, replay, limit=MAX_CONCURRENT_REPLAYS)
+                await self.offer(degraded)
+                self.schedule([key for key in batch if key not in degraded], RETRY_INTERVAL_S)
+            await self._unknown_wakeup.wait_until(None)
+
+    def _poll_unconfirmed(self, task_ids: Iterable[TaskId]) -> None:
+        was_empty = not self._unconfirmed
+        self._unconfirmed |= dict.fromkeys(task_ids)
+        if was_empty and self._unconfirmed:
+            self._unconfirmed_wakeup.notify()
+
+    async def _unconfirmed_loop(self) -> None:
+        while True:
+            if (epoch := self._records.epoch) != self._scanned_epoch:
+                outdated = await self._workers.run(partial(self._find_outside_epoch, epoch))
+                self._unconfirmed |= dict.fromkeys(outdated)
+                self._scanned_epoch = epoch
+            if not self._unconfirmed:
+                await self._unconfirmed_wakeup.wait_until(None)
+                continue
+            await trio.sleep(RETRY_INTERVAL_S)
+            batch_size = PROBE_BATCH_SIZE
+            while batch := list(islice(self._unconfirmed, batch_size)):
+                for task_id in batch:  # Move it to the end, or drop it if it has no references.
+                    del self._unconfirmed[task_id]
+                    if self._index.get_references(task_id):
+                        self._unconfirmed[task_id] = None
+                with suppress(GossipcacheError):
+                    await self.reconcile([key for key in batch if key in self._unconfirmed])
+                if all(task_id in self._unconfirmed for task_id in batch):
+                    break
+                batch_size = BATCH_SIZE
+
+    def _find_outside_epoch(self, epoch: int) -> list[TaskId]:
+        return [item.task_id for item in self._index.iter_current() if item.epoch != epoch]
 
     # Announcing
 
     def announce(self, task_ids: Sequence[TaskId]) -> None:
         """Report that the references of these tasks, or their blobs, have changed."""
         for task_id in task_ids:
+            references = self._index.get_references(task_id)
+            if any(item.is_current and not item.version for item in references):
+                self._poll_unconfirmed([task_id])
             if (entry := self._build_announcement(task_id)) is None:
                 self._announcer.withdraw(task_id)
             else:
@@ -355,9 +497,10 @@ class Reconciler:
             return None
         complete = (other.blob_id for other in blobs if other and other.state == "complete")
         piece_count = blob.info.piece_count
+        unconfirmed_version = references[0].generation if references[0].is_current else 0
         return AnnouncedTask(
             references[0].task_id,
-            self._index.get_known_version(task_id),
+            max(self._index.get_known_version(task_id), unconfirmed_version),
             blob.blob_id,
             piece_count if blob.state == "complete" else blob.durable.count,
             piece_count,
@@ -387,15 +530,17 @@ def plan_references(
     now_s: float,
     pending: Collection[BlobId],
     is_idle: Callable[[Reference], bool],
+    can_replay: Callable[[Reference], bool],
 ) -> list[Reference | RemovalReason]:
-    """Decide what becomes of each of a task's references, given its record.
+    """Decide what becomes of each of a task's references, given a quorum's record.
 
     The first matching rule applies. A pending reference changes state like any other, but is never
     removed.
 
         the record                          the reference
+        has not confirmed this current one  becomes provisional, to be replayed
         has this blob as current            becomes current
-        is missing, or older than ours      stays, and the current one restores the record
+        may be revived by such a replay     stays
         has this blob as previous           becomes previous
         never named this blob               is removed
         was deleted since, or has expired   is removed
@@ -406,17 +551,30 @@ def plan_references(
     version = 0 if record is None else record.version
     history = () if record is None else record.history
     deleted_version = max((item.version for item in history if not item.digest), default=0)
-    is_record_lost = _is_record_lost(references, record, now_s)
+    epoch = 0 if record is None else record.epoch
+
+    def needs_replay(item: Reference) -> bool:
+        if not item.is_current or record is None:
+            return item.is_current
+        if live and live.blob_id == item.blob_id and live.manifest.generation >= item.generation:
+            return False
+        is_confirmed = item.epoch == epoch and item.generation <= record.generation
+        is_superseded = is_confirmed or record.has_revision(item.signed.manifest)
+        return not is_superseded and (live is None or can_replay(item))
+
+    is_record_lost = live is None and any(map(needs_replay, references))
 
     def plan(old: Reference) -> tuple[Reference, RemovalReason | None]:
+        if needs_replay(old):
+            return replace(old, epoch=0), None
+        if live is not None and old.blob_id == live.blob_id:
+            return old.with_manifest(live, "current"), None
         if is_record_lost:
             is_unused = old.state == "unpublished" or (not old.is_current and is_idle(old))
             return old, "superseded" if is_unused else None
-        if live is not None and old.blob_id == live.blob_id:
-            return old.with_manifest(live, "current"), None
         if previous is not None and old.blob_id == previous.blob_id:
             return old.with_manifest(previous, "previous"), None
-        if old.state == "unpublished" and not _was_published(old, record):
+        if old.state == "unpublished" and not (record and record.has_revision(old.signed.manifest)):
             return old, "unpublished"
         superseded = old.with_state("superseded")
         if old.generation < deleted_version:
@@ -434,30 +592,46 @@ def plan_references(
             planned.append(reason)
             continue
         # One reference suffices to remember the version, which saves rewriting all the others.
-        if not is_record_lost and (new.is_current or not has_version or new.version > version):
-            new, has_version = replace(new, version=version), True
+        is_outdated = new.is_current or not has_version or new.version > version
+        if is_outdated and not (is_record_lost or needs_replay(old)):
+            new, has_version = replace(new, version=version, epoch=epoch), True
         planned.append(replace(new, is_pending=is_pending))
     return planned
 
 
-def _is_record_lost(
-    references: Iterable[Reference], record: TaskRecord | None, now_s: float
-) -> bool:
-    """Return whether the current reference is newer than what the record has."""
-    live = None if record is None else record.get_live_manifest(now_s)
-    return any(
-        item.is_current
-        and item.generation > (0 if record is None else record.generation)
-        and (live is None or live.blob_id != item.blob_id)
+def plan_degraded_references(
+    references: Sequence[Reference], record: TaskRecord, pending: Collection[BlobId]
+) -> list[Reference | RemovalReason]:
+    """Make the reference to a degraded record's blob current, and leave confirmed ones alone."""
+    # Only a quorum can tell whether the write of an unpublished reference has succeeded.
+    planned = [
+        replace(item, is_pending=item.blob_id in pending or item.state == "unpublished")
         for item in references
-    )
+    ]
+    if (signed := record.manifest) is None:
+        return list(planned)
+    for position, old in enumerate(planned):
+        is_newer = signed.manifest.generation > old.generation
+        if old.blob_id == signed.blob_id and (is_newer or old.state in ("unpublished", "previous")):
+            planned[position] = new = replace(
+                old.with_manifest(signed, "current"),
+                version=old.version if old.is_current else 0,
+                epoch=record.epoch,
+                is_pending=old.blob_id in pending,
+            )
+            return list(supersede_references(planned, new))
+    return list(planned)
 
 
-def _was_published(reference: Reference, record: TaskRecord | None) -> bool:
-    if record is None:
-        return False
-    digest = reference.signed.manifest.digest
-    return any(
-        revision.digest == digest and revision.generation >= reference.generation
-        for revision in record.history
+def _adopt_equal_content(signed: SignedManifest, item: Reference) -> Reference:
+    is_equal = item.is_provisional and item.blob_id == signed.blob_id
+    return item.with_manifest(signed, "current") if is_equal else item
+
+
+def create_reference(
+    signed: SignedManifest, record: TaskRecord, state: ReferenceState = "current"
+) -> Reference:
+    """Return a reference to a manifest that was found in `record`."""
+    return Reference.create(
+        signed, state, 0 if record.is_degraded else record.version, record.epoch
     )

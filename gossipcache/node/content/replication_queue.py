@@ -32,6 +32,7 @@ from gossipcache.net.interface import Peer
 from gossipcache.node.content.eviction import evict_for
 from gossipcache.node.content.fetch import fetch_blob, store_references
 from gossipcache.node.content.inline_fetch import fetch_from_node, is_inline_size
+from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.content.replication import POLL_INTERVAL_S
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
@@ -149,15 +150,15 @@ class ReplicationQueue:
         services, requested = self._services, job.reference.signed
         index = services.store.index
         live = services.get_live_manifest(record)
-        version = record.version if record else 0
+        version = record.version if record and not record.is_degraded else 0
         if job.mode in ("pending", "link"):
             job.disproves = self._authorize_unpublished(job, live)
             job.reference = replace(job.reference, version=version, is_pending=True)
-        elif live is None or live.blob_id != requested.blob_id:
+        elif record is None or live is None or live.blob_id != requested.blob_id:
             # Only content that the record names may fill this node's disk.
             raise Conflict("the entry has been replaced or deleted")
         else:
-            job.reference = Reference.create(live, "current", version)
+            job.reference = create_reference(live, record)
         if (publisher := job.reference.signed.publisher) != services.node_id:
             invite = services.policy.trust.quota_group(publisher)
             job.reference = replace(job.reference, invite=invite)
@@ -302,7 +303,9 @@ class ReplicationQueue:
                         source=source,
                     )
                 if job.disproves is not None:
-                    await services.records.restore(reference.signed, disproves=job.disproves)
+                    await services.records.replay(
+                        reference.signed, RECORD_TIMEOUT_S, disproves=job.disproves
+                    )
                 # A download that ran for another caller has not made the reference pending.
                 await self._add_references([job])
         except (GossipcacheError, OSError) as error:

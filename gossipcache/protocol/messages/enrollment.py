@@ -61,6 +61,10 @@ class EnrollmentResponse(Message, frozen=True, kw_only=True, tag="admission-give
     policy: Signed
     members: Annotated[tuple[Annotated[str, Meta(max_length=80)], ...], Meta(max_length=8)]
     """Seed addresses, as `HOST:PORT`."""
+    is_volunteer: bool = False
+    """Whether the node should be a scheduler only while the cluster has too few."""
+    is_standby: bool = False
+    """Whether the cluster has enough schedulers at the moment."""
 
 
 class CertificateRenewalRequest(Message, frozen=True, kw_only=True, tag="ask-certificate"):

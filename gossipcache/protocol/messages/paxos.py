@@ -15,12 +15,11 @@ from msgspec import Meta
 from gossipcache.model.ids import TASK_ID_BYTES
 from gossipcache.protocol.codec import CompactRecord, Message
 from gossipcache.protocol.manifest import Count, NodeIdBytes, TaskIdBytes
-from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, EncodedRecord
+from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, EncodedRecord, Epoch
 
 MAX_PREVIOUS_RINGS = 16
 MAX_SCHEDULERS = 1000
 
-Lineage = Annotated[bytes, Meta(max_length=8)]
 RegisterKey = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
 """A task ID, or empty for the register that holds the next ring."""
 RegisterKeys = Annotated[tuple[RegisterKey, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
@@ -30,14 +29,14 @@ RingMembers = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_SCHEDULERS)
 class Ballot(CompactRecord, frozen=True, order=True):
     """A Paxos proposal number. Higher ballots take precedence.
 
-    `ring` and `lineage` identify the proposer's ring. `proposer` is a random ID that a scheduler
+    `epoch` and `ring` identify the proposer's ring. `proposer` is a random ID that a scheduler
     chooses at startup.
     """
 
+    epoch: Epoch = 0
     ring: Count = 0
     counter: Count = 0
     proposer: Annotated[bytes, Meta(max_length=8)] = b""
-    lineage: Lineage = b""
 
 
 NO_BALLOT = Ballot()
@@ -47,32 +46,32 @@ class PreviousRing(CompactRecord, frozen=True):
     """A superseded ring from which new replicas still have to transfer state."""
 
     number: Count
-    lineage: Lineage
     members: RingMembers
+    is_forced: bool = False
+    """Whether `members` are the survivors of an earlier epoch, all of whose records are needed."""
 
 
 class VersionedRing(CompactRecord, frozen=True):
     """The agreed set of schedulers.
 
-    A majority of each ring chooses its successor, which inherits its `lineage`. A ring formed
-    without a majority starts a new lineage. `earlier` lists the rings from which new replicas
-    transfer state, most recent first.
+    A majority of each ring chooses its successor, which inherits its `epoch`. `earlier` lists the
+    rings from which new replicas transfer state, most recent first.
     """
 
     number: Count = 0
-    lineage: Lineage = b""
+    epoch: Epoch = 0
     members: RingMembers = ()
     earlier: Annotated[tuple[PreviousRing, ...], Meta(max_length=MAX_PREVIOUS_RINGS)] = ()
 
     @property
-    def ring_id(self) -> tuple[int, bytes]:
-        """The ring's unique ID, which also orders rings of different lineages."""
-        return self.number, self.lineage
+    def ring_id(self) -> tuple[int, int]:
+        """The ring's unique ID. A higher one supersedes a lower one."""
+        return self.epoch, self.number
 
     @property
     def as_previous(self) -> PreviousRing:
         """This ring as an entry in a successor's `earlier` list."""
-        return PreviousRing(self.number, self.lineage, self.members)
+        return PreviousRing(self.number, self.members)
 
 
 NO_RING = VersionedRing()
@@ -189,13 +188,20 @@ class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_c
 
 
 class RingExchangeRequest(Message, frozen=True, kw_only=True, tag="greet"):
-    """A request to compare rings, carrying the sender's ring."""
+    """A request to compare rings. `is_leaving` asks the receiver to remove the sender."""
 
     ring: VersionedRing
+    is_leaving: bool = False
 
 
 class RingExchangeResponse(Message, frozen=True, kw_only=True, tag="greeted"):
-    """The responder's ring. `is_ready` means that the responder has finished state transfer."""
+    """The responder's ring.
+
+    `is_ready` means that the responder has finished state transfer, and `born` is the number of its
+    first ring.
+    """
 
     ring: VersionedRing
     is_ready: bool
+    born: Count = 0
+    is_leaving: bool = False

@@ -8,6 +8,12 @@
     WatchRecordRequest        ->
                               <-       WatchRecordResponse
 
+    any node                           each live replica of a degraded record
+    PeekRecordsRequest        ->
+                              <-       PeekRecordsResponse
+    OfferRecordsRequest       ->
+                              <-       OfferRecordsResponse
+
     any node                           each scheduler
     ListTasksRequest          ->
                               <-       ListTasksResponse
@@ -42,6 +48,8 @@ EncodedRecord = Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]
 WriteId = Annotated[bytes, Meta(min_length=WRITE_ID_BYTES, max_length=WRITE_ID_BYTES)]
 ErrorCode = Annotated[str, Meta(max_length=40)]
 """An error code, or empty on success."""
+Epoch = Count
+"""A succession of rings in which records are linearizable (see `dht.records.epoch`), or 0."""
 
 
 T = TypeVar("T")
@@ -112,10 +120,10 @@ class RecordChange(MapRecord, frozen=True, kw_only=True):
     (unconditional), the expected content digest, or the expected generation in decimal. For a
     tombstone: the expected record version, or empty.
     """
-    is_restore: bool = False
-    """Whether a holder is restoring a lost record from `manifest` and its `renewal`, if any."""
+    is_replay: bool = False
+    """Whether a holder is submitting an unconfirmed `manifest`, and its `renewal` if any."""
     disproves: Digest | None = None
-    """The hash of a forged manifest to replace. A scheduler sets this together with `is_restore`
+    """The hash of a forged manifest to replace. A scheduler sets this together with `is_replay`
     after verifying that the cid is the digest of the content of `manifest`."""
     seen: Count | None = None
     """The record version that the sender knew before its first attempt."""
@@ -130,7 +138,10 @@ class ReadRecordsRequest(Message, frozen=True, kw_only=True, tag="read_records")
 class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"):
     """The requested records, in request order, truncated to fit in one message.
 
-    A record is None if no quorum was reached. `wall_s` is the low median of the schedulers' clocks,
+    A record is None if no quorum was reached. `degraded` lists those whose quorum needs a
+    scheduler that is declared dead, so that retrying is pointless.
+
+    `wall_s` is the low median of the schedulers' clocks,
     as a Unix timestamp, and determines expiry. `latest_wall_s` is the high median, at which a new
     TTL starts. `is_time_confirmed` is true if at least two clocks were read, or if the cluster has
     only one scheduler.
@@ -140,6 +151,61 @@ class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"
     wall_s: Count
     latest_wall_s: Count
     is_time_confirmed: bool
+    epoch: Epoch
+    degraded: TaskIdBatch = ()
+
+
+class PeekRecordsRequest(Message, frozen=True, kw_only=True, tag="peek_records"):
+    """A request for one scheduler's newest version of some degraded records."""
+
+    task_ids: TaskIdBatch
+
+
+class PeekedRecord(CompactRecord, frozen=True):
+    """A record that no quorum has vouched for.
+
+    `epoch` is 0 if the record is provisional, or if it is missing and the responder is not one of
+    its replicas.
+    """
+
+    value: EncodedRecord
+    epoch: Epoch
+
+
+class PeekRecordsResponse(Message, frozen=True, kw_only=True, tag="records_peeked"):
+    """The requested records, in request order, truncated to fit in one message."""
+
+    records: Annotated[tuple[PeekedRecord, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class RecordOffer(CompactRecord, frozen=True):
+    """A holder's manifest, and the epoch that confirmed it, or 0 if it is provisional."""
+
+    manifest: Signed
+    renewal: Signed | None
+    epoch: Epoch
+
+
+class OfferRecordsRequest(Message, frozen=True, kw_only=True, tag="offer_records"):
+    """A request to serve manifests from memory for as long as their records are degraded."""
+
+    offers: Annotated[tuple[RecordOffer, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class OfferRecordsResponse(Message, frozen=True, kw_only=True, tag="records_offered"):
+    """The tasks for which the responder now serves the offered manifest or a newer one."""
+
+    accepted: TaskIdBatch
+
+
+class ForgetRequest(Message, frozen=True, kw_only=True, tag="forget_members"):
+    """A scheduler's request to treat offline members as gone for good."""
+
+    nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=1000)]
+
+
+class ForgetResponse(Message, frozen=True, kw_only=True, tag="members_forgotten"):
+    """An acknowledgement of a `ForgetRequest`."""
 
 
 class WatchRecordRequest(Message, frozen=True, kw_only=True, tag="await_version"):
@@ -176,6 +242,7 @@ class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_writ
     """The result of each change, in request order, truncated to fit in one message."""
 
     results: Annotated[tuple[WriteResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    epoch: Epoch
 
 
 MAX_TASKS_PER_PAGE = 1000
@@ -229,3 +296,7 @@ class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):
     tasks: Annotated[tuple[ListedTask, ...], Meta(max_length=MAX_TASKS_PER_PAGE)]
     until: TaskName | None
     """The last name that this page covers, or None if it is the last page."""
+    is_degraded: bool = False
+    """Whether some records are degraded, so that the listing may be out of date."""
+    offline: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=1000)] = ()
+    """The offline ring members, if they include all the replicas of some records."""

@@ -84,13 +84,3 @@ class StorageProofResponse(Message, frozen=True, kw_only=True, tag="storage_prov
     """For each task, the BLAKE2b-256 digest of the nonce, the responder's id and the samples."""
 
     digests: Annotated[tuple[Digest | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
-
-
-class SuccessorRequest(Message, frozen=True, kw_only=True, tag="successor_request"):
-    """A draining scheduler's request to check whether the receiver will remain in the cluster."""
-
-
-class SuccessorResponse(Message, frozen=True, kw_only=True, tag="successor_response"):
-    """Whether the responder is on the ring, holds its records and is not being drained."""
-
-    is_staying: bool

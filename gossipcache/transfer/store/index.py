@@ -138,7 +138,7 @@ class StoreIndex:
         )
 
     def find_current(self, task_id: TaskId) -> Reference | None:
-        """Return a task's current reference. The record may have changed since it was read."""
+        """Return a task's newest current reference. The record may have changed since."""
         return next((item for item in self.get_references(task_id) if item.is_current), None)
 
     def get_known_version(self, task_id: TaskId) -> int:
@@ -149,7 +149,7 @@ class StoreIndex:
         return list(map(TaskId, self._list_ids(_TASK)))
 
     def iter_current(self) -> Iterator[Reference]:
-        """Yield the current reference of every task that has one."""
+        """Yield every current reference."""
         groups = map(self.get_references, self.list_task_ids())
         return (item for references in groups for item in references if item.is_current)
 

@@ -187,7 +187,7 @@ def _remove_inconsistent_rows(store: Store) -> None:
             is_deleted = item.generation <= index.get_deleted_generation(task_id)
             blob = index.find_blob(item.blob_id)
             has_blob = blob is not None and blob.location.file_number not in missing
-            if not has_blob or (is_deleted and not item.is_pending):
+            if not has_blob or (is_deleted and not (item.is_pending or item.is_provisional)):
                 removed.append(item)
     index.write("best_effort", removed=removed)
     store.collect_garbage()

@@ -6,7 +6,7 @@ As in Git, content is immutable and addressed by its hash (`Blob`), and a name o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Literal
 
@@ -156,13 +156,18 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
 
 class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """The binding of a task to a blob. A task has at most one current reference."""
+    """The binding of a task to a blob.
+
+    A task has several current references only while no quorum has told us which one is right.
+    """
 
     task_id: TaskId
     blob_id: BlobId
     state: ReferenceState
     version: int
-    """The version of the task's record from which `state` was derived."""
+    """The version of the task's record from which `state` was derived, or 0 without a quorum."""
+    epoch: int
+    """The epoch that confirmed the manifest, or 0."""
     payload: bytes
     key: bytes
     signature: bytes
@@ -180,7 +185,9 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """The publisher's invite, if this copy is charged to the publisher (see `PeerQuotas`)."""
 
     @classmethod
-    def create(cls, signed: SignedManifest, state: ReferenceState, version: int) -> Reference:
+    def create(
+        cls, signed: SignedManifest, state: ReferenceState, version: int, epoch: int = 0
+    ) -> Reference:
         """Create a reference to the blob of a verified manifest."""
         manifest = signed.manifest
         return cls(
@@ -188,6 +195,7 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
             blob_id=signed.blob_id,
             state=state,
             version=version,
+            epoch=epoch,
             payload=signed.signed.payload,
             key=signed.signed.key,
             signature=signed.signed.signature,
@@ -212,13 +220,18 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     def is_current(self) -> bool:
         return self.state == "current"
 
+    @property
+    def is_provisional(self) -> bool:
+        """Whether this is current only until it has been replayed to the record."""
+        return self.is_current and not self.epoch
+
     def is_expired(self, now_s: float) -> bool:
         return self.expires_at is not None and self.expires_at <= now_s
 
     def with_manifest(self, signed: SignedManifest, state: ReferenceState) -> Reference:
         """Return this reference under `signed`, which must describe the same blob.
 
-        A renewal is never undone, because `signed` may come from a record that was restored
+        A renewal is never undone, because `signed` may come from a record that was replayed
         without it.
         """
         if signed.signed.payload == self.payload and (
@@ -226,7 +239,7 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         ):
             return self.with_state(state)
         return replace(
-            Reference.create(signed, state, self.version),
+            Reference.create(signed, state, self.version, self.epoch),
             is_pending=self.is_pending,
             is_pinned=self.with_state(state).is_pinned,
             invite=self.invite,
@@ -250,25 +263,43 @@ class Deletion(Struct, frozen=True, array_like=True):
 
 def merge_reference(existing: Sequence[Reference], new: Reference) -> list[Reference]:
     """Return a task's references after adding `new`."""
-    if new.is_current and any(
-        item.version > new.version or (item.is_current and item.generation > new.generation)
-        for item in existing
-    ):
+    if new.is_current and any(_supersedes(item, new) for item in existing):
         new = new.with_state("superseded")  # The record has changed since the caller read it.
     others = [item for item in existing if item.blob_id != new.blob_id]
     if old := next((item for item in existing if item.blob_id == new.blob_id), None):
+        is_update = new.is_current and (new.version > 0 or not old.is_current)
         is_own_publish = new.is_pending and new.invite is None
         is_recharged = new.is_current and (new.invite is not None or new.key != old.key)
         new = replace(
-            old.with_manifest(new.signed, "current") if new.is_current else old,
-            version=max(old.version, new.version) if new.is_current else old.version,
+            old.with_manifest(new.signed, "current") if is_update else old,
+            version=new.version if is_update else old.version,
+            epoch=new.epoch if is_update else old.epoch,
             is_pending=old.is_pending or new.is_pending,
             is_pinned=old.is_pinned or new.is_pinned,
             invite=new.invite if is_own_publish or is_recharged else old.invite,
         )
-    if new.is_current:
-        others = [item.with_state("superseded") if item.is_current else item for item in others]
-    return [new, *others]
+    return [new, *supersede_references(others, new)]
+
+
+def supersede_references(references: Iterable[Reference], newer: Reference) -> list[Reference]:
+    """Return `references`, with those that `newer` has replaced marked as superseded."""
+    return [
+        item.with_state("superseded")
+        if item.is_current and newer.is_current and _supersedes(newer, item)
+        else item
+        for item in references
+    ]
+
+
+def _supersedes(newer: Reference, older: Reference) -> bool:
+    """Return whether `newer` proves that the current reference `older` is out of date.
+
+    Only a quorum can supersede confirmed content, and only its publisher a provisional write.
+    """
+    if older.is_provisional:
+        is_rewrite = newer.is_provisional and newer.key == older.key and not older.version
+        return is_rewrite and newer.generation > older.generation
+    return newer.epoch == older.epoch and newer.version > (older.version or older.generation)
 
 
 @lru_cache(maxsize=1024)

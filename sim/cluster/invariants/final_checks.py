@@ -12,6 +12,7 @@ from functools import partial
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ExportResult
+from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from gossipcache.requests import TaskQuery
 from gossipcache.transfer.store.files import BLOCK_BYTES
 from gossipcache.transfer.store.rows import LinkStamp, Reference
@@ -53,7 +54,9 @@ async def check_store(cluster: SimCluster, name: str) -> None:
     for reference in await cluster.run_on_node(name, _list_complete_tasks):
         manifest = reference.signed.manifest
         task = TaskQuery(manifest.cid, manifest.tag, blob_id=reference.blob_id.hex())
-        contents = cluster.oracle.model.histories[task.cid, task.tag].collect_contents()
+        # The scenarios that produce conflict copies import without a tag.
+        tag = "" if task.tag.startswith(CONFLICT_TAG_PREFIX) else task.tag
+        contents = cluster.oracle.model.histories[task.cid, tag].collect_contents()
         if (expected := contents.get(manifest.digest)) is None:
             cluster.report_violation(f"{name} lists task {task.cid!r}, which was never imported")
             continue
@@ -78,7 +81,9 @@ def check_references(cluster: SimCluster, name: str) -> None:
         cid = references[0].signed.manifest.cid
         if not all(store.index.find_blob(item.blob_id) for item in references):
             cluster.report_violation(f"{name} has a reference of {cid!r} without its blob")
-        if sum(item.is_current for item in references) > 1:
+        # Writes of different epochs cannot be ordered until they have been replayed.
+        epochs = [item.epoch for item in references if item.is_current and not item.is_provisional]
+        if len(set(epochs)) < len(epochs):
             cluster.report_violation(f"{name} has several current references of {cid!r}")
     blobs = list(store.index.iter_blobs())
     segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}

@@ -86,7 +86,7 @@ def _running_instances(cluster: SimCluster) -> list[NodeInstance]:
 
 async def _monitor_membership_view(cluster: SimCluster, instance: NodeInstance) -> None:
     membership = instance.node.services.membership
-    version, epoch = -1, b""
+    version, digest = -1, b""
     before: tuple[Member, ...] = ()
     while True:
         version = await membership.wait_for_change(version)
@@ -98,10 +98,10 @@ async def _monitor_membership_view(cluster: SimCluster, instance: NodeInstance) 
         if cluster.members_only:
             continue  # In large clusters, rings are compared only at the end.
         ring = membership.ring()
-        if ring.epoch != epoch:
-            epoch = ring.epoch
+        if ring.digest != digest:
+            digest = ring.digest
             replicas = tuple(ring.replicas(task_id, 3) for task_id in SAMPLE_TASK_IDS)
-            cluster.oracle.check_ring_agreement(instance.process.name, epoch.hex(), replicas)
+            cluster.oracle.check_ring_agreement(instance.process.name, digest.hex(), replicas)
 
 
 def _check_view_change(

@@ -230,10 +230,10 @@ class Oracle:
             if output.machine == name and not output.has_appeared:
                 self._check_output(output, disk)
 
-    def check_ring_agreement(self, viewer: str, epoch: str, replicas: Replicas) -> None:
-        """Check that all nodes with the same ring epoch compute the same replicas."""
-        if self._replicas.setdefault(epoch, replicas) != replicas:
-            self._report(f"{viewer} disagrees on replica placement within one ring epoch")
+    def check_ring_agreement(self, viewer: str, digest: str, replicas: Replicas) -> None:
+        """Check that all nodes with the same ring digest compute the same replicas."""
+        if self._replicas.setdefault(digest, replicas) != replicas:
+            self._report(f"{viewer} disagrees on replica placement within one ring digest")
 
     def record_incarnation(self, member: str, incarnation: int) -> int:
         """Record an incarnation announced by `member` and return its highest so far."""

@@ -107,6 +107,8 @@ async def check_liveness(cluster: SimCluster) -> None:
         )
         return
     await cluster.wait_converged(len(permanent), CONVERGENCE_TIMEOUT_S)
+    if len(permanent) < len(cluster.machines):
+        await cluster.forget_stopped_machines()
     await cluster.expect_eventually(
         "records fully replicated",
         lambda: all(
@@ -137,7 +139,7 @@ def _is_fully_replicated(cluster: SimCluster, cid: str) -> bool:
 
 def _is_stored_anywhere(cluster: SimCluster, cid: str) -> bool:
     return any(
-        task.cid == cid
+        (task.cid, task.tag) == (cid, "")
         for name in cluster.running_names()
         for task in cluster.node(name).list_tasks()
     )

@@ -192,7 +192,7 @@ async def wait_until(condition: Callable[[], bool], limit_s: float = 30) -> None
 async def test_joined_nodes_agree_on_ring(autojump_clock: trio.testing.MockClock) -> None:
     async with open_cluster(5) as (_, nodes, _nursery):
         await wait_until(lambda: all(len(node.service.ring().members) == 5 for node in nodes))
-        assert len({node.service.ring().epoch for node in nodes}) == 1
+        assert len({node.service.ring().digest for node in nodes}) == 1
         assert all(node.service.joined.is_set() for node in nodes)
         assert nodes[1].service.resolve(node_id(4)) == address(4)
         assert nodes[1].service.is_alive(node_id(4))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import PurePath
 from typing import Any
 
@@ -14,7 +14,7 @@ from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import ManifestWrite, PublishResult, RecordClient
 from gossipcache.dht.records.server import RecordDependencies
 from gossipcache.dht.ring import Ring
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.pool import LoopbackTransport
@@ -67,6 +67,14 @@ class Node:
             is_alive=cluster.is_alive,
             schedulers=lambda: cluster.live,
             is_sole_scheduler=lambda: cluster.live == [self.node_id],
+            is_forgotten=lambda node: node in cluster.forgotten,
+            may_found_ring=lambda: all(
+                node.node_id in {*cluster.live, *cluster.forgotten}
+                for node in cluster.nodes
+                if node.is_scheduler
+            ),
+            is_first_join=lambda: False,
+            on_reset=lambda: None,
             get_quota_invite=cluster.invites.get,
             may_write=lambda signer, publisher: cluster.anyone_may_write or publisher == signer,
             ensure_policy=cluster.ensure_policy,
@@ -133,6 +141,12 @@ class Node:
         )
         return await self.service.delete(tombstone, timeout_s=10.0)
 
+    async def replay(self, signed: SignedManifest, disproves: SignedManifest | None = None) -> bool:
+        """Replay a manifest, and return whether it is current afterwards."""
+        with suppress(Conflict, TaskNotFound):
+            await self.service.replay(signed, 10.0, disproves=disproves)
+        return await self.service.read_manifest(signed.task_id, timeout_s=10.0) == signed
+
     async def read(self, cid: str) -> str | None:
         """Return the digest of a task's content, or None if the task does not exist."""
         record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
@@ -154,6 +168,7 @@ class Cluster:
         self.invites: dict[NodeId, bytes] = {}
         """The invite that each peer joined with."""
         self.live: list[NodeId] = []
+        self.forgotten: set[NodeId] = set()
         self.nodes: list[Node] = []
 
     def add(self, *, is_scheduler: bool = True) -> Node:
@@ -180,11 +195,15 @@ class Cluster:
         for node in self.nodes:
             node.service.on_members_changed()
 
+    def forget(self, *nodes: Node) -> None:
+        self.forgotten.update(node.node_id for node in nodes)
+        self.set_live(self.live)
+
     async def wait_stable(self) -> None:
         """Wait until all live schedulers agree on the ring and have copied their records."""
         for node in self.nodes:
             if node.node_id in self.live:
-                while node.service.ring.members != tuple(self.live):  # noqa: ASYNC110
+                while not node.service.is_stable:  # noqa: ASYNC110
                     await trio.sleep(0.05)
                 await node.service.wait_synced()
 

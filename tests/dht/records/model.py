@@ -5,11 +5,11 @@ clock, network and disk are simulated, and each seed determines one history. Mes
 lost. Schedulers crash, lose their disks, join and leave, and learn of these events at different
 times.
 
-    python -m tests.dht.records.model --seeds 2000 --faults {one,overlap,any} [--alone]
+    python -m tests.dht.records.model --seeds 2000 --faults {one,overlap,any} [--forget]
 
-`--show SEED` prints one history. `--alone` lets schedulers continue without a majority. That can
-lose acknowledged writes, so checking starts ten seconds after the last fault. `--deletes` uses more
-records, and also deletes them and purges their tombstones.
+`--show SEED` prints one history. With `--forget`, each side of a partition may forget the other,
+and each epoch is checked by itself. `--deletes` uses more records, and also deletes them and purges
+their tombstones. At the end, the dead are forgotten, and a single ring must remain.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ import heapq
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Any
 
 from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value
 from gossipcache.dht.records.mutations import RecordMutation, find_purgeable
 from gossipcache.dht.records.proposer import Proposer, ResponsesByNode
-from gossipcache.dht.records.reconfiguration import Reconfigurer
+from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.errors import TimedOut
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import Message
@@ -42,8 +43,7 @@ from tests.fakes.env import START_S
 LOSS_RATE = 0.05
 MULTICAST_TIMEOUT_S = 0.8
 RUN_DURATION_S = 45.0
-ALONE_FAULTS_S = 25.0
-QUIET_S = 10.0
+QUIET_S = 40.0
 TOMBSTONE_RETENTION_S = 17.0
 """Tombstone retention, shortened from 30 days. It must exceed the duration of any request."""
 
@@ -68,15 +68,18 @@ class Call:
 class World:
     """The simulated clock, event queue and network."""
 
-    def __init__(self, seed: int, faults: str, *, alone: bool) -> None:
+    def __init__(self, seed: int, faults: str, *, forget: bool) -> None:
         self.random = random.Random(seed)
-        self.alone = alone
+        self.may_forget = forget
         self.faults = faults
         self.now = 0.0
         self.nodes: dict[NodeId, Scheduler] = {}
         self.cut: set[NodeId] = set()
         self.log: list[str] = []
-        self.history: list[HistoryEntry] = []
+        self.histories: dict[int, list[HistoryEntry]] = {}
+        """The completed operations of each epoch."""
+        self.may_change_epoch = False
+        """Whether a scheduler has been forgotten or has lost its disk."""
         self.request_count = self.response_count = self.purged_count = 0
         self.deletions: set[bytes] = set()
         """The write IDs of all deletions, including unacknowledged ones."""
@@ -185,6 +188,7 @@ class Scheduler:
         self.world = world
         self.id = node_id(name)
         self.members = {*members, self.id}
+        self.forgotten: set[NodeId] = set()
         self.disk: dict[bytes, bytes] = {}
         self.boot_count = 0
         self.is_up = False
@@ -197,13 +201,14 @@ class Scheduler:
         self.replica = Acceptor(self.id)
         for key, value in self.disk.items():
             self.replica.load_journal_entry(key, value)
-        if world.now and not world.alone:  # A partitioned new node must not bootstrap a ring.
-            self.replica.bootstrap_ring = lambda _lineage: None  # type: ignore
         line = SimTransport(world, self.id)
         self.proposer = Proposer(self.replica, line, world.random)
-        self.reconfigurer = Reconfigurer(
-            self.proposer, lambda: self.members, allow_minority=world.alone
+        view = SchedulerView(
+            lambda: self.members,
+            lambda node: node in self.forgotten,
+            lambda: self.members >= world.nodes.keys() - self.forgotten,
         )
+        self.reconfigurer = Reconfigurer(self.proposer, view)
         life = self.boot_count
         self.is_alive = lambda: self.is_up and self.boot_count == life
         world.spawn(self._work(), self.is_alive)
@@ -218,11 +223,11 @@ class Scheduler:
     async def _work(self) -> None:
         while True:
             before = self.replica.ring
-            await self.reconfigurer.step(self.world.now)
+            await self.reconfigurer.step(START_S + self.world.now)
             self.sync()
             if self.replica.ring != before:
                 ring = self.replica.ring
-                self.world.log_event(self.name, "is on ring", ring.number, _names(ring.members))
+                self.world.log_event(self.name, "is on ring", ring.ring_id, _names(ring.members))
             await self._purge_tombstones()
             await self.world.sleep(0.2 + 0.3 * self.world.random.random())
 
@@ -282,11 +287,14 @@ class Client:
     ) -> None:
         self.world, self.name, self.keys = world, name, keys
         self.writes, self.deletes = writes, deletes
+        self._epochs: set[int] = set()
+        """The epochs of the schedulers that have responded to the current operation."""
 
     async def work(self) -> None:
         world = self.world
-        while True:
+        while world.now < RUN_DURATION_S:
             await world.sleep(world.random.random() * 1.5)
+            self._epochs = set()
             key = world.random.choice(self.keys)
             begin = world.now
             world.request_count += 1
@@ -305,7 +313,8 @@ class Client:
                 begin, world.now, self.writes, self.name, key, last.version, last.write_id, before,
                 last.write_id in world.deletions,
             )  # fmt: skip
-            world.history.append(seen)
+            if len(self._epochs) == 1:
+                world.histories.setdefault(self._epochs.pop(), []).append(seen)
 
     async def _read(self, key: TaskId) -> Register | None:
         for _ in range(4):
@@ -360,7 +369,9 @@ class Client:
                     step(result)
 
             async def run() -> None:
+                epochs, epoch = self._epochs, node.replica.ring.epoch
                 result = await work(node)
+                epochs |= {epoch, node.replica.ring.epoch} - {0}
                 world.send(finish, result)
 
             world.spawn(run(), node.is_alive)
@@ -384,12 +395,30 @@ class Nemesis:
         self.world = world
         self.count = len(world.nodes)
 
-    def notify_members(self, name: NodeId, alive: bool) -> None:
+    def notify_members(self, name: NodeId) -> None:
         """Notify each scheduler of a membership change after a random delay."""
         for node in list(self.world.nodes.values()):
-            if node.id != name:
-                change = node.members.add if alive else node.members.discard
-                self.world.call_later(self.world.random.random() * 2.5, change, name)
+            self.world.call_later(self.world.random.random() * 2.5, self.update_view, node, name)
+
+    def update_view(self, node: Scheduler, name: NodeId) -> None:
+        world = self.world
+        if name == node.id:
+            return
+        if world.nodes[name].is_up and (name in world.cut) == (node.id in world.cut):
+            node.members.add(name)
+            node.forgotten.discard(name)
+        else:
+            node.members.discard(name)
+
+    def notify_all(self) -> None:
+        for name in self.world.nodes:
+            self.notify_members(name)
+
+    def forget_offline(self, side: Iterable[NodeId]) -> None:
+        """Have the schedulers in `side` forget those that they consider dead."""
+        for node in map(self.world.nodes.__getitem__, side):
+            node.forgotten = self.world.nodes.keys() - node.members
+            self.world.may_change_epoch |= bool(node.forgotten)
 
     def join(self) -> None:
         world = self.world
@@ -398,13 +427,15 @@ class Nemesis:
         node = Scheduler(world, f"S{self.count}", source.members)
         self.count += 1
         world.nodes[node.id] = node
-        self.notify_members(node.id, True)
+        self.notify_all()
 
     async def work(self) -> None:
         world = self.world
         r = world.random
-        while world.now < (ALONE_FAULTS_S if world.alone else RUN_DURATION_S):
+        while True:
             await world.sleep(9 + 3 * r.random() if world.faults == "one" else 6 * r.random())
+            if world.now >= RUN_DURATION_S:
+                return
             up = [node for node in world.nodes.values() if node.is_up]
             node, away = r.choice(up), r.choice((0.3, 4.0))
             what = r.choice(
@@ -419,27 +450,30 @@ class Nemesis:
             elif len(up) > 2 + (what == "leave"):
                 node.is_up = False
                 if what != "crash" or away > 1:
-                    world.call_later(1 + r.random(), self.notify_members, node.id, False)
+                    world.call_later(1 + r.random(), self.notify_members, node.id)
                 if what == "wipe" and r.random() < 0.5:
                     world.call_later(4, self.join)
                 elif what == "wipe":  # Restart with the same key and an empty disk.
                     node.disk.clear()
+                    world.may_change_epoch = True
                     world.call_later(4, self.restart, node)
                 if what == "crash":
                     world.call_later(away, self.restart, node)
 
     def restart(self, node: Scheduler) -> None:
         node.boot()
-        self.notify_members(node.id, True)
+        self.notify_all()
 
     def partition(self, far: set[NodeId]) -> None:
         """Partition the schedulers in `far` from the rest for five seconds."""
         world = self.world
         world.cut = far
-        for node in sorted(far):
-            world.call_later(1.5, self.notify_members, node, False)
-            world.call_later(6, self.notify_members, node, True)
+        world.call_later(1, self.notify_all)
+        for side in (sorted(far), sorted(world.nodes.keys() - far)):
+            if world.may_forget and world.random.random() < 0.5:
+                world.call_later(3.6, self.forget_offline, side)
         world.call_later(5, far.clear)
+        world.call_later(5.5, self.notify_all)
 
 
 @dataclass
@@ -455,11 +489,11 @@ def simulate(
     seed: int,
     faults: str = "one",
     *,
-    alone: bool = False,
+    forget: bool = False,
     deletes: bool = False,
 ) -> Result:
     """Simulate one history and check that each record is linearizable."""
-    world = World(seed, faults, alone=alone)
+    world = World(seed, faults, forget=forget)
     names = [f"S{number}" for number in range(world.random.randint(3, 5))]
     ids = [node_id(name) for name in names]
     for name in names:
@@ -471,19 +505,24 @@ def simulate(
     world.run_until(5.0)  # Let the schedulers agree on a ring.
     for client in clients:
         world.spawn(client.work())
-    world.spawn(Nemesis(world).work())
-    world.run_until(RUN_DURATION_S)
-    since = ALONE_FAULTS_S + QUIET_S if alone else 0.0
-    counted = [one for one in world.history if one.begin >= since]
-    known = {one.write for one in world.history}
-    failures = (
-        find_linearizability_violation(
-            [one for one in counted if one.key == key],
+    nemesis = Nemesis(world)
+    world.spawn(nemesis.work())
+    world.run_until(RUN_DURATION_S + 10)
+    epochs = {node.replica.ring.epoch for node in world.nodes.values()} - {0}
+    failure = None
+    if len(epochs | world.histories.keys()) > 1 and not world.may_change_epoch:
+        failure = "the epoch changed without a reason"
+    known = {one.write for history in world.histories.values() for one in history}
+    for history, key in product(world.histories.values(), keys):
+        failure = failure or find_linearizability_violation(
+            [one for one in history if one.key == key],
             may_be_deleted=world.deletions - known != set(),
         )
-        for key in keys
-    )
-    failure = next((one for one in failures if one), None)
+    nemesis.forget_offline(world.nodes)
+    world.run_until(RUN_DURATION_S + QUIET_S)
+    up = [node for node in world.nodes.values() if node.is_up]
+    if {node.replica.ring.members for node in up} != {tuple(sorted(node.id for node in up))}:
+        failure = failure or "the schedulers have not converged on one ring"
     return Result(world, failure, world.response_count / max(1, world.request_count))
 
 
@@ -492,19 +531,19 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=500)
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--faults", choices=("one", "overlap", "any"), default="one")
-    parser.add_argument("--alone", action="store_true")
+    parser.add_argument("--forget", action="store_true")
     parser.add_argument("--deletes", action="store_true")
     parser.add_argument("--show", type=int)
     options = parser.parse_args()
     if options.show is not None:
         result = simulate(
-            options.show, options.faults, alone=options.alone, deletes=options.deletes
+            options.show, options.faults, forget=options.forget, deletes=options.deletes
         )
         print(*result.world.log, result.failure, sep="\n")
         return
     bad, answered, forgotten = [], 0.0, 0
     for seed in range(options.first, options.first + options.seeds):
-        result = simulate(seed, options.faults, alone=options.alone, deletes=options.deletes)
+        result = simulate(seed, options.faults, forget=options.forget, deletes=options.deletes)
         answered += result.response_rate
         forgotten += result.world.purged_count
         if result.failure:

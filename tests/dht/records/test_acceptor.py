@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.dht.records import acceptor as replica_module
-from gossipcache.dht.records.acceptor import Acceptor, hash_rows, pick_newest_register
+from gossipcache.dht.records.acceptor import Acceptor, hash_rows
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
@@ -14,8 +14,8 @@ from gossipcache.protocol.messages.paxos import (
     PaxosPrepareRequest,
     PaxosReadRequest,
     PaxosResponse,
+    PreviousRing,
     Proposal,
-    Register,
     RegisterResult,
     RingExchangeRequest,
     StateTransferRequest,
@@ -24,13 +24,14 @@ from gossipcache.protocol.messages.paxos import (
 )
 
 ME, OTHER = NodeId(b"a" * 16), NodeId(b"b" * 16)
+EPOCH = 7
 KEY = TaskId(b"k" * 32)
 
 
 def make_sole_acceptor() -> Acceptor:
     """Create an acceptor that is the only member of its ring."""
     replica = Acceptor(ME)
-    replica.bootstrap_ring(b"lineage")
+    replica.bootstrap_ring(EPOCH)
     return replica
 
 
@@ -42,7 +43,7 @@ def send_request(replica: Acceptor, message: Message) -> RegisterResult:
 
 
 def ballot(counter: int) -> Ballot:
-    return Ballot(1, counter, b"", b"lineage")
+    return Ballot(EPOCH, 1, counter)
 
 
 def prepare(replica: Acceptor, counter: int) -> RegisterResult:
@@ -95,7 +96,7 @@ def test_late_accept_does_not_resurrect_purged_record() -> None:
 def test_request_on_old_ring_is_rejected_with_current_ring() -> None:
     replica = make_sole_acceptor()
     old = replica.ring
-    later = VersionedRing(2, b"lineage", (ME, OTHER), (old.as_previous,))
+    later = VersionedRing(2, EPOCH, (ME, OTHER), (old.as_previous,))
     replica.handle_request(RingExchangeRequest(ring=later), OTHER)
     assert replica.ring == later
     response = replica.handle_request(PaxosReadRequest(ring=old, keys=(KEY,)), OTHER)
@@ -104,16 +105,23 @@ def test_request_on_old_ring_is_rejected_with_current_ring() -> None:
 
 def test_empty_acceptor_rejects_ring_that_already_includes_it() -> None:
     replica = Acceptor(ME)
-    assert not replica.adopt_ring(VersionedRing(4, b"lineage", (ME, OTHER)))
-    assert replica.adopt_ring(VersionedRing(5, b"lineage", (OTHER,)))
+    assert not replica.adopt_ring(VersionedRing(4, EPOCH, (ME, OTHER)))
+    assert replica.adopt_ring(VersionedRing(5, EPOCH, (OTHER,)))
     assert replica.state.first_ring_number == 5
 
 
-def test_pick_newest_compares_versions_across_lineages() -> None:
-    here = Register(accepted=Ballot(9, 1, b"", b"one"), version=3)
-    there = Register(accepted=Ballot(2, 1, b"", b"two"), version=4)
-    late = Register(accepted=Ballot(1, 9, b"", b"two"), version=9)
-    assert pick_newest_register([here, there, late]) == there
+@pytest.mark.parametrize("is_survivor", [False, True])
+def test_acceptor_keeps_records_in_higher_epoch_only_when_survivor(is_survivor: bool) -> None:
+    replica = make_sole_acceptor()
+    accept(replica, 1, b"value")
+    survivors = (ME, OTHER) if is_survivor else (OTHER,)
+    ring = VersionedRing(2, EPOCH + 1, survivors, (PreviousRing(1, survivors, is_forced=True),))
+    assert replica.adopt_ring(ring)
+    assert (KEY in replica.registers) == is_survivor
+
+
+def test_acceptor_ignores_ring_when_its_epoch_is_lower() -> None:
+    assert not make_sole_acceptor().adopt_ring(VersionedRing(99, EPOCH - 1, (OTHER,)))
 
 
 @pytest.mark.parametrize(("records", "scanned"), [(300, 5000), (6, 1), (6, 5)])
@@ -128,7 +136,7 @@ def test_state_transfer_copies_all_records_in_pages(
         message = PaxosAcceptRequest(ring=old.ring, ballot=ballot(1), proposals=(proposal,))
         old.handle_request(message, ME)
     first = old.ring
-    ring = VersionedRing(2, b"lineage", (ME, OTHER), (first.as_previous,))
+    ring = VersionedRing(2, EPOCH, (ME, OTHER), (first.as_previous,))
     pages, after = [], b""
     while True:
         response = old.handle_request(StateTransferRequest(ring=ring, after=after), OTHER)
@@ -149,7 +157,7 @@ def test_state_transfer_copies_all_records_in_pages(
 def test_state_transfer_does_not_rewrite_unchanged_record() -> None:
     replica = make_sole_acceptor()
     accept(replica, 1, b"value")
-    replica.adopt_ring(VersionedRing(3, b"lineage", (ME,), (replica.ring.as_previous,)))
+    replica.adopt_ring(VersionedRing(3, EPOCH, (ME,), (replica.ring.as_previous,)))
     assert not replica.can_vote_on(KEY)
     page = replica.handle_request(StateTransferRequest(ring=replica.ring), ME)
     assert isinstance(page, StateTransferResponse)
@@ -166,7 +174,7 @@ def test_state_transfer_omits_rows_only_when_digest_matches() -> None:
     stale = hash_rows(replica.list_compared_rows(b"")[0])
     accept(replica, 2, b"new")
     current = hash_rows(replica.list_compared_rows(b"")[0])
-    ring = VersionedRing(2, b"lineage", (ME, OTHER), (replica.ring.as_previous,))
+    ring = VersionedRing(2, EPOCH, (ME, OTHER), (replica.ring.as_previous,))
     for digest, values in ((stale, [b"new"]), (current, [])):
         page = replica.handle_request(StateTransferRequest(ring=ring, digest=digest), OTHER)
         assert isinstance(page, StateTransferResponse)

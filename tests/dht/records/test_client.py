@@ -15,9 +15,8 @@ from trio.testing import MockClock
 from gossipcache.dht.records.acceptor import get_replicas
 from gossipcache.dht.records.client import MAX_WATCHES, PublishResult
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
-from gossipcache.dht.records.reconfiguration import RING_FORK_TIMEOUT_S
 from gossipcache.dht.records.server import estimate_clock_offset_s
-from gossipcache.errors import Conflict, NotPermitted, TimedOut
+from gossipcache.errors import Conflict, NotPermitted, QuorumLost, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.paxos import (
     Ballot,
@@ -117,7 +116,7 @@ async def test_deleted_task_stays_deleted_until_republished(
         assert record is not None
         assert record.tombstone is not None
         assert record.generation == old.manifest.generation
-        assert not await one.service.restore(old)
+        assert not await one.replay(old)
         new = await one.publish("model")
         assert new.manifest.generation > record.version
         assert await three.read("model") == new.manifest.digest
@@ -152,7 +151,7 @@ async def test_invited_peer_cannot_disprove_manifest_of_another_node(
                 generation=honest.manifest.generation + 1,
                 publisher=node.identity,
             )
-            assert await node.service.restore(other, disproves=honest) is is_taken
+            assert await node.replay(other, disproves=honest) is is_taken
 
 
 async def test_delete_is_authorized_by_policy_named_in_tombstone(
@@ -242,7 +241,7 @@ async def test_replica_is_repaired_after_rejecting_write(
         await trio.sleep(5.0)
         task_id, ring = derive_task_id("model", ""), one.service.ring
         # Simulate a competing write that reached only one replica.
-        ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
+        ballot = Ballot(ring.epoch, ring.number, 1000, bytes(8))
         promise = PaxosPrepareRequest(ring=ring, keys=(task_id,), ballot=ballot)
         await two.links.request(three.node_id, promise, PaxosResponse, 1.0)
         await one.publish("model")
@@ -264,7 +263,7 @@ async def test_publish_retries_records_rejected_by_higher_ballot(
             make_signed_manifest("b"),
             one.service.ring,
         )
-        ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
+        ballot = Ballot(ring.epoch, ring.number, 1000, bytes(8))
         promise = PaxosPrepareRequest(ring=ring, keys=(refused.task_id,), ballot=ballot)
         for other in others:
             await one.links.request(other.node_id, promise, PaxosResponse, 1.0)
@@ -524,19 +523,54 @@ async def test_cluster_recovers_when_majority_loses_disks(
         assert await nodes[4].read("model") == written.manifest.digest
 
 
-async def test_minority_waits_for_fork_timeout_before_forming_ring(
-    autojump_clock: MockClock,
-) -> None:
+async def test_minority_is_degraded_until_others_are_forgotten(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one, *others = cluster.nodes
-        everybody = one.service.ring.members
+        written, ring = await one.publish("model"), one.service.ring
         for other in others:
-            cluster.board.silence(other.node_id)
-        cluster.set_live([one.node_id])
-        await trio.sleep(RING_FORK_TIMEOUT_S - 1.0)
-        assert one.service.ring.members == everybody
-        await trio.sleep(5.0)
-        assert one.service.ring.members == (one.node_id,)
+            other.crash()
+        await trio.sleep(600.0)
+        assert one.service.ring == ring
+        record = await one.service.read(written.task_id, timeout_s=1.0)
+        assert record is not None
+        assert (record.is_degraded, record.manifest) == (True, written)
+        with pytest.raises(QuorumLost):
+            await one.delete("model")
+        cluster.forget(*others)
+        await cluster.wait_stable()
+        assert one.service.epoch_counter == 2
+        await one.delete("model")
+
+
+async def test_ring_keeps_three_members_when_one_crashes(autojump_clock: MockClock) -> None:
+    async with open_cluster(3) as cluster:
+        one, _, three = cluster.nodes
+        three.crash()
+        await trio.sleep(60.0)
+        assert three.node_id in one.service.ring.members
+        cluster.forget(three)
+        await cluster.wait_stable()
+        assert (one.service.ring.members, one.service.epoch_counter) == (tuple(cluster.live), 1)
+
+
+async def test_leaving_schedulers_hand_off_records_when_concurrent(
+    autojump_clock: MockClock,
+) -> None:
+    async with open_cluster(5) as cluster:
+        one, *others = cluster.nodes
+        written = [await one.publish(f"task {number}") for number in range(20)]
+
+        async def leave(node: Node) -> None:
+            await node.service.leave_ring()
+            node.crash()
+
+        with trio.fail_after(10.0):
+            async with trio.open_nursery() as nursery:
+                for other in others:
+                    nursery.start_soon(leave, other)
+        assert (one.service.is_degraded, one.service.epoch_counter) == (False, 1)
+        for signed in written:
+            assert await one.service.read_manifest(signed.task_id, timeout_s=1.0) == signed
 
 
 async def test_holder_restores_record_lost_by_all_replicas(
@@ -556,25 +590,28 @@ async def test_holder_restores_record_lost_by_all_replicas(
             await restart_on(SimDisk(), node)
         await cluster.wait_stable()
         assert await other.read(cid) is None
-        assert await one.service.restore(written)
+        assert await one.replay(written)
         assert await other.read(cid) == written.manifest.digest
 
 
-async def test_restore_accepts_only_newer_generation(
-    autojump_clock: MockClock,
-) -> None:
+async def test_replay_displaces_only_its_base(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one = cluster.nodes[0]
-        earlier = await one.publish("model", "earlier")
-        version = earlier.manifest.generation + 1
-        later = manifest_for(b"later", cid="model", generation=version, publisher=one.identity)
+        base = await one.publish("model", "base")
+        version = base.manifest.generation
+        winner, loser = (
+            manifest_for(data, cid="model", generation=at, publisher=one.identity, base=base.hash)
+            for data, at in ((b"winner", version + 1), (b"loser", version + 2))
+        )
         for _ in range(2):
-            assert await one.service.restore(later)
-            assert not await one.service.restore(earlier)
-            assert await one.read("model") == later.manifest.digest
+            assert await one.replay(winner)
+            assert not await one.replay(base)
+            with pytest.raises(Conflict):
+                await one.service.replay(loser, 1.0)
+        assert await one.read("model") == winner.manifest.digest
 
 
-async def test_wiped_scheduler_rejoins_after_bootstrapping_own_ring(
+async def test_wiped_scheduler_founds_no_ring_when_cut_off(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster(3) as cluster:
@@ -585,7 +622,7 @@ async def test_wiped_scheduler_rejoins_after_bootstrapping_own_ring(
         live, cluster.live = cluster.live, [last.node_id]
         await restart_on(SimDisk(), last)
         await trio.sleep(0.5)
-        assert last.service.ring.members == (last.node_id,)
+        assert last.service.ring.members == ()
         cluster.set_live(live)
         cluster.board.revive(last.node_id)
         with trio.fail_after(30.0):
@@ -602,14 +639,14 @@ async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
         one, two, last = sorted(cluster.nodes, key=lambda node: node.node_id)
         await trio.sleep(30.0)
         image = last.disk.medium.snapshot()
-        lineage = one.service.ring.lineage
+        epoch = one.service.ring.epoch
         for node in (two, last):
             await restart_on(SimDisk(), node)
         await trio.sleep(30.0)
         for live in ([one.node_id, last.node_id], cluster.live):
             cluster.set_live(live)
             await trio.sleep(30.0)
-        assert one.service.ring.lineage != lineage
+        assert one.service.ring.epoch != epoch
         assert one.service.is_stable
         await restart_on(SimDisk(medium=image), last)
         written = await one.publish("model")
@@ -655,53 +692,6 @@ async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
         assert last.service.get_local(missed.task_id) is not None
 
 
-async def test_merging_clusters_keeps_all_records(
-    autojump_clock: MockClock,
-) -> None:
-    async with open_cluster(3) as cluster:
-        published = await cluster.nodes[0].publish("theirs")
-        lone = cluster.add()
-        cluster.board.silence(lone.node_id)
-        others, cluster.live = cluster.live, [lone.node_id]
-        await cluster.wait_stable()
-        mine = await lone.publish("mine")
-        cluster.board.revive(lone.node_id)
-        cluster.set_live(others)
-        await cluster.wait_stable()
-        for node in cluster.nodes:
-            assert await node.read("theirs") == published.manifest.digest
-            assert await node.read("mine") == mine.manifest.digest
-
-
-async def test_partition_merge_keeps_later_version_and_both_revisions(
-    autojump_clock: MockClock,
-) -> None:
-    async with open_cluster(3) as cluster:
-        *others, alone = cluster.nodes
-        await others[0].publish("model")
-        cluster.board.silence(alone.node_id)
-        everybody, cluster.live = cluster.live, [alone.node_id]
-        alone.service.on_members_changed()
-        while alone.service.ring.members != (alone.node_id,):  # noqa: ASYNC110
-            await trio.sleep(0.1)
-        one = await alone.publish("model", "one", condition="any")
-        cluster.live = sorted(node.node_id for node in others)
-        await cluster.wait_stable()
-        two = await others[0].publish("model", "two", condition="any")
-        cluster.board.revive(alone.node_id)
-        cluster.set_live(everybody)
-        await cluster.wait_stable()
-        await trio.sleep(5.0)
-        for node in cluster.nodes:
-            record = await node.service.read(derive_task_id("model", ""), timeout_s=1.0)
-            assert record is not None
-            digests = [line.digest for line in record.history]
-            assert digests[-2:] == [
-                one.manifest.digest,
-                two.manifest.digest,
-            ]
-
-
 async def test_publish_succeeds_after_transient_journal_failure(autojump_clock: MockClock) -> None:
     async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
@@ -735,7 +725,7 @@ async def test_acknowledged_promise_survives_power_loss(autojump_clock: MockCloc
         proposer, acceptor = cluster.nodes
         await trio.sleep(5)
         ring, key = acceptor.service.ring, derive_task_id("model", "")
-        ballot = Ballot(ring.number, 7, bytes(8), ring.lineage)
+        ballot = Ballot(ring.epoch, ring.number, 7, bytes(8))
         prepare = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
         await proposer.links.request(acceptor.node_id, prepare, PaxosResponse, 1.0)
         restarted = Scheduler(deepcopy(acceptor.disk).crash())

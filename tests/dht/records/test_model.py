@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 
-from gossipcache.dht.records import proposer
+from gossipcache.dht.records import proposer, reconfiguration
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
+from gossipcache.dht.records.proposer import Proposer
+from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from tests.dht.records.model import simulate
 
 SCENARIOS = [
@@ -17,25 +21,25 @@ SCENARIOS = [
 
 
 def find_violations(
-    seeds: range, faults: str, *, alone: bool = False, deletes: bool = False
+    seeds: range, faults: str, *, forget: bool = False, deletes: bool = False
 ) -> list[str]:
     """Simulate each seed and return the linearizability violations."""
-    results = [(seed, simulate(seed, faults, alone=alone, deletes=deletes)) for seed in seeds]
+    results = [(seed, simulate(seed, faults, forget=forget, deletes=deletes)) for seed in seeds]
     assert sum(result.response_rate for _, result in results) > len(seeds) / 2
     return [f"seed {seed}: {result.failure}" for seed, result in results if result.failure]
 
 
-@pytest.mark.parametrize(("faults", "alone", "deletes"), SCENARIOS)
-def test_histories_are_linearizable(faults: str, alone: bool, deletes: bool) -> None:
-    assert find_violations(range(50), faults, alone=alone, deletes=deletes) == []
+@pytest.mark.parametrize(("faults", "forget", "deletes"), SCENARIOS)
+def test_histories_are_linearizable(faults: str, forget: bool, deletes: bool) -> None:
+    assert find_violations(range(50), faults, forget=forget, deletes=deletes) == []
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("faults", "alone", "deletes"), SCENARIOS)
+@pytest.mark.parametrize(("faults", "forget", "deletes"), SCENARIOS)
 def test_histories_are_linearizable_with_many_seeds(
-    faults: str, alone: bool, deletes: bool
+    faults: str, forget: bool, deletes: bool
 ) -> None:
-    assert find_violations(range(1000, 4000), faults, alone=alone, deletes=deletes) == []
+    assert find_violations(range(1000, 4000), faults, forget=forget, deletes=deletes) == []
 
 
 def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,3 +53,18 @@ def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch)
 def test_checker_detects_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "quorum_size", lambda _group: 1)
     assert find_violations(range(5), "one")
+
+
+def test_checker_detects_transfer_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reconfiguration, "_has_quorums", lambda _ring, _available: True)
+    assert find_violations(range(50), "any")
+
+
+def test_checker_detects_epoch_without_forget(monkeypatch: pytest.MonkeyPatch) -> None:
+    initialize = Reconfigurer.__init__
+
+    def forget_everyone(self: Reconfigurer, proposer: Proposer, view: SchedulerView) -> None:
+        initialize(self, proposer, dataclasses.replace(view, is_forgotten=lambda _node: True))
+
+    monkeypatch.setattr(Reconfigurer, "__init__", forget_everyone)
+    assert any("epoch changed" in failure for failure in find_violations(range(20), "any"))

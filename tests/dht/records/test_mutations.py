@@ -317,7 +317,7 @@ async def test_purged_tombstone_does_not_allow_restore(
         assert [node.service.record_count for node in cluster.nodes] == [1, 1, 1]
         await trio.sleep(300.0)
         assert [node.service.record_count for node in cluster.nodes] == [0, 0, 0]
-        assert not await one.service.restore(old), "its holder has missed the deletion"
+        assert not await one.replay(old), "its holder has missed the deletion"
         assert await two.read("model") is None
 
 

@@ -10,15 +10,15 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import Acceptor
 from gossipcache.dht.records.proposer import Proposer, ResponsesByNode
-from gossipcache.dht.records.reconfiguration import TRANSFER_QUORUM_TIMEOUT_S, Reconfigurer
+from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import StateTransferResponse, VersionedRing
 
 ONE, TWO, THREE, NEW = (NodeId(name * 16) for name in (b"1", b"2", b"3", b"9"))
-EMPTY = VersionedRing(1, b"lineage", ())
-EARLIER = VersionedRing(2, b"lineage", (ONE, TWO, THREE))
-RING = VersionedRing(3, b"lineage", (*EARLIER.members, NEW), (EARLIER.as_previous,))
+EMPTY = VersionedRing(1, 1, ())
+EARLIER = VersionedRing(2, 1, (ONE, TWO, THREE))
+RING = VersionedRing(3, 1, (*EARLIER.members, NEW), (EARLIER.as_previous,))
 
 
 def make_acceptor(node: NodeId, *rings: VersionedRing) -> Acceptor:
@@ -47,24 +47,25 @@ class PreviousReplicas:
         """Return immediately."""
 
 
-async def test_new_replica_waits_for_copy_quorum_until_timeout() -> None:
+def make_view(*live: NodeId) -> SchedulerView:
+    return SchedulerView(lambda: live, lambda _node: False, lambda: False)
+
+
+async def test_new_replica_is_never_ready_when_copy_quorum_is_offline() -> None:
     others, new = PreviousReplicas(), make_acceptor(NEW, EARLIER, RING)
     del others.live[ONE], others.live[TWO]
-    reconfigurer = Reconfigurer(
-        Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW)
-    )
-    await reconfigurer.step(0.0)
-    await reconfigurer.step(TRANSFER_QUORUM_TIMEOUT_S - 0.1)
-    assert not new.state.is_ready, "the one that answers can lack a record"
-    await reconfigurer.step(TRANSFER_QUORUM_TIMEOUT_S)
-    assert new.state.is_ready
+    reconfigurer = Reconfigurer(Proposer(new, others, random.Random(1)), make_view(THREE, NEW))
+    for now_s in (0.0, 1e6):
+        await reconfigurer.step(now_s)
+        assert not new.state.is_ready
+    assert reconfigurer.is_degraded()
 
 
 async def test_new_replica_is_ready_immediately_when_quorum_responds() -> None:
     others, new = PreviousReplicas(), make_acceptor(NEW, EARLIER, RING)
     del others.live[ONE]
     reconfigurer = Reconfigurer(
-        Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW)
+        Proposer(new, others, random.Random(1)), make_view(*others.live, NEW)
     )
     await reconfigurer.step(0.0)
     assert new.state.is_ready
@@ -74,16 +75,16 @@ async def test_new_replica_is_ready_immediately_when_quorum_responds() -> None:
 async def test_new_replica_is_not_ready_when_live_sources_are_silent(
     sources: tuple[NodeId, ...],
 ) -> None:
-    earlier = VersionedRing(2, b"lineage", sources)
-    ring = VersionedRing(3, b"lineage", (*sources, NEW), (earlier.as_previous,))
+    earlier = VersionedRing(2, 1, sources)
+    ring = VersionedRing(3, 1, (*sources, NEW), (earlier.as_previous,))
     others, new = PreviousReplicas(), make_acceptor(NEW, earlier, ring)
     others.live = {}
-    reconfigurer = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
-    for now in (0.0, TRANSFER_QUORUM_TIMEOUT_S, 100 * TRANSFER_QUORUM_TIMEOUT_S):
+    reconfigurer = Reconfigurer(Proposer(new, others, random.Random(1)), make_view(*sources, NEW))
+    for now in (0.0, 1e6):
         await reconfigurer.step(now)
         assert not new.state.is_ready
     others.live = {node: make_acceptor(node, EMPTY, earlier) for node in sources}
-    await reconfigurer.step(101 * TRANSFER_QUORUM_TIMEOUT_S)
+    await reconfigurer.step(1e6)
     assert new.state.is_ready
 
 
@@ -103,6 +104,6 @@ async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages()
 
     new = make_acceptor(NEW, EARLIER, RING)
     live = (ONE, TWO, THREE, NEW)
-    reconfigurer = Reconfigurer(Proposer(new, FirstPageOnly(), random.Random(1)), lambda: live)
+    reconfigurer = Reconfigurer(Proposer(new, FirstPageOnly(), random.Random(1)), make_view(*live))
     await reconfigurer.step(0.0)
     assert not new.state.is_ready

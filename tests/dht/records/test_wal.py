@@ -41,13 +41,13 @@ class Scheduler:
     async def start(self) -> None:
         await self.log.open()
         if not self.replica.ring.number:
-            self.replica.bootstrap_ring(bytes(8))
+            self.replica.bootstrap_ring(1)
             await self.log.commit()
 
     def promise(self, number: int, counter: int = 1) -> None:
         """Modify a register in memory without committing it."""
         ring, key = self.replica.ring, TaskId(bytes([number]) * 32)
-        ballot = Ballot(ring.number, counter, bytes(8), ring.lineage)
+        ballot = Ballot(ring.epoch, ring.number, counter, bytes(8))
         message = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
         self.replica.handle_request(message, self.replica.me)
 

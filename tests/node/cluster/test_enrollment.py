@@ -96,7 +96,7 @@ async def test_root_certificate_requires_no_authentication() -> None:
         (ROLE_PEER, 1, ("peer",)),
         (ROLE_PEER | ROLE_SCHEDULER, 99, ("peer", "scheduler")),
         (ROLE_PEER | ROLE_AUTO_SCHEDULER, 4, ("peer", "scheduler")),
-        (ROLE_PEER | ROLE_AUTO_SCHEDULER, 5, ("peer",)),
+        (ROLE_PEER | ROLE_AUTO_SCHEDULER, 5, ("peer", "scheduler")),
     ],
 )
 async def test_roles_depend_on_invite_and_scheduler_count(
@@ -104,6 +104,7 @@ async def test_roles_depend_on_invite_and_scheduler_count(
 ) -> None:
     response = await send_request(make_server(schedulers), make_request(roles))
     assert response.roles == given
+    assert response.is_standby == (schedulers == 5)
     assert response.members == ("10.0.0.1:1",)
 
 
@@ -111,9 +112,9 @@ async def test_pending_enrollments_count_toward_scheduler_limit() -> None:
     server, roles = make_server(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
     keys = [Identity(b"key %d" % number + bytes(27)) for number in range(8)]
     responses = [await send_request(server, make_request(roles, identity=key)) for key in keys]
-    assert [len(response.roles) for response in responses] == [2, 2, 2, 2, 1, 1, 1, 1]
+    assert [response.is_standby for response in responses] == [False] * 4 + [True] * 4
     again = await send_request(server, make_request(roles, identity=keys[0]))
-    assert "scheduler" in again.roles
+    assert not again.is_standby
 
 
 async def test_scheduler_slots_are_reused_after_pending_ttl(autojump_clock: MockClock) -> None:
@@ -122,7 +123,7 @@ async def test_scheduler_slots_are_reused_after_pending_ttl(autojump_clock: Mock
     for turn in range(3):
         keys = [Identity(b"key %d %d" % (turn, number) + bytes(25)) for number in range(5)]
         responses = [await send_request(server, make_request(roles, identity=key)) for key in keys]
-        assert [len(response.roles) for response in responses] == [2, 2, 2, 2, 1]
+        assert [response.is_standby for response in responses] == [False] * 4 + [True]
         await trio.sleep(PENDING_SCHEDULER_TTL_S)  # None of these nodes remains a member.
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import Busy, NoSpace, NotPermitted
+from gossipcache.errors import Busy, NoSpace, NotPermitted, QuorumLost
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import DrainResult, Progress
 from gossipcache.net.interface import Peer
@@ -153,7 +153,7 @@ def test_drain_picks_another_target_when_first_one_dies() -> None:
 
         async def kill_the_target() -> None:
             await trio.sleep(4)
-            (target,) = [name for name in ("n1", "n2") if world.node(name).list_tasks()]
+            (target,) = [name for name in ("n1", "n2", "n3") if world.node(name).list_tasks()]
             await world.kill(target)
 
         async with trio.open_nursery() as nursery:
@@ -161,7 +161,23 @@ def test_drain_picks_another_target_when_first_one_dies() -> None:
             await world.run_on_node("n0", drain)
         assert len(list_holders(world, "report")) == 2
 
-    run_in_cluster(test, transfer=SLOW)
+    run_in_cluster(test, nodes=4, transfer=SLOW)
+
+
+def test_drain_is_refused_until_offline_scheduler_is_forgotten() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.kill("n2")
+        await trio.sleep(30)
+        with pytest.raises(QuorumLost):
+            await world.run_on_node("n0", drain)
+        await world.run_on_node("n0", lambda node: node.forget(["n2"]))
+        await world.run_on_node("n0", drain)
+        await world.kill("n0")
+        await trio.sleep(30)
+        await world.delete("n1", "report")
+
+    run_in_cluster(test)
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.0, 2.0, 3.0, 4.0, 6.0, 10.0])
@@ -173,9 +189,9 @@ def test_drain_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
         await trio.sleep(after_s)
         await world.run_on_node(holder, drain)
         await world.kill(holder)
-        assert len(list_holders(world, "report")) == 1
+        assert len(list_holders(world, "report")) == 2
 
-    run_in_cluster(test)
+    run_in_cluster(test, nodes=4)
 
 
 def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:

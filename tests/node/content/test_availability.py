@@ -281,15 +281,15 @@ def test_one_fast_clock_does_not_expire_task() -> None:
     run_in_cluster(test)
 
 
-def test_stat_reports_isolation() -> None:
+def test_stat_qualifies_miss_when_isolated() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(Isolation(node="n1", for_s=FOREVER_S))
         await trio.sleep(60.0)
         stat = await capture_failure(
             lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
         )
-        assert "no other member" in stat.text
-        assert stat.code == 4
+        assert "too few of them are online" in stat.text
+        assert stat.code == 3
 
     run_in_cluster(test)
 

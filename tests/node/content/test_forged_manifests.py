@@ -164,7 +164,7 @@ def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
         assert record is not None
         assert record.manifest is not None
         await write_record(
-            cluster, attacker, forged, is_restore=True, disproves=record.manifest.hash
+            cluster, attacker, forged, is_replay=True, disproves=record.manifest.hash
         )
         await trio.sleep(30)
         assert await get_publisher(cluster) == PEER

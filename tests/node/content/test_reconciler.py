@@ -6,12 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.node.content.reconciler import plan_references
+from gossipcache.node.content.reconciler import plan_degraded_references, plan_references
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import RecordRevision
 from gossipcache.transfer.store.rows import Reference, ReferenceState
 from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
 
+EPOCH = 7
 NOW_S = 1000
 
 
@@ -32,7 +33,7 @@ def make_record(*writes: SignedManifest | None) -> TaskRecord:
         history.append(RecordRevision(version, 0, bytes(16), digest, bytes(16), generation))
     *_, previous, current = (None, *writes)
     tombstone = make_signed_tombstone(previous) if previous and not current else None
-    return TaskRecord(current, tombstone, version, tuple(history), current and previous)
+    return TaskRecord(current, tombstone, version, tuple(history), current and previous, EPOCH)
 
 
 OLDER, OURS, NEXT, LAST = (make_version(number, 10 * number) for number in range(1, 5))
@@ -46,11 +47,14 @@ def plan(
     *,
     is_idle: bool = False,
     is_pending: bool = False,
+    epoch: int = EPOCH,
 ) -> Reference | str:
     """Plan a pinned reference to `OURS`."""
-    reference = replace(Reference.create(OURS, state, 20), is_pinned=True)
+    reference = replace(Reference.create(OURS, state, 20, epoch), is_pinned=True)
     pending = [OURS.blob_id] if is_pending else []
-    (planned,) = plan_references([reference], record, NOW_S, pending, lambda _item: is_idle)
+    (planned,) = plan_references(
+        [reference], record, NOW_S, pending, lambda _item: is_idle, lambda _item: True
+    )
     return planned
 
 
@@ -96,6 +100,29 @@ def test_plan_references_adopts_manifest_and_version_of_rollback() -> None:
     planned = plan("previous", make_record(OURS, NEXT, ROLLED_BACK))
     assert isinstance(planned, Reference)
     assert (planned.signed, planned.version) == (ROLLED_BACK, 50)
+
+
+@pytest.mark.parametrize("epoch", [0, EPOCH - 1])
+@pytest.mark.parametrize("writes", [[NEXT], [OLDER, NEXT, None], [OLDER]])
+def test_plan_references_replays_when_record_has_not_confirmed_it(
+    epoch: int, writes: list[SignedManifest | None]
+) -> None:
+    planned = plan("current", make_record(*writes), epoch=epoch)
+    assert isinstance(planned, Reference)
+    assert planned.is_provisional
+    assert planned.is_pinned
+
+
+def test_plan_references_supersedes_provisional_when_history_has_it() -> None:
+    planned = plan("current", make_record(OURS, NEXT, LAST), epoch=0)
+    assert isinstance(planned, Reference)
+    assert planned.state == "superseded"
+
+
+@pytest.mark.parametrize("writes", [[OURS, NEXT], [OURS, None]])
+def test_plan_degraded_references_keeps_confirmed(writes: list[SignedManifest | None]) -> None:
+    reference = Reference.create(OURS, "current", 20, EPOCH)
+    assert plan_degraded_references([reference], make_record(*writes), ()) == [reference]
 
 
 def test_plan_references_unpins_replaced_content() -> None:

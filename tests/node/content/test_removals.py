@@ -44,7 +44,6 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.content.fetch:verify_digest",
         "node.content.maintenance:pin",
         "node.content.migration:migrate_local_tasks",
-        "node.content.migration:publish_migrated",
         "node.content.reconciler:apply",
         "node.content.reconciler:update",
         "node.content.reconciler:write",

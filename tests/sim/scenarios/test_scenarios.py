@@ -36,7 +36,8 @@ QUICK_SCENARIOS = {
     "all-replicas-killed", "mass-restart", "owner-and-replica-death", "owner-death",
     "owner-death-during-export", "owner-hangs-under-load", "parent-death", "tree",
     # Consistency
-    "delete-dead-holder", "import-cut-off", "old-view", "rival-imports",
+    "delete-dead-holder", "import-cut-off", "old-view", "partition-forget", "partition-writes",
+    "rival-imports",
     # Names and versions
     "replace-kill", "replace-storm", "shared-blob", "sweep-storm",
     # Membership

@@ -1,0 +1,95 @@
+"""The manifests that a scheduler serves for degraded records.
+
+Holders offer their provisional manifests, and the confirmed ones that a scheduler lacks. Offers
+never enter a register and are not persisted. The durable state is the holder's reference, which it
+offers again for as long as the record is degraded, and replays afterwards.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from gossipcache.dht.records.acceptor import encode_value
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.records import (
+    WRITE_ID_BYTES,
+    PeekedRecord,
+    RecordRevision,
+    RecordValue,
+)
+
+OFFER_TTL_S = 300.0
+"""Holders repeat their offers about once a minute."""
+MAX_TOTAL_BYTES = 2**30
+"""Above this, each sender is limited to an equal quota."""
+MAX_BYTES_PER_SENDER = 2**28
+
+
+@dataclass(frozen=True, slots=True)
+class _Offer:
+    record: PeekedRecord
+    sender: NodeId
+    expires_at: float
+
+
+class OfferTable:
+    """The latest offer for each task. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._offers: dict[TaskId, _Offer] = {}
+        """Ordered by expiry time."""
+        self._bytes_by_sender: Counter[NodeId] = Counter()
+        self._total_bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._offers)
+
+    def get(self, task_id: TaskId) -> PeekedRecord | None:
+        offer = self._offers.get(task_id)
+        return None if offer is None else offer.record
+
+    def put(self, signed: SignedManifest, epoch: int, sender: NodeId, now: float) -> bool:
+        """Add or refresh an offer. Return False if the sender has used up its quota."""
+        record = PeekedRecord(encode_value(_build_value(signed)), epoch)
+        limit_bytes = MAX_BYTES_PER_SENDER
+        if self._total_bytes >= MAX_TOTAL_BYTES:
+            limit_bytes = min(limit_bytes, MAX_TOTAL_BYTES // len(self._bytes_by_sender))
+        if self._bytes_by_sender[sender] >= limit_bytes and self.get(signed.task_id) != record:
+            return False
+        self._remove(signed.task_id)
+        self._offers[signed.task_id] = offer = _Offer(record, sender, now + OFFER_TTL_S)
+        self._charge(offer, 1)
+        return True
+
+    def expire(self, now: float) -> list[TaskId]:
+        """Remove the offers that have not been repeated in time, and return their tasks."""
+        expired = []
+        for task_id, offer in self._offers.items():
+            if offer.expires_at > now:
+                break
+            expired.append(task_id)
+        for task_id in expired:
+            self._remove(task_id)
+        return expired
+
+    def _remove(self, task_id: TaskId) -> None:
+        if (offer := self._offers.pop(task_id, None)) is not None:
+            self._charge(offer, -1)
+
+    def _charge(self, offer: _Offer, sign: int) -> None:
+        self._total_bytes += sign * len(offer.record.value)
+        self._bytes_by_sender[offer.sender] += sign * len(offer.record.value)
+        if not self._bytes_by_sender[offer.sender]:
+            del self._bytes_by_sender[offer.sender]
+
+
+def _build_value(signed: SignedManifest) -> RecordValue:
+    manifest, version = signed.manifest, signed.manifest.generation
+    revision = RecordRevision(
+        version, version // 1000, signed.publisher, manifest.digest, bytes(WRITE_ID_BYTES), version
+    )
+    return RecordValue(
+        version=version, manifest=signed.signed, renewal=signed.renewal, history=(revision,)
+    )

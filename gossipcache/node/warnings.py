@@ -1,0 +1,30 @@
+"""Warnings that a command raises on the way, and that its caller reports with the result.
+
+A name is resolved deep inside a command, but only the caller knows how to reach the user: through a
+field of the result, or through an HTTP header.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+_collectors: ContextVar[tuple[dict[str, None], ...]] = ContextVar("warnings", default=())
+
+
+@contextmanager
+def collect_warnings() -> Iterator[dict[str, None]]:
+    """Yield an ordered set that receives the warnings of this task and of those it starts."""
+    found: dict[str, None] = {}
+    token = _collectors.set((*_collectors.get(), found))
+    try:
+        yield found
+    finally:
+        _collectors.reset(token)
+
+
+def warn(message: str) -> None:
+    """Add a warning to every enclosing `collect_warnings` block."""
+    for found in _collectors.get():
+        found[message] = None
