@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from gossipcache.errors import Conflict, QuorumLost, TaskNotFound
+from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.warnings import collect_warnings
@@ -165,6 +168,26 @@ def test_survivor_of_two_imports_replaces_and_exports() -> None:
         await world.delete("n1", "other")
         assert not (await world.export("n1", "model")).warnings
         assert not world.node("n1").list_problems()
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_provisional_write_succeeds_when_quorum_returns_before_its_offer() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.kill("n0")
+        await trio.sleep(SETTLE_S)
+        records = world.node("n1").services.records
+        offer = records.offer
+
+        async def offer_after_restart(manifests: Any) -> set[TaskId]:
+            if "n0" not in world.running_names():
+                await world.start("n0")
+                await trio.sleep(1)
+            return await offer(manifests)
+
+        with patch.object(records, "offer", offer_after_restart):
+            await put(world, "n1", b"new")
+        assert await read_all_tags(world, "n0") == {"": b"new"}
 
     run_in_cluster(test, nodes=2)
 

@@ -39,7 +39,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import ImportResult
-from gossipcache.model.timeouts import RPC_TIMEOUT_S
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.eviction import evict_for
@@ -526,11 +526,21 @@ class _PublishBatch:
         for item in items:
             item.record = _build_provisional_record(item)
         await reconciler.apply({item.task_id: item.record for item in items}, durability="required")
-        accepted = await reconciler.offer(item.task_id for item in items)
         self._services.metrics.count("provisional_writes", len(items))
-        for item in items:
-            if item.task_id not in accepted:
-                item.error = make_announce_timeout_error()
+        unknown = {item.task_id: item for item in items}
+        with trio.move_on_after(ANNOUNCE_TIMEOUT_S):
+            while True:
+                for task_id in await reconciler.offer(unknown):
+                    unknown.pop(task_id, None)
+                # If the quorum has returned, offers are refused, and this replays the writes.
+                for task_id, record in (await reconciler.reconcile(list(unknown))).items():
+                    if record is not None and not record.is_degraded:
+                        del unknown[task_id]
+                if not unknown:
+                    return
+                await trio.sleep(RPC_RETRY_INTERVAL_S)
+        for item in unknown.values():
+            item.error = make_announce_timeout_error()
 
     def _adopt_record(self, item: Publication, record: TaskRecord) -> None:
         """Take over the record's manifest if another node published the same content first."""
