@@ -3,7 +3,8 @@
 #
 #   sbatch --nodes 16 deploy/slurm/job.sh TOKEN_FILE NAME [TAG]
 #
-# Create TOKEN_FILE with `gossipcache cluster invite --ttl none -O`, on a shared file system.
+# Create TOKEN_FILE with `gossipcache cluster invite --read-only -O`, on a shared file system. If the
+# job publishes results, use `--write PREFIX` instead of `--read-only`.
 set -euo pipefail
 export code=$1 cid=$2 tag=${3:-}
 

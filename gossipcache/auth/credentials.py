@@ -24,7 +24,7 @@ _HEX_FIELDS = (
 
 
 class Credentials(NamedTuple):
-    """A node's certificates and, on a scheduler, the cluster's signing key."""
+    """A node's certificates and, on a trusted member, the cluster's signing key."""
 
     cluster_id: bytes
     """The first 8 bytes of the SHA-256 of the root certificate."""
@@ -42,7 +42,7 @@ class Credentials(NamedTuple):
     """The signed cluster policy at the time the node joined, in encoded form."""
     roles: tuple[str, ...]
     signing_seed: bytes = b""
-    """The private signing key. Only schedulers have it."""
+    """The private signing key. Only trusted members have it."""
     signing_certificate: str = ""
     code: bytes = b""
     """An 8-byte hash of the invite token that the node last joined with. Empty for the founder."""
@@ -50,6 +50,11 @@ class Credentials(NamedTuple):
     """Whether the node is a scheduler only while the cluster needs it to be."""
     is_standby: bool = False
     """Whether this volunteer currently acts as a peer."""
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the node may be a scheduler, administer the cluster and write every name."""
+        return "scheduler" in self.roles
 
 
 def encode_credentials(credentials: Credentials) -> bytes:

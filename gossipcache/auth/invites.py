@@ -4,14 +4,16 @@ Both consist of a prefix and lowercase base32, so that a double click selects th
 do not reformat it. An invite token (`gc1-...`) has these fields, with sizes in bytes:
 
     root hash   SHA-256 of the root certificate, truncated (16)
-    claims      invite ID (5), roles (1), expiry in Unix minutes or 0 (4), MAC (16)
+    key hash    SHA-256 of the public signing key, truncated (12)
+    claims      invite ID (5), roles (1), expiry in Unix minutes or 0 (4), uses or 0 (2), MAC (16)
     addresses   for each: length, plus 128 for a host name (1), host, port (2)
     checksum    SHA-256 of the above, truncated, to detect typos (3)
 
 A transfer code (`gs1-...`) has a 16-byte secret, followed by addresses and a checksum.
 
-The MAC key is derived from the cluster's signing key, because only schedulers verify tokens and all
-of them hold that key.
+The MAC key is derived from the cluster's signing key, because only trusted members verify tokens
+and all of them hold that key. The key hash keeps a joining node from revealing its token to the
+holder of a retired signing key.
 """
 
 from __future__ import annotations
@@ -26,16 +28,17 @@ from dataclasses import dataclass
 
 from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.model.ids import INVITE_ID_BYTES, Address
-from gossipcache.protocol.signing import Identity
+from gossipcache.protocol.signing import Identity, PublicKey
 
 INVITE_PREFIX, TRANSFER_CODE_PREFIX = "gc1", "gs1"
-ROLE_PEER, ROLE_SCHEDULER, ROLE_AUTO_SCHEDULER = 1, 2, 4
+ROLE_PEER, ROLE_SCHEDULER, ROLE_AUTO_SCHEDULER, ROLE_CONFINED = 1, 2, 4, 8
 """Role flags. `ROLE_AUTO_SCHEDULER` grants the scheduler role, which the node exercises only while
-the cluster has fewer than `WANTED_SCHEDULERS`."""
+the cluster has fewer than `WANTED_SCHEDULERS`. See `Admission` for `ROLE_CONFINED`."""
 WANTED_SCHEDULERS = 5
-ROOT_HASH_BYTES = 16
+MAX_INVITE_USES = 1000
+ROOT_HASH_BYTES, KEY_HASH_BYTES = 16, 12
 TRANSFER_SECRET_BYTES = 16
-_CLAIMS_STRUCT = struct.Struct(f">{INVITE_ID_BYTES}sBI")
+_CLAIMS_STRUCT = struct.Struct(f">{INVITE_ID_BYTES}sBIH")
 _MAC_BYTES, _CHECKSUM_BYTES = 16, 3
 SIGNED_CLAIMS_BYTES = _CLAIMS_STRUCT.size + _MAC_BYTES
 MAX_TOKEN_ADDRESSES = 3
@@ -44,10 +47,14 @@ _HOSTNAME_FLAG = 0x80
 
 @dataclass(frozen=True, slots=True)
 class InviteClaims:
-    """The invite ID and role flags of a verified, unexpired token."""
+    """What an invite token grants."""
 
     invite: bytes
     roles: int
+    expires_at: float | None = None
+    """A Unix timestamp, which the token rounds up to a minute."""
+    max_uses: int | None = None
+    """How many nodes may join with the token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +62,7 @@ class InviteToken:
     """A parsed invite token."""
 
     root_hash: bytes
+    key_hash: bytes
     token: bytes
     addresses: tuple[Address, ...]
 
@@ -62,15 +70,11 @@ class InviteToken:
 _NEW_INVITE_HINT = "run 'gossipcache cluster invite' on a scheduler to get a new token"
 
 
-def sign_invite_claims(
-    signing_key: Identity, invite: bytes, roles: int, expires_at: float | None
-) -> bytes:
-    """Pack an invite's claims and append a MAC.
-
-    `expires_at` is a Unix timestamp, or None if the invite never expires.
-    """
+def sign_invite_claims(signing_key: Identity, claims: InviteClaims) -> bytes:
+    """Pack an invite's claims and append a MAC."""
+    expires_at = claims.expires_at
     minutes = 0 if expires_at is None else min(max(1, -int(-expires_at // 60)), 2**32 - 1)
-    fields = _CLAIMS_STRUCT.pack(invite, roles, minutes)
+    fields = _CLAIMS_STRUCT.pack(claims.invite, claims.roles, minutes, claims.max_uses or 0)
     return fields + _compute_mac(signing_key, fields)
 
 
@@ -84,10 +88,10 @@ def verify_invite_claims(token: bytes, signing_key: Identity, now: float) -> Inv
         mac, _compute_mac(signing_key, fields)
     ):
         raise NotPermitted("invite token is no longer valid", _NEW_INVITE_HINT)
-    invite, roles, minutes = _CLAIMS_STRUCT.unpack(fields)
+    invite, roles, minutes, max_uses = _CLAIMS_STRUCT.unpack(fields)
     if minutes and now >= minutes * 60:
         raise NotPermitted("invite token has expired", _NEW_INVITE_HINT)
-    return InviteClaims(invite, roles)
+    return InviteClaims(invite, roles, minutes * 60 or None, max_uses or None)
 
 
 def _compute_mac(signing_key: Identity, fields: bytes) -> bytes:
@@ -95,22 +99,31 @@ def _compute_mac(signing_key: Identity, fields: bytes) -> bytes:
     return hmac.digest(key, fields, "sha256")[:_MAC_BYTES]
 
 
-def format_invite_token(root_hash: bytes, token: bytes, addresses: Iterable[Address]) -> str:
+def hash_signing_key(key: PublicKey) -> bytes:
+    """Return the fingerprint by which an invite token names the signing key."""
+    return hashlib.sha256(key).digest()[:KEY_HASH_BYTES]
+
+
+def format_invite_token(invite: InviteToken) -> str:
     """Format an invite token, raising `UsageError` if a host name cannot be encoded."""
-    return _encode_token(INVITE_PREFIX, root_hash[:ROOT_HASH_BYTES] + token, addresses)
+    head = invite.root_hash[:ROOT_HASH_BYTES] + invite.key_hash + invite.token
+    return _encode_token(INVITE_PREFIX, head, invite.addresses)
 
 
 def parse_invite_token(text: str) -> InviteToken:
     """Parse an invite token, ignoring whitespace and case. Raises `UsageError` if it is invalid."""
+    hashes_end = ROOT_HASH_BYTES + KEY_HASH_BYTES
     try:
-        head, addresses = _decode_token(INVITE_PREFIX, text, ROOT_HASH_BYTES + SIGNED_CLAIMS_BYTES)
+        head, addresses = _decode_token(INVITE_PREFIX, text, hashes_end + SIGNED_CLAIMS_BYTES)
     except ValueError as error:
         raise UsageError(
             "invalid invite token: mistyped or incomplete",
             "run 'gossipcache cluster invite' on a member, and pass the entire 'gc1-...' token or"
             " the path of a file that contains it",
         ) from error
-    return InviteToken(head[:ROOT_HASH_BYTES], head[ROOT_HASH_BYTES:], addresses)
+    return InviteToken(
+        head[:ROOT_HASH_BYTES], head[ROOT_HASH_BYTES:hashes_end], head[hashes_end:], addresses
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ records and open connections are all checked by `TrustStore.authorize`.
 
 The X.509 certificate chain uses Ed25519 keys and has three levels:
 
-    root key (recovery file)  ->  signing key (on each scheduler)  ->  node key
+    root key (recovery file)  ->  signing key (on each trusted member)  ->  node key
 
 A node's certificate contains its public key (`CN`), its roles (`OU`) and its invite (`O`).
 Certificates do not expire, because a machine may be off for a year or have a wrong clock; they are
@@ -23,11 +23,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.permissions import may_peer_write
 from gossipcache.errors import IntegrityError, NotPermitted, ProtocolError
-from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
+from gossipcache.model.config import ALL_ROLES, Role
 from gossipcache.model.ids import INVITE_ID_BYTES, NodeId, derive_node_id
-from gossipcache.protocol.codec import encode
+from gossipcache.protocol.codec import decode, encode
+from gossipcache.protocol.messages.enrollment import IssuedCredentials
 from gossipcache.protocol.policy import (
+    MAX_SIGNING_KEYS,
     Admission,
     Policy,
     SigningKeys,
@@ -85,6 +88,8 @@ class NodeClaims:
     roles: frozenset[str]
     invite: bytes = b""
     signing_key: PublicKey = b""
+    is_confined: bool = False
+    """See `Admission`. Certificates do not carry this."""
 
 
 class TrustStore:
@@ -96,65 +101,47 @@ class TrustStore:
         self.signed_policy: Signed | None = None
         self.keys: SigningKeys | None = None
         self.policy: Policy | None = None
+        self._rank: tuple[int, bytes, int, bytes] | None = None
         self._admissions: dict[NodeId, tuple[bytes, NodeClaims]] = {}
 
     @property
     def version(self) -> int:
         """A number that increases with each policy or key update, or 0 if none is known."""
-        return ((self.keys.number if self.keys else 0) << 32) + self.policy_number
+        if self.keys is None or self.policy is None:
+            return 0
+        return (self.keys.number << 32) + self.policy.number
 
     @property
-    def policy_number(self) -> int:
-        """The number of the latest known policy, or 0 if there is none, as on standalone nodes."""
-        return 0 if self.policy is None else self.policy.number
+    def recovery_count(self) -> int:
+        """How often the signing key has been replaced. Each time takes two `SigningKeys`."""
+        return 0 if self.keys is None else self.keys.number // 2
 
     @property
     def signing_keys(self) -> tuple[PublicKey, ...]:
         """The valid signing keys, current key first."""
         return () if self.keys is None else self.keys.keys
 
-    def apply_update(self, signed_keys: Signed | None, signed_policy: Signed | None) -> bool:
-        """Apply the signing keys and the policy if they are newer. Return True if either changed.
+    def apply_update(self, signed_keys: Signed, signed_policy: Signed) -> bool:
+        """Apply the signing keys and the policy if they are newer, and return whether they were.
 
-        If either is invalid, raises `IntegrityError` or `ProtocolError` and changes nothing.
+        Any policy under newer keys supersedes any policy under older ones.
+
+        Raises:
+            IntegrityError: A signature is invalid, or the policy's is not that of the current key.
+            ProtocolError: A statement is malformed.
         """
-        if not self.cluster.requires_admission:
+        is_known = (signed_keys, signed_policy) == (self.signed_keys, self.signed_policy)
+        if is_known or not self.cluster.requires_admission:
             return False
-        previous = self.keys, self.signed_keys
-        has_new_keys = self._apply_keys(signed_keys)
-        try:
-            return self._apply_policy(signed_policy) or has_new_keys
-        except (IntegrityError, ProtocolError):
-            self.keys, self.signed_keys = previous
-            raise
-
-    def _apply_keys(self, signed: Signed | None) -> bool:
-        if signed is None or signed == self.signed_keys:
-            return False
-        keys = verify_signing_keys(signed, self.cluster.root_key, self.cluster.cluster_id)
-        # Break ties by payload, so that all nodes converge after concurrent rotations.
-        if self.keys is not None and self.signed_keys is not None:
-            known = self.keys.number, self.signed_keys.payload
-            if (keys.number, signed.payload) <= known:
-                return False
-        self.keys, self.signed_keys = keys, signed
-        return True
-
-    def _apply_policy(self, signed: Signed | None) -> bool:
-        if signed is None or signed == self.signed_policy:
-            return False
-        policy = verify_policy(signed, self.signing_keys, self.cluster.cluster_id)
+        keys = verify_signing_keys(signed_keys, self.cluster.root_key, self.cluster.cluster_id)
+        policy = verify_policy(signed_policy, keys.keys[0], self.cluster.cluster_id)
         # Break ties by payload, so that all nodes converge after concurrent updates.
-        known = None if self.policy is None else self._rank_policy(self.policy, self.signed_policy)
-        if known is not None and self._rank_policy(policy, signed) <= known:
+        rank = keys.number, signed_keys.payload, policy.number, signed_policy.payload
+        if self._rank is not None and rank <= self._rank:
             return False
-        self.policy, self.signed_policy = policy, signed
+        self.keys, self.signed_keys, self._rank = keys, signed_keys, rank
+        self.policy, self.signed_policy = policy, signed_policy
         return True
-
-    def _rank_policy(self, policy: Policy, signed: Signed | None) -> tuple[bool, int, bytes]:
-        assert signed is not None
-        is_current = signed.key == self.signing_keys[0]
-        return is_current, policy.number, signed.payload
 
     def authorize(self, claims: NodeClaims) -> frozenset[str]:
         """Return the node's current roles, or raise `NotPermitted` if it is not authorized."""
@@ -180,19 +167,43 @@ class TrustStore:
         claims = self.cached_claims(node)
         return self._is_revoked(node, b"" if claims is None else claims.invite)
 
-    def may_write(self, node: NodeId, publisher: NodeId) -> bool:
-        """Return whether `node` may delete or replace tasks published by `publisher`.
+    def is_admitted(self, node: NodeId) -> bool:
+        """Return whether `node` is known to hold a valid admission, even if it is offline."""
+        return bool(self._get_roles(node))
 
-        Schedulers may do so once `publisher` has been revoked, to reclaim that publisher's names.
+    def is_trusted(self, node: NodeId) -> bool:
+        """Return whether `node` is known to hold a valid admission as a scheduler."""
+        return "scheduler" in self._get_roles(node)
+
+    def is_distrusted(self, node: NodeId) -> bool:
+        """Return whether `node` is known not to be trusted, as opposed to being unknown."""
+        is_known = self.cached_claims(node) is not None or self.is_node_revoked(node)
+        return is_known and not self.is_trusted(node)
+
+    def _get_roles(self, node: NodeId) -> frozenset[str]:
+        if not self.cluster.requires_admission:
+            return ALL_ROLES  # Any node can grant itself any role.
+        claims = self.cached_claims(node)
+        try:
+            return frozenset() if claims is None else self.authorize(claims)
+        except NotPermitted:
+            return frozenset()
+
+    def may_write(self, node: NodeId, cid: str, publisher: NodeId | None) -> bool:
+        """Return whether `node` may write `cid`, whose current content is from `publisher`.
+
+        `publisher` is None if the task does not exist.
         """
-        if self.policy is None or self.policy.write == "anyone" or node == publisher:
+        roles, claims = self._get_roles(node), self.cached_claims(node)
+        if "scheduler" in roles:
             return True
-        writer = self.cached_claims(node)
-        return (
-            writer is not None
-            and "scheduler" in writer.roles
-            and not self._is_revoked(node, writer.invite)
-            and self.is_node_revoked(publisher)
+        if not roles or claims is None or self.policy is None:
+            return False
+        return may_peer_write(
+            cid,
+            is_foreign=publisher not in (None, node),
+            confined_invite=claims.invite if claims.is_confined else None,
+            grants=self.policy.grants,
         )
 
     def authorize_member(
@@ -214,7 +225,7 @@ class TrustStore:
     def quota_group(self, node: NodeId) -> bytes | None:
         """Return the key of the quota that `node` counts against, or None if it is exempt.
 
-        Peers that joined with the same invite share a quota. Schedulers are trusted, and exempt.
+        Peers that joined with the same invite share a quota. Trusted members are exempt.
         """
         if not self.cluster.requires_admission:
             return None
@@ -222,19 +233,6 @@ class TrustStore:
         if claims is None:
             return b""  # Unknown nodes all share one quota.
         return None if "scheduler" in claims.roles else claims.invite
-
-    def is_scheduler(self, node: NodeId) -> bool:
-        """Return whether `node` is known to hold a valid admission as a scheduler.
-
-        Outside a cluster, any node can grant itself the scheduler role.
-        """
-        if not self.cluster.requires_admission:
-            return True
-        claims = self.cached_claims(node)
-        try:
-            return claims is not None and "scheduler" in self.authorize(claims)
-        except NotPermitted:
-            return False
 
     def has_current_admission(self, node: NodeId) -> bool:
         """Return whether the node's admission was signed with the current signing key."""
@@ -265,7 +263,13 @@ class TrustStore:
 
 
 def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
-    return NodeClaims(NodeId(admission.node_id), frozenset(admission.roles), admission.invite, key)
+    return NodeClaims(
+        NodeId(admission.node_id),
+        frozenset(admission.roles),
+        admission.invite,
+        key,
+        admission.is_confined,
+    )
 
 
 # Certificates
@@ -273,7 +277,7 @@ def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
 
 @dataclass(frozen=True, slots=True)
 class CertificateAuthority:
-    """The key and certificates that a scheduler uses to admit nodes."""
+    """The key and certificates that a trusted member uses to admit nodes."""
 
     cluster: ClusterIdentity
     root: str
@@ -281,14 +285,60 @@ class CertificateAuthority:
     signing_key: Identity
     signing_certificate: str
 
-    def admit(self, key: PublicKey, roles: Iterable[Role], invite: bytes) -> tuple[str, bytes]:
+    def admit(
+        self, key: PublicKey, roles: Iterable[Role], invite: bytes, *, is_confined: bool = False
+    ) -> tuple[str, bytes]:
         """Issue a certificate chain (PEM) and an admission for the public key `key`."""
-        sorted_roles = tuple(sorted(roles))
-        admission = Admission(self.cluster.cluster_id, derive_node_id(key), sorted_roles, invite)
+        sorted_roles, node = tuple(sorted(roles)), derive_node_id(key)
+        admission = Admission(self.cluster.cluster_id, node, sorted_roles, invite, is_confined)
         leaf = _issue_certificate(
             key, self.signing_key, self.signing_key.public_key, roles=sorted_roles, invite=invite
         )
         return leaf + self.signing_certificate, sign_admission(admission, self.signing_key)
+
+    def issue_credentials(
+        self, key: PublicKey, claims: NodeClaims, signing_keys: Signed, policy: Signed
+    ) -> IssuedCredentials:
+        """Admit the public key `key` with `claims`. A trusted member also gets the signing key."""
+        roles = tuple(sorted(role for role in ALL_ROLES if role in claims.roles))
+        chain, admission = self.admit(key, roles, claims.invite, is_confined=claims.is_confined)
+        is_trusted = "scheduler" in roles
+        return IssuedCredentials(
+            chain=chain,
+            admission=admission,
+            roles=roles,
+            signing_keys=signing_keys,
+            policy=policy,
+            signing_seed=self.signing_key.seed if is_trusted else b"",
+            signing_certificate=self.signing_certificate if is_trusted else "",
+        )
+
+
+def build_credentials(
+    cluster: ClusterIdentity, root: str, issued: IssuedCredentials
+) -> Credentials:
+    """Convert `issued` to the form in which a node stores it. `root` is the root certificate."""
+    return Credentials(
+        cluster_id=cluster.cluster_id,
+        root_key=cluster.root_key,
+        root=root,
+        chain=issued.chain,
+        admission=issued.admission,
+        signing_keys=encode(issued.signing_keys),
+        policy=encode(issued.policy),
+        roles=issued.roles,
+        signing_seed=issued.signing_seed,
+        signing_certificate=issued.signing_certificate,
+    )
+
+
+def load_trust_store(credentials: Credentials | None) -> TrustStore:
+    """Return a trust store with the keys and the policy in `credentials`."""
+    if credentials is None:
+        return TrustStore(LOOPBACK_CLUSTER)
+    trust = TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
+    trust.apply_update(decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed))
+    return trust
 
 
 def load_authority(credentials: Credentials) -> CertificateAuthority | None:
@@ -303,9 +353,7 @@ def load_authority(credentials: Credentials) -> CertificateAuthority | None:
     )
 
 
-def create_cluster(
-    root_seed: bytes, signing_seed: bytes, founder: Identity, write: WritePolicy = "publisher"
-) -> Credentials:
+def create_cluster(root_seed: bytes, signing_seed: bytes, founder: Identity) -> Credentials:
     """Create a cluster and return the credentials of its founding node.
 
     Each seed is 32 secret random bytes. The caller must save `root_seed` in the recovery file.
@@ -314,39 +362,14 @@ def create_cluster(
     root_pem = _issue_certificate(root.public_key, root, root.public_key, ca_depth=1)
     cluster = ClusterIdentity(hash_root_certificate(root_pem)[:CLUSTER_ID_BYTES], root.public_key)
     keys = SigningKeys(cluster_id=cluster.cluster_id, number=1, keys=(signing_key.public_key,))
-    return issue_own_credentials(
-        CertificateAuthority(
-            cluster, root_pem, signing_key, issue_signing_certificate(root, signing_key)
-        ),
-        founder,
-        signing_keys=sign_signing_keys(keys, root),
-        policy=sign_policy(create_initial_policy(cluster.cluster_id, write), signing_key),
-        signing_seed=signing_seed,
+    certificate = issue_signing_certificate(root, signing_key)
+    issued = CertificateAuthority(cluster, root_pem, signing_key, certificate).issue_credentials(
+        founder.public_key,
+        NodeClaims(founder.node_id, ALL_ROLES, FOUNDER_INVITE_ID),
+        sign_signing_keys(keys, root),
+        sign_policy(create_initial_policy(cluster.cluster_id), signing_key),
     )
-
-
-def issue_own_credentials(
-    authority: CertificateAuthority,
-    node: Identity,
-    *,
-    signing_keys: Signed,
-    policy: Signed,
-    signing_seed: bytes,
-) -> Credentials:
-    """Issue credentials with all roles for a scheduler that admits itself."""
-    chain, admission = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE_ID)
-    return Credentials(
-        cluster_id=authority.cluster.cluster_id,
-        root_key=authority.cluster.root_key,
-        root=authority.root,
-        chain=chain,
-        admission=admission,
-        signing_keys=encode(signing_keys),
-        policy=encode(policy),
-        roles=tuple(sorted(ALL_ROLES)),
-        signing_seed=signing_seed,
-        signing_certificate=authority.signing_certificate,
-    )
+    return build_credentials(cluster, root_pem, issued)
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,7 +379,7 @@ class SigningKeyRotation:
     seed: bytes
     certificate: str
     transitional_keys: Signed
-    """Lists both the new and the old key, for use until all nodes have new certificates."""
+    """Lists the new key and the old ones, for use until the members have new certificates."""
     final_keys: Signed
     """Lists only the new key."""
 
@@ -369,10 +392,12 @@ def rotate_signing_key(root_seed: bytes, seed: bytes, current: SigningKeys) -> S
         statement = SigningKeys(cluster_id=current.cluster_id, number=number, keys=valid_keys)
         return sign_signing_keys(statement, root)
 
+    # There are several if an earlier recovery was interrupted.
+    old_keys = current.keys[: MAX_SIGNING_KEYS - 1]
     return SigningKeyRotation(
         seed,
         issue_signing_certificate(root, key),
-        transitional_keys=sign_keys(current.number + 1, key.public_key, current.keys[0]),
+        transitional_keys=sign_keys(current.number + 1, key.public_key, *old_keys),
         final_keys=sign_keys(current.number + 2, key.public_key),
     )
 

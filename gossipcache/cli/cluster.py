@@ -18,6 +18,9 @@ import click
 from gossipcache.auth.credentials import Credentials
 from gossipcache.cli.node import (
     check_restartable,
+    drain_and_stop,
+    force_drain_option,
+    format_drain_result,
     format_task_names,
     start_and_save_settings,
     stop_for_restart,
@@ -58,7 +61,12 @@ from gossipcache.model.ids import (
     parse_node_id,
     selector_matches_node,
 )
-from gossipcache.model.units import format_count, parse_duration_with_unit
+from gossipcache.model.units import (
+    format_age,
+    format_count,
+    format_truncated_list,
+    parse_duration_with_unit,
+)
 from gossipcache.requests import TaskQuery
 
 MEMBERS_TIMEOUT_S = 10.0
@@ -67,11 +75,12 @@ MIN_REQUEST_TIMEOUT_S = 0.1
 INITIAL_INVITE_TTL_S = 3600.0
 DEFAULT_INVITE_TTL = "30d"
 DEFAULT_PORT = 7101
-RECOVERY_TIMEOUT_S = 40.0
+MAX_LISTED_NODES = 20
 MIN_RECOMMENDED_SCHEDULERS = 3
 """Equal to the number of record replicas. With fewer, a single failure breaks the quorum."""
 SOLE_COPY_SEARCH_TIMEOUT_S = 5.0
 """How long to search for files that a revocation would make unavailable."""
+_TRUST_NOTICE = "may write every name, admit other machines and change the cluster's settings"
 _RECOVERY_HINT = "use the recovery file that was written when the cluster was created"
 
 listen_option = click.option(
@@ -186,7 +195,8 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
         lambda: [
             f"created a cluster; this node is listening on {ready['listen']}",
             f"wrote the recovery key to {recovery}; move it to a safe place off this machine",
-            "to add a machine as an administrator, run this command on it within an hour:",
+            f"a trusted machine {_TRUST_NOTICE}",
+            "to add one, run this command on it within an hour:",
             f"  {result['join']}",
         ],
     )
@@ -198,7 +208,10 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
         )
 
 
-@cluster_group.command("invite", epilog=format_examples("cluster invite --ttl 30d"))
+@cluster_group.command(
+    "invite",
+    epilog=format_examples("cluster invite --ttl 30d", "cluster invite --write models/ --uses 8"),
+)
 @click.option("--role", type=click.Choice(("peer", "scheduler", "auto")), default="peer",
               help="Role of the new nodes. Schedulers store metadata and admit nodes; a cluster"
               " needs 3 to 15. With 'auto', nodes are trusted like schedulers, and act as one"
@@ -209,21 +222,42 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
 @click.option("--address", "addresses", multiple=True, metavar="HOST:PORT",
               help="Address or DNS name that new nodes contact (default: the current schedulers)."
               " Can be repeated.")  # fmt: skip
+@click.option("--uses", type=click.IntRange(min=1), metavar="N",
+              help="Admit at most N machines (default: any number).")  # fmt: skip
+@click.option("--write", "prefixes", multiple=True, metavar="PREFIX",
+              help="Let the peers write every name that starts with PREFIX, and no others. Can be"
+              " repeated.")  # fmt: skip
+@click.option("--read-only", is_flag=True, help="Do not let the peers write any name.")
 @click.option("-O", "--output", "target", metavar="FILE",
               help="Write the token to FILE, with mode 0600.")  # fmt: skip
 @global_options
 @pass_options
 def invite_command(
-    options: GlobalOptions, role: str, ttl: str, addresses: tuple[str, ...], target: str | None
+    options: GlobalOptions,
+    role: str,
+    ttl: str,
+    addresses: tuple[str, ...],
+    uses: int | None,
+    prefixes: tuple[str, ...],
+    read_only: bool,
+    target: str | None,
 ) -> None:
     """Create an invite token for adding machines.
 
-    Any number of machines can use the same token. Expiry does not affect nodes that have already
-    joined.
+    By default, the machines are peers, which may create names and change those that they published.
+    Expiry does not affect nodes that have already joined.
     """
+    if prefixes and read_only:
+        raise click.UsageError("--write and --read-only cannot be combined")
     ttl_s = 0.0 if ttl == "none" else parse_duration_with_unit(ttl)
     client = ControlClient(options.home)
-    body = {"ttl_s": ttl_s, "addresses": addresses} | ({} if role == "auto" else {"role": role})
+    body: dict[str, object] = {"ttl_s": ttl_s, "addresses": addresses}
+    if role != "auto":
+        body["role"] = role
+    if uses is not None:
+        body["uses"] = uses
+    if prefixes or read_only:
+        body["write"] = prefixes
     invite = client.call("POST", "/v1/invites", body=body)
     if target is not None:
         write_private_file(Path(target).absolute(), invite["code"].encode() + b"\n")
@@ -272,6 +306,34 @@ def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) ->
     options.print_result(result, lambda: [f"forgot {node['name']}" for node in result["forgotten"]])
 
 
+@cluster_group.command("leave", epilog=format_examples("cluster leave"))
+@force_drain_option
+@global_options
+@pass_options
+def leave_command(options: GlobalOptions, force: bool) -> None:
+    """Remove this machine from the cluster.
+
+    Drains the node like 'gossipcache node drain', has the other members forget it, and deletes its
+    credentials. Cached files stay on disk. To return, the machine needs an invite token.
+    """
+    from gossipcache.dht.records.wal import format_journal_name
+    from gossipcache.home.config_file import update_config
+
+    home = _lock_home_for_enrollment(options)
+    if (credentials := home.read_credentials()) is None:
+        raise Conflict(
+            f"cannot leave: the node in {home.path} is not a member of a cluster",
+            "run 'gossipcache node drain' to stop it safely",
+        )
+    result = drain_and_stop(options, force=force, leave=True)
+    home.credentials_path.unlink()
+    home.forget_members()
+    (home.path / format_journal_name(credentials.cluster_id)).unlink(missing_ok=True)
+    # Outside a cluster, a node may only use loopback addresses.
+    update_config(home, dict.fromkeys(("listen", "join", "advertise")))
+    options.print_result(result, lambda: [f"left the cluster: {format_drain_result(result)}"])
+
+
 @cluster_group.command("revoke", epilog=format_examples("cluster revoke build-7"))
 @click.argument("name", metavar="INVITE|NODE")
 @click.option("--with-nodes", is_flag=True, help="Also revoke the nodes that used the invite.")
@@ -302,6 +364,22 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     result = client.call("POST", "/v1/revocations", body=body)
     options.print_result(result, lambda: [f"revoked {name}"])
     _warn_if_unknown_id(options, name, members)
+    for node in members:
+        is_open = node["invite"] not in result["closed_invites"]
+        if is_open and selector_matches_node(name, node["id"], node["name"]):
+            _offer_to_close_invite(options, client, node, yes=yes)
+
+
+def _offer_to_close_invite(
+    options: GlobalOptions, client: ControlClient, node: dict[str, Any], *, yes: bool
+) -> None:
+    invite = node["invite"]
+    risk = f"{node['name']} can join again under a new ID, unless its invite {invite} has expired"
+    question = f"{risk}. Close the invite? Other nodes that used it stay."
+    if not yes and sys.stdin.isatty() and click.confirm(question, default=True, err=True):
+        client.call("POST", "/v1/revocations", body={"name": invite})
+    else:
+        options.warn(risk, f"run 'gossipcache cluster revoke {invite}' to close the invite")
 
 
 def _warn_if_unknown_id(options: GlobalOptions, name: str, members: list[dict[str, Any]]) -> None:
@@ -356,45 +434,95 @@ def _warn_about_sole_copies(
     return bool(lost)
 
 
-@cluster_group.command("recover", epilog=format_examples("cluster recover recovery.key"))
+@cluster_group.command(
+    "recover", epilog=format_examples("cluster recover recovery.key --without stolen-laptop")
+)
 @click.argument("file")
-@click.option("--without", multiple=True, metavar="NODE", help="Revoke NODE. Can be repeated.")
+@click.option("--trust", "trusted", multiple=True, metavar="ID",
+              help="Trust this member too. Can be repeated.")  # fmt: skip
+@click.option("--without", multiple=True, metavar="NODE", help="Exclude NODE. Can be repeated.")
+@click.option("--keep-grants", is_flag=True, help="Keep the prefixes that invites may write.")
+@click.option("--readmit-revoked", is_flag=True, help="Readmit recently revoked members as peers.")
 @click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @global_options
 @pass_options
-def recover_command(options: GlobalOptions, file: str, without: tuple[str, ...], yes: bool) -> None:
-    """Rotate the cluster's signing key using the recovery FILE.
+def recover_command(
+    options: GlobalOptions,
+    file: str,
+    trusted: tuple[str, ...],
+    without: tuple[str, ...],
+    keep_grants: bool,
+    readmit_revoked: bool,
+    yes: bool,
+) -> None:
+    """Replace the cluster's signing key using the recovery FILE.
 
-    Use this if the key may be compromised, for example after a scheduler was stolen. Online members
-    receive new certificates and keep working. Offline members must join again, and all existing
-    invite tokens become invalid.
+    Run this on any member if a trusted machine was stolen, or if none is left. This node becomes
+    trusted, and the other online members become peers. Offline members must join again, and keep
+    their files. All invite tokens, revocations and cluster settings are discarded.
 
-    Nodes that an attacker has already admitted also receive new certificates, unless you exclude
-    them with --without.
+    An attacker may have admitted machines of their own, so exclude any that you do not recognize.
+    Members choose their own names, so --trust takes the ID that 'gossipcache node status' shows on
+    the machine itself.
     """
+    root_key = read_key_seed(Path(file), _RECOVERY_HINT).hex()
+    for node in trusted:
+        if parse_node_id(node) is None:
+            raise UsageError(
+                f"invalid node ID: {node!r}",
+                "run 'gossipcache node status' on the machine that you want to trust",
+            )
     client = ControlClient(options.home)
     if without:
         _warn_about_sole_copies(options, client, set(without))
-    members = client.call("GET", "/v1/members")["members"]
-    remaining = [
-        node for node in members if not _matches_any_selector(without, node["id"], node["name"])
-    ]
-    names = ", ".join(node["name"] for node in remaining if "scheduler" in node["roles"])
-    offline = ", ".join(node["name"] for node in remaining if node["state"] != "alive")
+    policy = client.call("GET", "/v1/cluster")
+    revoked = _format_names(
+        node
+        for node in policy["revoked_members"]
+        if not _matches_any_selector((*trusted, *without), node["node"], node["name"])
+    )
+    grants = ", ".join(f"{item['prefix']!r} ({item['invite']})" for item in policy["grants"])
     if not yes and sys.stdin.isatty():
-        click.confirm(f"These schedulers will receive the new key: {names}. Continue?", abort=True)
-    body = {"root_key": read_key_seed(Path(file), _RECOVERY_HINT).hex(), "without": without}
-    result = client.call("POST", "/v1/recovery", body=body, timeout_s=RECOVERY_TIMEOUT_S)
+        staying = _format_names(
+            node
+            for node in client.call("GET", "/v1/members")["members"]
+            if not _matches_any_selector(without, node["id"], node["name"])
+        )
+        if not click.confirm(f"These members stay, and can read every file: {staying}. Continue?"):
+            raise Interrupted("cancelled", "pass --without for each member to exclude")
+        if grants and not keep_grants:
+            keep_grants = click.confirm(f"Invites may write {grants}. Keep these grants?")
+        if revoked and not readmit_revoked:
+            readmit_revoked = click.confirm(f"These members were revoked: {revoked}. Readmit them?")
+    body = {"root_key": root_key, "trust": trusted, "without": without,
+            "keep_grants": keep_grants, "readmit_revoked": readmit_revoked}  # fmt: skip
+    result = client.call("POST", "/v1/recovery", body=body)
+    fields = [(key, _format_names(result[key])) for key in ("trusted", "peers") if result[key]]
     options.print_result(
         result,
         lambda: [
-            f"rotated the key and renewed {result['renewed']} of {result['nodes']} certificates",
-            "existing invite tokens are no longer valid",
-            *([f"offline members that must join again: {offline}"] if offline else []),
+            "replaced the signing key; existing invite tokens are void",
+            *format_fields(fields),
         ],
     )
-    if offline:
-        options.print_hint("run 'gossipcache cluster invite' to create a new token")
+    for names, reason in (
+        (_format_names(result["offline"]), "offline"),
+        ("" if readmit_revoked else revoked, "revoked"),
+    ):
+        if names:
+            options.warn(
+                f"these members were {reason}, and must join again: {names}",
+                "run 'gossipcache cluster invite' to create a new token",
+            )
+    if grants and not keep_grants:
+        options.warn(
+            f"these write grants were discarded, so their peers are read-only: {grants}",
+            "have them join again with a token from 'gossipcache cluster invite --write PREFIX'",
+        )
+
+
+def _format_names(nodes: Iterable[dict[str, Any]]) -> str:
+    return format_truncated_list([node["name"] for node in nodes], MAX_LISTED_NODES)
 
 
 @cluster_group.group("settings")
@@ -406,43 +534,46 @@ def settings_group() -> None:
 @global_options
 @pass_options
 def show_settings_command(options: GlobalOptions) -> None:
-    """Show cluster-wide settings and revocations."""
+    """Show cluster-wide settings, write grants and revocations."""
     result = ControlClient(options.home).call("GET", "/v1/cluster")
     options.print_result(result, lambda: _format_cluster_settings(result))
 
 
-@settings_group.command("set", epilog=format_examples("cluster settings set write=anyone"))
+@settings_group.command("set", epilog=format_examples("cluster settings set admission=closed"))
 @click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE...")
 @global_options
 @pass_options
 def set_settings_command(options: GlobalOptions, changes: tuple[str, ...]) -> None:
     """Change cluster-wide settings.
 
-    write=publisher|anyone controls who may replace or delete a file.
-
     encryption=on|off controls whether content is encrypted in transit.
 
     admission=open|closed controls whether invite tokens admit new nodes.
+
+    forget_after=DURATION|off lets a majority of the schedulers forget the others once they have
+    been offline for that long, as 'gossipcache cluster forget' would.
     """
     for change in changes:
         if not all(change.partition("=")):
             raise click.UsageError(f"invalid setting {change!r}: expected NAME=VALUE")
-    body = dict(change.partition("=")[::2] for change in changes)
+    body: dict[str, Any] = dict(change.partition("=")[::2] for change in changes)
+    if (delay := body.pop("forget_after", None)) is not None:
+        body["forget_after_s"] = 0 if delay == "off" else parse_duration_with_unit(delay)
     result = ControlClient(options.home).call("PUT", "/v1/cluster", body=body)
     options.print_result(result, lambda: _format_cluster_settings(result))
 
 
 @click.command("join", epilog=format_examples("join gc1-..."))
-@click.argument("code", metavar="TOKEN")
+@click.argument("code", metavar="[TOKEN]", required=False)
 @listen_option
 @global_options
 @pass_options
-def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
+def join_command(options: GlobalOptions, code: str | None, listen: str | None) -> None:
     """Join a cluster using an invite token.
 
     TOKEN is the output of 'gossipcache cluster init' or 'gossipcache cluster invite', a file that
-    contains it, or - for stdin. The command starts the node, and files that are already cached stay
-    available.
+    contains it, or - for stdin. Without it, the command prompts for the token, which keeps it out
+    of the shell's history. The command starts the node, and cached files stay available.
 
     The exit code is 4 if no scheduler is reachable, and 10 if the token is rejected.
     """
@@ -454,6 +585,10 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     )
     from gossipcache.protocol.signing import Identity
 
+    if code is None:
+        if not sys.stdin.isatty():
+            raise click.UsageError("missing argument TOKEN")
+        code = click.prompt("Invite token", hide_input=True, err=True)
     invite = parse_invite_token(read_token_argument(code))
     home = _lock_home_for_enrollment(options)
     # Fail early with `Conflict` if the home belongs to another cluster.
@@ -488,6 +623,8 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
         lambda: [f"joined a cluster of {format_count(count, 'node')};"
                  f" this node is listening on {ready['listen']}"],
     )  # fmt: skip
+    if credentials.is_trusted:
+        options.notify(f"this machine is trusted: it {_TRUST_NOTICE}")
     for problem in result["problems"]:
         options.warn(problem["message"], problem["hint"])
 
@@ -625,12 +762,17 @@ def _can_bind(address: Address) -> bool:
 
 def _format_cluster_settings(result: dict[str, Any]) -> list[str]:
     closed_invites = set(result["closed_invites"]) - set(result["revoked_invites"])
+    delay_s = result["forget_after_s"]
     return format_fields(
         [
             ("cluster", result["cluster_id"]),
-            ("write", result["write"]),
             ("encryption", result["encryption"]),
             ("admission", result["admission"]),
+            ("forget_after", "off" if delay_s is None else format_age(delay_s)),
+            *(
+                ("write", f"{item['prefix']} (invite {item['invite']})")
+                for item in result["grants"]
+            ),
             *(("revoked", f"node {node}") for node in result["revoked_nodes"]),
             *(
                 ("revoked", f"invite {invite} and its nodes")
@@ -642,11 +784,12 @@ def _format_cluster_settings(result: dict[str, Any]) -> list[str]:
 
 
 def _format_member_row(member: dict[str, Any]) -> tuple[object, ...]:
+    is_standby = member["is_trusted"] and member["invite"] and "scheduler" not in member["roles"]
     return (
         member["name"],
         member["state"],
         format_address(member["address"]),
-        ",".join(member["roles"]),
+        ",".join((*member["roles"], "trusted") if is_standby else member["roles"]),
         member["zone"] or "-",
         member["id"],
     )

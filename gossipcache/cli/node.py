@@ -345,10 +345,16 @@ def format_task_names(tasks: list[dict[str, Any]]) -> str:
     return format_truncated_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_WARNING)
 
 
+force_drain_option = click.option(
+    "--force", is_flag=True, help="Proceed even if no scheduler can take over the records."
+)
+
+
 @node_group.command("drain", epilog=format_examples("node drain"))
+@force_drain_option
 @global_options
 @pass_options
-def drain_command(options: GlobalOptions) -> None:
+def drain_command(options: GlobalOptions, force: bool) -> None:
     """Copy files to other nodes, then stop the node.
 
     Each file is copied until other nodes hold as many copies as were requested at import, or until
@@ -357,17 +363,23 @@ def drain_command(options: GlobalOptions) -> None:
 
     The last scheduler cannot be drained while other members remain (exit code 10).
     """
-    home = options.home
+    result = drain_and_stop(options, force=force)
+    options.print_result(result, lambda: [f"drained and stopped: {format_drain_result(result)}"])
+
+
+def drain_and_stop(options: GlobalOptions, *, force: bool, leave: bool = False) -> dict[str, Any]:
+    """Drain the node, wait for it to exit, and return the `DrainResult`."""
+    home, body = options.home, {"force": force, "leave": leave}
     home.check_node_can_be_stopped()
     with options.create_progress_bar("draining") as bar:
-        result = ControlClient(home).run_operation("/v1/drain", body={}, on_progress=bar)
+        result = ControlClient(home).run_operation("/v1/drain", body=body, on_progress=bar)
     _wait_for_exit_or_kill(home)
-    options.print_result(result, lambda: _format_drain_result(result))
+    return result
 
 
-def _format_drain_result(result: dict[str, Any]) -> list[str]:
+def format_drain_result(result: dict[str, Any]) -> str:
     size, tasks = format_size(result["copied_bytes"]), format_count(result["tasks"], "file")
-    return [f"drained and stopped: copied {result['copied']} of {tasks} ({size})"]
+    return f"copied {result['copied']} of {tasks} ({size})"
 
 
 @node_group.command("status", epilog=format_examples("node status"))

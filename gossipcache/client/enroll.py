@@ -14,16 +14,18 @@ import ssl
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any, TypeVar
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.invites import InviteToken
+from gossipcache.auth.invites import InviteToken, hash_signing_key
 from gossipcache.auth.trust import (
     CLUSTER_ID_BYTES,
     ClusterIdentity,
-    TrustStore,
+    build_credentials,
     extract_root_key,
     hash_root_certificate,
+    load_trust_store,
     parse_node_certificate,
 )
 from gossipcache.errors import (
@@ -38,7 +40,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import Home
-from gossipcache.model.ids import Address, NodeId
+from gossipcache.model.ids import Address, NodeId, parse_address
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -52,14 +54,20 @@ from gossipcache.protocol.messages.enrollment import (
 )
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.policy import MAX_POLICY_BYTES
-from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.protocol.signing import Identity
 
 REQUEST_TIMEOUT_S = 5.0
 BUSY_RETRY_TIMEOUT_S = 60.0
+MAX_REDIRECTS = 8
+"""How many schedulers to try that peers have named, in addition to the invite's addresses."""
 _MAX_REPORTED_FAILURES = 3
 ENROLLMENT_ALPN = "gossipcache-join/1"
 _MAX_RESPONSE_BYTES = MAX_POLICY_BYTES + MAX_ENROLLMENT_MESSAGE_BYTES
 M = TypeVar("M", bound=Message)
+
+
+class _OtherSigningKey(ProtocolError):
+    """Either the invite or the scheduler is from before a recovery."""
 
 
 def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, list[str]]:
@@ -77,9 +85,13 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
     )
     while True:
         failures: dict[Address, OSError | GossipcacheError] = {}
-        for address in _resolve_addresses(invite.addresses):
+        addresses = list(_resolve_addresses(invite.addresses))
+        max_attempts = len(addresses) + MAX_REDIRECTS
+        for address in islice(addresses, max_attempts):
             try:
-                credentials, members = _enroll_at_address(address, invite, identity)
+                root, schedulers = _fetch_root_certificate(address, invite)
+                addresses += [other for other in schedulers if other not in addresses]
+                credentials, members = _enroll_at_address(address, root, invite, identity)
                 return credentials, list(members or map(str, invite.addresses))
             except (OSError, ProtocolError, ClusterMismatch, Busy, NodeUnreachable) as error:
                 failures[address] = error  # Only a verified scheduler's rejection is final.
@@ -87,6 +99,11 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
         if not is_busy or time.monotonic() > deadline:
             break
         time.sleep(random.uniform(0.5, 2.0))
+    if any(isinstance(failure, _OtherSigningKey) for failure in failures.values()):
+        raise NotPermitted(
+            "invite token is no longer valid: the cluster has a different signing key",
+            _NEW_INVITE_HINT,
+        )
     mismatches = [failure for failure in failures.values() if isinstance(failure, ClusterMismatch)]
     if mismatches and len(mismatches) == len(failures):
         raise mismatches[0]
@@ -98,7 +115,8 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
     )
     raise NodeUnreachable(
         f"cannot reach a scheduler: {'; '.join(reasons[:_MAX_REPORTED_FAILURES] + more)}",
-        "check that a node is running there and that the firewall allows its port (TCP and UDP)",
+        "check that a node is running there and that the firewall allows its port (TCP and UDP);"
+        " if those machines are gone, create an invite with '--address DNS-NAME:PORT'",
     )
 
 
@@ -149,18 +167,22 @@ def read_credentials_for_invite(home: Home, invite: InviteToken) -> Credentials 
 
 
 def can_keep_credentials(issued: Credentials, current: Credentials, node: NodeId) -> bool:
-    """Return whether the `current` credentials are still valid and cover the `issued` roles.
+    """Return whether the `current` credentials are still valid, and need not change.
 
-    If so, the node must keep them, because they may include the cluster's signing key.
+    A new invite changes the permissions of a peer, but never demotes a trusted member.
     """
-    trust = TrustStore(ClusterIdentity(issued.cluster_id, issued.root_key))
-    trust.apply_update(decode(issued.signing_keys, Signed), decode(issued.policy, Signed))
+    trust = load_trust_store(issued)
+    new = trust.verify_claims(node, issued.admission)
     try:
-        roles = trust.authorize_member(node, frozenset(current.roles), current.admission)
+        old = trust.verify_claims(node, current.admission)
+        trust.authorize(old)
     except NotPermitted:
         return False
-    is_promoted = current.is_volunteer and "scheduler" in issued.roles and not issued.is_volunteer
-    return trust.has_current_admission(node) and roles >= set(issued.roles) and not is_promoted
+    if old.signing_key != new.signing_key:
+        return False
+    if current.is_trusted:
+        return not (current.is_volunteer and issued.is_trusted and not issued.is_volunteer)
+    return old.invite == new.invite or not (issued.is_trusted or old.is_confined or new.is_confined)
 
 
 def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
@@ -174,18 +196,18 @@ def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
             yield from {Address(str(host), address.port): None for *_, (host, *_) in infos}
 
 
-def _enroll_at_address(
-    address: Address, invite: InviteToken, identity: Identity
-) -> tuple[Credentials, tuple[str, ...]]:
+def _fetch_root_certificate(address: Address, invite: InviteToken) -> tuple[str, list[Address]]:
+    """Return the root certificate (PEM), and the schedulers that a peer redirects us to."""
     # The root certificate is public and the invite has its hash, so the first connection can be
     # unauthenticated. We send the token only on the second one, after verifying the scheduler
     # against that certificate.
     with _connect_tls(address, None) as stream:
         try:
-            root = _send_enrollment_request(
+            response = _send_enrollment_request(
                 stream, RootCertificateRequest(), RootCertificateResponse
-            ).certificate
-            full_hash = hash_root_certificate(root)
+            )
+            full_hash = hash_root_certificate(response.certificate)
+            schedulers = list(map(parse_address, response.schedulers))
         except (GossipcacheError, ValueError) as error:
             raise ProtocolError("the node is not part of a cluster") from error
     if not full_hash.startswith(invite.root_hash):
@@ -193,24 +215,26 @@ def _enroll_at_address(
             f"the node at {address} belongs to another cluster",
             _NEW_INVITE_HINT,
         )
+    return response.certificate, schedulers
+
+
+def _enroll_at_address(
+    address: Address, root: str, invite: InviteToken, identity: Identity
+) -> tuple[Credentials, tuple[str, ...]]:
+    full_hash = hash_root_certificate(root)
     with _connect_tls(address, root) as stream:
         _, scheduler = parse_node_certificate(stream.getpeercert(binary_form=True))
         if "scheduler" not in scheduler.roles:
             raise ProtocolError(f"the node at {address} is not a scheduler")
+        if hash_signing_key(scheduler.signing_key) != invite.key_hash:
+            raise _OtherSigningKey("it has a different signing key")
         request = EnrollmentClaim(invite.token, full_hash)
         signed = identity.sign(JOIN_DOMAIN, encode(request))
         response = _send_enrollment_request(
             stream, EnrollmentRequest(request=signed), EnrollmentResponse
         )
-    credentials = Credentials(
-        cluster_id=full_hash[:CLUSTER_ID_BYTES],
-        root_key=extract_root_key(root),
-        root=root,
-        chain=response.chain,
-        admission=response.admission,
-        signing_keys=encode(response.signing_keys),
-        policy=encode(response.policy),
-        roles=response.roles,
+    cluster = ClusterIdentity(full_hash[:CLUSTER_ID_BYTES], extract_root_key(root))
+    credentials = build_credentials(cluster, root, response.credentials)._replace(
         code=_fingerprint_invite(invite),
         is_volunteer=response.is_volunteer,
         is_standby=response.is_standby,

@@ -14,12 +14,14 @@ from typing import Any, Literal
 
 import trio
 
+from gossipcache.auth.invites import MAX_INVITE_USES
 from gossipcache.daemon import handlers
 from gossipcache.daemon.handlers import ApiCall
 from gossipcache.daemon.params import (
     Base64Parser,
     ContentParams,
     CopyParams,
+    DrainParams,
     FieldParsers,
     ForgetParams,
     GcParams,
@@ -179,7 +181,7 @@ ROUTES = (
     ApiRoute("POST", "/v1/gc", handlers.collect_garbage, GcParams, action="remove unused files"),
     ApiRoute("POST", "/v1/verify", handlers.verify_store, OptionalTaskParams,
              _CURRENT_QUERY_PARSERS, action="verify the cache"),
-    ApiRoute("POST", "/v1/drain", handlers.drain_node, action="drain the node"),
+    ApiRoute("POST", "/v1/drain", handlers.drain_node, DrainParams, action="drain the node"),
     ApiRoute("POST", "/v1/stop", handlers.stop_node, StopParams, action="stop the node"),
 
     # The cluster
@@ -193,9 +195,11 @@ ROUTES = (
     ApiRoute("GET", "/v1/changes", handlers.list_changes, role="user"),
     ApiRoute("GET", "/v1/cluster", handlers.get_policy, role="user"),
     ApiRoute("PUT", "/v1/cluster", handlers.change_policy, PolicyParams,
+             {"forget_after_s": lambda value: parse_optional_seconds(value) or 0.0},
              action="change the cluster settings"),
     ApiRoute("POST", "/v1/invites", handlers.create_invite, InviteParams,
-             {"ttl_s": parse_optional_seconds}, action="create an invite token"),
+             {"ttl_s": parse_optional_seconds, "uses": IntRangeParser(1, MAX_INVITE_USES)},
+             action="create an invite token"),
     ApiRoute("POST", "/v1/revocations", handlers.revoke_access, RevokeParams,
              action="revoke a node or an invite"),
     ApiRoute("POST", "/v1/forget", handlers.forget_members, ForgetParams,

@@ -76,15 +76,13 @@ async def running_node(
                 "run 'gossipcache cluster invite' on a member, then run the printed command here",
             )
     config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
-    if credentials is not None:
-        if not config.roles & set(credentials.roles):
-            requested, granted = ",".join(config.roles), ",".join(credentials.roles)
-            raise NotPermitted(
-                f"cannot start as {requested}: the cluster admitted this node only as {granted}",
-                f"pass --role {granted}, or join again with a token from"
-                f" 'gossipcache cluster invite --role {requested}'",
-            )
-        config = replace(config, roles=config.roles & set(credentials.roles))
+    if credentials is not None and not config.roles & set(credentials.roles):
+        requested, granted = ",".join(config.roles), ",".join(credentials.roles)
+        raise NotPermitted(
+            f"cannot start as {requested}: the cluster admitted this node only as {granted}",
+            f"pass --role {granted}, or join again with a token from"
+            f" 'gossipcache cluster invite --role {requested}'",
+        )
     if config.listen is not None:
         if settings["forget_members"]:
             home.forget_members()

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from gossipcache.daemon.params import (
     ContentParams,
     CopyParams,
+    DrainParams,
     ForgetParams,
     GcParams,
     HistoryParams,
@@ -154,13 +155,13 @@ async def verify_store(call: ApiCall, params: OptionalTaskParams) -> object:
     return await call.node.verify(params.task)
 
 
-async def drain_node(call: ApiCall, _params: NoParams) -> None:
+async def drain_node(call: ApiCall, params: DrainParams) -> None:
     """Drain the node, then stop it."""
     is_drained = False
 
     async def drain(progress: ProgressCallback) -> DrainResult:
         nonlocal is_drained
-        result = await call.node.drain(progress)
+        result = await call.node.drain(progress, force=params.force, leave=params.leave)
         is_drained = True
         return result
 
@@ -211,12 +212,16 @@ async def get_policy(call: ApiCall, _params: NoParams) -> object:
 
 
 async def change_policy(call: ApiCall, params: PolicyParams) -> object:
-    return await call.node.change_cluster_policy(params.write, params.encryption, params.admission)
+    return await call.node.change_cluster_policy(
+        params.encryption, params.admission, params.forget_after_s
+    )
 
 
 async def create_invite(call: ApiCall, params: InviteParams) -> object:
     addresses = [parse_address(text) for text in params.addresses]
-    return await call.node.create_invite(params.role, params.ttl_s, addresses)
+    return await call.node.create_invite(
+        params.role, params.ttl_s, addresses, max_uses=params.uses, prefixes=params.write
+    )
 
 
 async def forget_members(call: ApiCall, params: ForgetParams) -> object:
@@ -233,7 +238,13 @@ async def recover_cluster(call: ApiCall, params: RecoverParams) -> object:
             "invalid parameter 'root_key': expected 64 hexadecimal digits",
             "send the contents of the recovery key file",
         )
-    return await call.node.rotate_signing_key(bytes.fromhex(params.root_key), params.without)
+    return await call.node.recover(
+        bytes.fromhex(params.root_key),
+        trusted=params.trust,
+        without=params.without,
+        keep_grants=params.keep_grants,
+        readmit_revoked=params.readmit_revoked,
+    )
 
 
 async def list_transfers(call: ApiCall, _params: NoParams) -> object:

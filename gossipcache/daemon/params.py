@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_type_hints
 import msgspec
 
 from gossipcache.errors import NotPermitted, UsageError
-from gossipcache.model.config import Role, WritePolicy
+from gossipcache.model.config import Role
 from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import parse_rate, validate_rate
@@ -46,9 +46,10 @@ class MembersParams(NamedTuple):
 class PolicyParams(NamedTuple):
     """Changes to the cluster policy. None leaves a setting unchanged."""
 
-    write: WritePolicy | None = None
     encryption: Literal["on", "off"] | None = None
     admission: Literal["open", "closed"] | None = None
+    forget_after_s: float | None = None
+    """0 turns it off."""
 
 
 class InviteParams(NamedTuple):
@@ -57,6 +58,16 @@ class InviteParams(NamedTuple):
     role: Role | None = None
     ttl_s: float | None = None
     addresses: tuple[str, ...] = ()
+    uses: int | None = None
+    write: tuple[str, ...] | None = None
+    """The only prefixes that the peers may write. If empty, they are read-only."""
+
+
+class DrainParams(NamedTuple):
+    """Parameters for draining the node; see `node.commands.drain`."""
+
+    force: bool = False
+    leave: bool = False
 
 
 class RevokeParams(NamedTuple):
@@ -76,7 +87,10 @@ class RecoverParams(NamedTuple):
     """Parameters for replacing the cluster's signing key."""
 
     root_key: str
+    trust: tuple[str, ...] = ()
     without: tuple[str, ...] = ()
+    keep_grants: bool = False
+    readmit_revoked: bool = False
 
 
 class ListParams(NamedTuple):

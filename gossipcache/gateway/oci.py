@@ -38,7 +38,7 @@ from gossipcache.httpd.exchange import (
     parse_uint,
     status_for_error,
 )
-from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.model.ids import AUXILIARY_PREFIX
 from gossipcache.node.commands.sweep import protect_members, sweep
 from gossipcache.node.content.indexes import MissingMember, renew_member
 from gossipcache.protocol.index import Descriptor, Index, compute_sha256_cid
@@ -357,7 +357,7 @@ class RegistryFrontend(Frontend):
 
 def _build_referrers_cid(repository: str, subject: str) -> str:
     """Return the cid under which the referrers of `subject` are stored, with digests as tags."""
-    return f"{INTERNAL_PREFIX}oci/referrers/{repository}@{subject}"
+    return f"{AUXILIARY_PREFIX}oci-referrers/{CID_PREFIX}{repository}@{subject}"
 
 
 def _describe_referrer(data: bytes) -> dict[str, object]:

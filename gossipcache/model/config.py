@@ -25,8 +25,6 @@ from gossipcache.model.setting_types import (
 
 Role = Literal["peer", "scheduler"]
 ALL_ROLES: frozenset[Role] = frozenset(("peer", "scheduler"))
-WritePolicy = Literal["publisher", "anyone"]
-"""Who may replace or delete a task."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,10 @@ INVITE_ID_BYTES = 5
 TASK_ID_BYTES = 32
 INTERNAL_PREFIX = ".gossipcache/"
 """Cids with this prefix are reserved for gateways. Users cannot write them, and `ls` hides them."""
+AUXILIARY_PREFIX = f"{INTERNAL_PREFIX}for/"
+"""Followed by `KIND/NAME`: a task that belongs to another name, and has the same permissions."""
+INVITE_USE_PREFIX = f"{INTERNAL_PREFIX}invites/"
+"""Followed by an invite ID: the nodes that an invite with limited uses has admitted."""
 MAX_CID_BYTES = 1280
 """Large enough for the longest S3 key (1,024 bytes) plus its bucket name."""
 MAX_TAG_BYTES = 256

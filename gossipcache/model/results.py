@@ -70,21 +70,38 @@ class HistoryResult(Struct, frozen=True):
     versions: tuple[TaskVersion, ...]
 
 
+class NamedNode(Struct, frozen=True):
+    """A member's id and name."""
+
+    node: str
+    name: str
+
+
+class GrantInfo(Struct, frozen=True):
+    """A prefix that the peers of an invite may write."""
+
+    invite: str
+    prefix: str
+
+
 class ClusterInfo(Struct, frozen=True):
-    """The cluster policy: cluster-wide settings and revocations."""
+    """The cluster policy: cluster-wide settings, write grants and revocations."""
 
     cluster_id: str
-    number: int
+    number: int = 0
     """Increases with every policy change; 0 on a standalone node."""
-    write: str
-    encryption: str
-    admission: str
-    is_scheduler: bool
-    """Whether this node can change the settings."""
-    revoked_nodes: tuple[str, ...]
-    closed_invites: tuple[str, ...]
-    revoked_invites: tuple[str, ...]
+    encryption: str = "off"
+    admission: str = "open"
+    forget_after_s: int | None = None
+    is_trusted: bool = False
+    """Whether this node can change the policy."""
+    grants: tuple[GrantInfo, ...] = ()
+    revoked_nodes: tuple[str, ...] = ()
+    closed_invites: tuple[str, ...] = ()
+    revoked_invites: tuple[str, ...] = ()
     """Nodes that joined with these invites are revoked as well."""
+    revoked_members: tuple[NamedNode, ...] = ()
+    """The members that this node has seen revoked since it started."""
 
 
 class InviteInfo(Struct, frozen=True):
@@ -99,11 +116,13 @@ class InviteInfo(Struct, frozen=True):
     """When the invite expires, as a Unix timestamp."""
 
 
-class KeyRotationProgress(Struct, frozen=True):
-    """The number of nodes that have renewed their certificate since a signing key rotation."""
+class RecoveryResult(Struct, frozen=True):
+    """The result of `cluster recover`."""
 
-    renewed: int
-    nodes: int
+    trusted: tuple[NamedNode, ...]
+    peers: tuple[NamedNode, ...]
+    offline: tuple[NamedNode, ...]
+    """The members that did not respond, and must join again."""
 
 
 class HolderStatus(Struct, frozen=True):
@@ -278,13 +297,6 @@ class LocalTask(Struct, frozen=True):
     last_use: int
     expires_at: int | None
     retention: str = "keep"
-
-
-class NamedNode(Struct, frozen=True):
-    """A node id and its name, which falls back to the id if it is unknown."""
-
-    node: str
-    name: str
 
 
 class DirectoryFile(Struct, frozen=True):
@@ -492,6 +504,8 @@ class MemberInfo(Struct, frozen=True):
     """Whether the member responds to probes. False as soon as it is suspected."""
     invite: str = ""
     """The id of the invite that the member joined with."""
+    is_trusted: bool = False
+    """Whether the member has the signing key, even if it currently acts as a peer."""
 
 
 class ClockOffset(Struct, frozen=True):

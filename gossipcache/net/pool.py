@@ -235,7 +235,7 @@ class ConnectionManager:
     # Revocation and eviction
 
     def close_unauthorized(self) -> None:
-        """Close the connections of nodes that were revoked or have lost a role."""
+        """Close the connections of nodes that were revoked, or whose roles have changed."""
         for scope, connection in list(self._connections.items()):
             try:
                 self._check_still_authorized(connection)
@@ -245,8 +245,12 @@ class ConnectionManager:
 
     def _check_still_authorized(self, connection: NodeConnection) -> None:
         # The certificate may have been issued with a signing key that was stolen and then retired.
-        if not connection.peer.roles <= self._trust.authorize(connection.admitted):
+        if connection.peer.roles != self._trust.authorize(connection.admitted):
             raise NotPermitted("the node's roles have changed since it connected")
+
+    def on_promoted(self) -> None:
+        """Close all connections, because the other side still knows this node as a peer."""
+        self._close_stale_connections(lambda _connection: True)
 
     def on_local_address_lost(self, host: str) -> None:
         """Close connections bound to a local address that this machine no longer has.

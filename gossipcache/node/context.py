@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -25,7 +26,13 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
-from gossipcache.model.results import DownloadSource, FailedExport, Progress, ProgressCallback
+from gossipcache.model.results import (
+    DownloadSource,
+    FailedExport,
+    Progress,
+    ProgressCallback,
+    RecoveryResult,
+)
 from gossipcache.model.units import format_time
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.policy_sync import PolicyService
@@ -33,11 +40,11 @@ from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.sweep_queue import SweepQueue
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import SchedulerClient
-from gossipcache.system.concurrency import BackgroundTasks, run_with_background
+from gossipcache.system.concurrency import BackgroundTasks, Future, run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
@@ -87,6 +94,8 @@ class NodeContext:
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
     """Acquired when a drain starts, and released only if it fails."""
+    recovery: Future[RecoveryResult] | None = None
+    """The latest `cluster recover` on this node."""
     eviction_retry_at: float = -inf
     """The Trio time until which commands do not evict merely to maintain `min_free`."""
     running_copies: dict[trio.CancelScope, Reference] = field(default_factory=dict)
@@ -136,8 +145,8 @@ class NodeContext:
         return None if record is None else record.get_live_manifest(self.records.clock.now())
 
     def is_trusted(self, node: NodeId) -> bool:
-        """Return whether `node` is this node or a scheduler."""
-        return node == self.node_id or self.policy.trust.is_scheduler(node)
+        """Return whether `node` is this node or a trusted member."""
+        return node == self.node_id or self.policy.trust.is_trusted(node)
 
     def other_alive_members(self) -> list[NodeId]:
         """Return the other members whose state is alive, sorted by id."""
@@ -281,17 +290,37 @@ def check_write_permission(
     services: NodeContext, current: SignedManifest, action: str, user: int | None
 ) -> None:
     """Raise `NotPermitted` unless this node and its local `user` may delete or replace a task."""
-    publisher = current.publisher
-    if services.policy.trust.may_write(services.node_id, publisher):
-        if publisher == services.node_id:
-            check_local_owner(services, current, action, user)
+    check_node_permission(services, current.manifest, current.publisher, action)
+    if current.publisher == services.node_id:
+        check_local_owner(services, current, action, user)
+
+
+def check_node_permission(
+    services: NodeContext, task: Manifest, publisher: NodeId | None, action: str
+) -> None:
+    """Raise `NotPermitted` unless this node may write a task. `publisher` is None for a new one."""
+    trust, me = services.policy.trust, services.node_id
+    if trust.may_write(me, task.cid, publisher):
         return
-    name = services.get_member_name(publisher)
-    task = format_task_name(current.manifest.cid, current.manifest.tag)
+    claims = trust.cached_claims(me)
+    assert claims is not None
+    assert trust.policy is not None
+    trust.authorize(claims)  # A revoked node gets that as the reason.
+    prefixes = [
+        repr(grant.prefix) for grant in trust.policy.grants if grant.invite == claims.invite
+    ]
+    if publisher is not None and trust.may_write(me, task.cid, None):
+        cause = f"its publisher is {services.get_member_name(publisher)}, and this node is a peer"
+    elif not claims.is_confined:
+        cause = "its prefix is reserved for the peers of another invite"
+    elif prefixes:
+        cause = f"this node may only write names that start with {' or '.join(prefixes)}"
+    else:
+        cause = "this node is read-only"
     raise NotPermitted(
-        f"cannot {action} {task}: only its publisher ({name}) may do so",
-        f"run the command on {name}, or allow all nodes with"
-        " 'gossipcache cluster settings set write=anyone'",
+        f"cannot {action} {format_task_name(task.cid, task.tag)}: {cause}",
+        "run the command on a trusted member, or join again with a token from"
+        f" 'gossipcache cluster invite --write {shlex.quote(task.cid)}'",
     )
 
 

@@ -44,6 +44,7 @@ from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.cluster import admin, health_checks
 from gossipcache.node.cluster.forget import forget_members
+from gossipcache.node.cluster.recovery import recover_cluster
 from gossipcache.node.commands import drain, export, import_, push, read
 from gossipcache.node.commands import stat as stat_commands
 from gossipcache.node.commands.copy import copy as copy_task
@@ -313,9 +314,13 @@ class Node:
         with time_command(self.metrics, "push"):
             return await run_with_progress(progress, partial(push.push, self.services, request))
 
-    async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
+    async def drain(
+        self, progress: ProgressCallback | None = None, *, force: bool = False, leave: bool = False
+    ) -> DrainResult:
         """Copy this node's tasks to other nodes as needed, so that this node can stop safely."""
-        return await run_with_progress(progress, partial(drain.drain, self.services))
+        return await run_with_progress(
+            progress, partial(drain.drain, self.services, force=force, leave=leave)
+        )
 
     def limits(self) -> LimitsInfo:
         """Return the transfer limits and the number of active uploads."""
@@ -359,7 +364,7 @@ class Node:
     create_invite = _bind(admin.create_invite)
     forget = _bind(forget_members)
     revoke = _bind(admin.revoke_invite_or_node)
-    rotate_signing_key = _bind(admin.rotate_key_with_recovery_file)
+    recover = _bind(recover_cluster)
 
     # Status
 
@@ -381,6 +386,7 @@ class Node:
                 zone=member.zone,
                 reachable=member.state == "alive",
                 invite=member.invite.hex(),
+                is_trusted=self.services.policy.trust.is_trusted(member.node_id),
             )
             for member in self.services.membership.members()
         )

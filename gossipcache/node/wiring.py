@@ -10,35 +10,40 @@ import trio
 
 from gossipcache.auth import credentials as credentials_file
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore
+from gossipcache.auth.trust import TrustStore, load_trust_store
 from gossipcache.dht.membership.service import MembershipService, keepalive_loop
 from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
 from gossipcache.dht.records.client import INITIAL_SYNC_TIMEOUT_S, RecordClient
+from gossipcache.dht.records.epoch import get_epoch_floor
 from gossipcache.dht.records.server import RecordDependencies
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import UnsupportedVersion
-from gossipcache.model.config import ALL_ROLES, NodeConfig
+from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, BlobId, NodeId
 from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
 from gossipcache.node.audit import log_event
-from gossipcache.node.cluster.admin import seed_addresses
 from gossipcache.node.cluster.enrollment import EnrollmentServer
-from gossipcache.node.cluster.forget import handle_forget_request
+from gossipcache.node.cluster.forget import auto_forget_loop, handle_forget_request
 from gossipcache.node.cluster.health_checks import (
     handle_clock_request,
     handle_dial_back_datagram,
     handle_dial_back_request,
 )
-from gossipcache.node.cluster.policy_sync import PolicyService, load_saved_trust_state
-from gossipcache.node.cluster.standby import step_down_when_surplus, wait_until_needed
+from gossipcache.node.cluster.policy_sync import PolicyService
+from gossipcache.node.cluster.recovery import handle_readmit_request
+from gossipcache.node.cluster.standby import choose_roles, toggle_standby
 from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.sweep import sweep_loop
 from gossipcache.node.content.availability import diagnose_stall, handle_availability_request
 from gossipcache.node.content.batcher import Batcher
-from gossipcache.node.content.conflicts import conflict_loop, keep_conflicts
+from gossipcache.node.content.conflicts import (
+    conflict_loop,
+    handle_conflict_copy_request,
+    keep_conflicts,
+)
 from gossipcache.node.content.indexes import load_retained_members
 from gossipcache.node.content.inline_fetch import handle_inline_request
 from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
@@ -54,13 +59,14 @@ from gossipcache.protocol.messages.diagnostics import (
     DialBackDatagram,
     DialBackRequest,
 )
+from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
-from gossipcache.protocol.messages.replication import StorageProofRequest
+from gossipcache.protocol.messages.replication import ConflictCopyRequest, StorageProofRequest
 from gossipcache.protocol.messages.transfer import InlineContentRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.server import SchedulerServer
-from gossipcache.system.concurrency import BackgroundTasks, log_errors, supervise
+from gossipcache.system.concurrency import BackgroundTasks, Wakeup, log_errors, supervise
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -99,10 +105,8 @@ class NodeServices:
     ) -> None:
         self._config = config
         self._is_first_join = False
-        cluster = LOOPBACK_CLUSTER
-        if credentials is not None:
-            cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
-        trust = load_saved_trust_state(credentials, TrustStore(cluster))
+        trust = load_trust_store(credentials)
+        cluster = trust.cluster
         self._security = security = make_security(env, identity, credentials, trust)
         rate_limiter = PerSourceRateLimiter()
         pool = ConnectionManager(
@@ -124,23 +128,14 @@ class NodeServices:
         self._pool = pool
         self._policy = policy = PolicyService(
             env,
-            identity,
             trust,
             credentials,
             transport,
             metrics,
             config.home / credentials_file.CREDENTIALS_FILE_NAME,
-            get_schedulers=self._list_other_schedulers,
             get_members=self._list_other_live_members,
             on_change=self._on_policy_changed,
-            on_renewed=self._on_certificate_renewed,
-        )
-        self._enrollment = EnrollmentServer(
-            env,
-            policy,
-            metrics,
-            lambda: self._membership.schedulers(),
-            lambda: seed_addresses(self.services),
+            on_credentials=self._on_credentials_changed,
         )
         self._membership = MembershipService(
             env,
@@ -171,14 +166,14 @@ class NodeServices:
                 schedulers=self._membership.schedulers,
                 is_sole_scheduler=self._is_sole_scheduler,
                 is_forgotten=lambda node: (
-                    self._membership.is_forgotten(node) or trust.is_node_revoked(node)
+                    self._membership.is_forgotten(node) or trust.is_distrusted(node)
                 ),
                 may_found_ring=self._may_found_ring,
                 is_first_join=lambda: self._is_first_join,
                 on_reset=lambda: self._scheduler.reset(),
-                may_write=trust.may_write,
+                get_epoch_floor=lambda: get_epoch_floor(trust.recovery_count),
+                permissions=trust,
                 get_quota_invite=trust.quota_group,
-                ensure_policy=policy.ensure_policy,
                 get_holders=lambda task_id, blob_id: self._scheduler.list_copies(
                     task_id, BlobId(blob_id)
                 ),
@@ -264,11 +259,10 @@ class NodeServices:
             batcher=Batcher(background),
             limits=limits,
         )
-        self._is_volunteer = (
-            bool(credentials and credentials.is_volunteer) and config.roles == ALL_ROLES
-        )
-        if self._is_volunteer and credentials and credentials.is_standby:
-            self._set_standby(True)
+        self._enrollment = EnrollmentServer(self.services)
+        self._credentials_changed = Wakeup()
+        self._ring_join_attempted = trio.Event()
+        self._set_roles(choose_roles(self.services))
         self._register_handlers()
         self._replication_queue = ReplicationQueue(self.services)
         self.subscriptions = SubscriptionManager(self.services)
@@ -279,7 +273,9 @@ class NodeServices:
         services, scheduler = self.services, self._scheduler
         register = services.transport.register_handler
         register(StorageProofRequest, partial(handle_storage_proof, services))
+        register(ConflictCopyRequest, partial(handle_conflict_copy_request, services))
         register(ForgetRequest, partial(handle_forget_request, services))
+        register(ReadmitRequest, partial(handle_readmit_request, services))
         register(ClockRequest, partial(handle_clock_request, services))
         register(DialBackRequest, partial(handle_dial_back_request, services))
         register(
@@ -292,6 +288,7 @@ class NodeServices:
         self._membership.register_datagram_handler(
             DialBackDatagram, partial(handle_dial_back_datagram, services)
         )
+        self._membership.register_datagram_handler(RecoveryDatagram, self._policy.handle_update)
 
     async def run(
         self,
@@ -312,15 +309,12 @@ class NodeServices:
             await nursery.start(services.announcer.run)
             await nursery.start(services.downloads.run)
             await nursery.start(services.background.run)
-            if "scheduler" in self._config.roles:
-                await nursery.start(self._scheduler.run)
             metrics = services.metrics
             self._last_live_members = self._get_live_member_addresses()
             nursery.start_soon(supervise, metrics, "membership watcher", self._watch_membership)
+            nursery.start_soon(self._serve_roles)
             if self._membership.joined.is_set():
-                await nursery.start(self._serve_roles)
-            else:
-                nursery.start_soon(self._serve_roles)
+                await self._ring_join_attempted.wait()
             migrated = await migrate_local_tasks(services)
             await self.subscriptions.load_subscriptions()
             await load_retained_members(services)
@@ -370,19 +364,11 @@ class NodeServices:
             loop = partial(self._member_snapshot.save_loop, self._membership)
             metrics = services.metrics
             nursery.start_soon(supervise, metrics, "member snapshot loop", loop)
-            if services.cluster.requires_admission and "scheduler" in self._config.roles:
-                loop = partial(
-                    keepalive_loop, services.transport, self._membership, services.node_id
-                )
-                nursery.start_soon(supervise, metrics, "scheduler keepalive loop", loop)
             if self._config.advertise is None:
                 watch = partial(self._watch_address, port)
                 nursery.start_soon(supervise, metrics, "address watcher", watch)
 
     # Callbacks that connect the services
-
-    def _list_other_schedulers(self) -> list[NodeId]:
-        return [node for node in self._membership.schedulers() if node != self.services.node_id]
 
     def _is_sole_scheduler(self) -> bool:
         members = self._membership.members()
@@ -403,9 +389,13 @@ class NodeServices:
         self._membership.reauthorize_members()
         self._pool.close_unauthorized()
 
-    def _on_certificate_renewed(self, credentials: Credentials) -> None:
-        self._security.update_credentials(credentials)
-        self._membership.update_admission(credentials.admission)
+    def _on_credentials_changed(self, credentials: Credentials) -> None:
+        if credentials.admission != self._membership.me.admission:
+            if credentials.is_trusted and not self._policy.trust.is_trusted(self.services.node_id):
+                self._pool.on_promoted()
+            self._security.update_credentials(credentials)
+            self._membership.update_admission(credentials.admission)
+        self._credentials_changed.notify()
 
     async def _watch_address(self, port: BoundPort) -> None:
         """Notify the other members when this machine's address changes."""
@@ -436,30 +426,42 @@ class NodeServices:
         members = self._membership.members()
         return {member.node_id: member.address for member in members if member.is_live}
 
-    async def _serve_roles(
-        self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        """Act as a scheduler or as a peer. A volunteer switches between them as needed."""
+    async def _serve_roles(self) -> None:
+        """Act as a scheduler or as a peer, and switch whenever the credentials say so."""
+        services = self.services
         while True:
             async with trio.open_nursery() as nursery:
-                await self._join_ring(nursery)
-                task_status.started()
-                task_status = trio.TASK_STATUS_IGNORED
-                if not self._is_volunteer:
-                    return
-                is_scheduler = self._membership.me.is_scheduler
-                await (step_down_when_surplus if is_scheduler else wait_until_needed)(self.services)
+                nursery.start_soon(self._serve_current_roles)
+                while choose_roles(services) == self._roles:
+                    await self._credentials_changed.wait_until(None)
                 nursery.cancel_scope.cancel()
-            await self._policy.set_standby(is_scheduler)
-            self._set_standby(is_scheduler)
+            self._set_roles(choose_roles(services))
+            is_promoted = "scheduler" in self._roles
             log_event(
-                self.services, "scheduler stepped down" if is_scheduler else "promoted to scheduler"
+                services, "promoted to scheduler" if is_promoted else "scheduler stepped down"
             )
 
-    def _set_standby(self, is_standby: bool) -> None:
-        self._records.set_standby(is_standby)
+    def _set_roles(self, roles: frozenset[str]) -> None:
+        self._roles = roles
+        self._records.set_standby("scheduler" not in roles)
         self._scheduler.reset()
-        self._membership.set_roles(frozenset(("peer",)) if is_standby else frozenset(ALL_ROLES))
+        self._membership.set_roles(roles)
+
+    async def _serve_current_roles(self) -> None:
+        services, is_scheduler = self.services, "scheduler" in self._roles
+        async with trio.open_nursery() as nursery:
+            if is_scheduler:
+                await nursery.start(self._scheduler.run)
+            if is_scheduler and services.cluster.requires_admission:
+                keepalive = partial(
+                    keepalive_loop, services.transport, self._membership, services.node_id
+                )
+                auto_forget = partial(auto_forget_loop, services)
+                nursery.start_soon(supervise, services.metrics, "keepalive loop", keepalive)
+                nursery.start_soon(supervise, services.metrics, "forget loop", auto_forget)
+            await self._join_ring(nursery)
+            self._ring_join_attempted.set()
+            await toggle_standby(services)
 
     async def _join_ring(self, nursery: trio.Nursery) -> None:
         """Join the ring once this node is a member and has synced its records.

@@ -203,8 +203,6 @@ class Tombstone(MapRecord, frozen=True, kw_only=True):
     generation: Generation
     """The deleted generation. All earlier ones are deleted too."""
     manifest_hash: Digest
-    policy_number: Count
-    """The number of the latest policy known to the signer, or 0 if there was none."""
     deleted_at: Count
 
 
@@ -372,7 +370,7 @@ def is_digest_cid(cid: str) -> bool:
 
 
 def sign_tombstone(
-    deleted: SignedManifest, identity: Identity, *, policy_number: int, deleted_at: int
+    deleted: SignedManifest, identity: Identity, *, deleted_at: int
 ) -> SignedTombstone:
     """Create and sign a tombstone for the manifest `deleted`."""
     tombstone = Tombstone(
@@ -380,7 +378,6 @@ def sign_tombstone(
         task_id=deleted.manifest.task_id,
         generation=deleted.manifest.generation,
         manifest_hash=deleted.hash,
-        policy_number=policy_number,
         deleted_at=deleted_at,
     )
     signed = identity.sign(TOMBSTONE_DOMAIN, encode(tombstone))

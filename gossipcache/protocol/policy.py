@@ -1,9 +1,9 @@
 """Signed statements that control cluster membership and write access.
 
 An *admission* grants one node its roles and records the invite that it used. The *policy* holds the
-cluster's settings and revocations. Both are signed with the cluster's *signing key*, which every
-scheduler holds. The *root key* signs the list of valid signing keys, and is stored only in the
-recovery file.
+cluster's settings, write grants and revocations. Both are signed with the cluster's *signing key*,
+which every trusted member holds. The *root key* signs the list of valid signing keys, and is stored
+only in the recovery file.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from gossipcache.errors import IntegrityError, ProtocolError, UsageError
-from gossipcache.model.config import Role, WritePolicy
+from gossipcache.model.config import Role
 from gossipcache.model.ids import INVITE_ID_BYTES, NodeId
 from gossipcache.protocol.codec import CompactRecord, MapRecord, decode, encode
 from gossipcache.protocol.manifest import ClusterIdBytes, NodeIdBytes
@@ -28,7 +28,10 @@ MAX_ADMISSION_BYTES = 176
 """The size limit of an admission, chosen so that two member records fit in a datagram."""
 MAX_POLICY_BYTES = 48 * 1024
 MAX_REVOCATIONS = 1024
+MAX_GRANTS, MAX_PREFIX_BYTES = 128, 120
+"""Chosen so that a policy whose lists are all full stays within `MAX_POLICY_BYTES`."""
 MAX_POLICY_NUMBER = 2**32 - 1
+MAX_SIGNING_KEYS = 4
 
 InviteId = Annotated[bytes, Meta(min_length=INVITE_ID_BYTES, max_length=INVITE_ID_BYTES)]
 EncodedAdmission = Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES)]
@@ -42,6 +45,8 @@ class Admission(CompactRecord, frozen=True):
     node_id: NodeIdBytes
     roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
     invite: InviteId
+    is_confined: bool = False
+    """Whether the node may write only the prefixes that the policy grants to its invite."""
 
 
 class SignedAdmission(CompactRecord, frozen=True):
@@ -54,28 +59,36 @@ class SignedAdmission(CompactRecord, frozen=True):
 class SigningKeys(MapRecord, frozen=True, kw_only=True):
     """The valid signing keys, current key first, as signed by the root key.
 
-    During a rotation the previous key stays valid until all nodes have new certificates. The
+    During a recovery the previous keys stay valid until the members have new certificates. The
     statement with the highest `number` wins.
     """
 
     version: Literal[1] = 1
     cluster_id: ClusterIdBytes
     number: Annotated[int, Meta(ge=1, le=2**24)]
-    keys: Annotated[tuple[PublicKey, ...], Meta(min_length=1, max_length=2)]
+    keys: Annotated[tuple[PublicKey, ...], Meta(min_length=1, max_length=MAX_SIGNING_KEYS)]
+
+
+class WriteGrant(CompactRecord, frozen=True, order=True):
+    """Permission for the peers that joined with `invite` to write every name under `prefix`."""
+
+    invite: InviteId
+    prefix: Annotated[str, Meta(min_length=1, max_length=MAX_PREFIX_BYTES)]
 
 
 class Policy(MapRecord, frozen=True, kw_only=True):
-    """Cluster-wide settings and revocations. The revocation lists are append-only."""
+    """Cluster-wide settings, write grants and revocations. The revocations are append-only."""
 
     version: Literal[1] = 1
     cluster_id: ClusterIdBytes
     number: Annotated[int, Meta(ge=1, le=MAX_POLICY_NUMBER)]
-    write: WritePolicy
-    """Who may delete or replace a task."""
     encryption: Literal["on", "off"] = "on"
     """With "off", file content is sent unencrypted. All other traffic remains encrypted."""
     admission: Literal["open", "closed"] = "open"
     """With "closed", no new node can join, even with a valid invite."""
+    forget_after_s: Annotated[int, Meta(ge=0, le=2**32 - 1)] = 0
+    """How long schedulers may be offline until a majority of the ring forgets them. 0 is never."""
+    grants: Annotated[tuple[WriteGrant, ...], Meta(max_length=MAX_GRANTS)] = ()
     revoked_nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     closed_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     """Invite tokens that can no longer be used to join."""
@@ -83,22 +96,23 @@ class Policy(MapRecord, frozen=True, kw_only=True):
     """Revoked invite tokens. Every node that joined with one is revoked too."""
 
 
-def create_initial_policy(cluster_id: bytes, write: WritePolicy = "publisher") -> Policy:
-    """Return the policy that a new cluster starts with."""
-    return Policy(cluster_id=cluster_id, number=1, write=write)
+def create_initial_policy(cluster_id: bytes) -> Policy:
+    """Return the policy that a cluster starts with, and that a recovery resets it to."""
+    return Policy(cluster_id=cluster_id, number=1)
 
 
 def amend_policy(
     policy: Policy,
     *,
-    write: WritePolicy | None = None,
     encryption: Literal["on", "off"] | None = None,
     admission: Literal["open", "closed"] | None = None,
+    forget_after_s: int | None = None,
+    grants: Iterable[WriteGrant] = (),
     revoked_nodes: Iterable[bytes] = (),
     closed_invites: Iterable[bytes] = (),
     revoked_invites: Iterable[bytes] = (),
 ) -> Policy:
-    """Return the next version of `policy`, raising `UsageError` if a revocation list is full."""
+    """Return the next version of `policy`, raising `UsageError` if one of its lists is full."""
     lists = {
         "revoked_nodes": {*policy.revoked_nodes, *revoked_nodes},
         "closed_invites": {*policy.closed_invites, *closed_invites, *revoked_invites},
@@ -107,33 +121,38 @@ def amend_policy(
     if max(map(len, lists.values())) > MAX_REVOCATIONS:
         raise UsageError(
             f"cannot update the policy: revocation list is full ({MAX_REVOCATIONS} entries)",
-            "revoke an invite, which covers all of its nodes, instead of individual nodes",
+            "run 'gossipcache cluster recover' with the recovery file to start an empty policy",
+        )
+    valid_grants = {
+        grant for grant in (*policy.grants, *grants) if grant.invite not in lists["revoked_invites"]
+    }
+    if len(valid_grants) > MAX_GRANTS:
+        raise UsageError(
+            f"cannot update the policy: invites may grant at most {MAX_GRANTS} prefixes in total",
+            "revoke unused invites with --with-nodes; 'gossipcache cluster settings show' lists"
+            " them",
         )
     return replace(
         policy,
         number=policy.number + 1,
-        write=write or policy.write,
         encryption=encryption or policy.encryption,
         admission=admission or policy.admission,
+        forget_after_s=policy.forget_after_s if forget_after_s is None else forget_after_s,
+        grants=tuple(sorted(valid_grants)),
         **{name: tuple(sorted(items)) for name, items in lists.items()},
     )
 
 
-def cap_policy_number(policy: Policy) -> Policy:
-    """Cap the policy number, so that it can still be incremented after a key rotation.
-
-    An attacker who stole the old key may have signed the maximum number to block all updates.
-    """
-    return replace(policy, number=min(policy.number, MAX_POLICY_NUMBER // 2))
-
-
-def merge_revocations(newer: Policy, other: Policy) -> Policy:
-    """Return `newer` with any revocations from a concurrent update added to it."""
-    missing = {
-        name: set(getattr(other, name)) - set(getattr(newer, name))
-        for name in ("revoked_nodes", "closed_invites", "revoked_invites")
-    }
-    return amend_policy(newer, **missing) if any(missing.values()) else newer  # type: ignore[arg-type]
+def merge_policies(newer: Policy, other: Policy) -> Policy:
+    """Return `newer` with any grants and revocations of a concurrent update added to it."""
+    merged = amend_policy(
+        newer,
+        grants=other.grants,
+        revoked_nodes=other.revoked_nodes,
+        closed_invites=other.closed_invites,
+        revoked_invites=other.revoked_invites,
+    )
+    return newer if replace(merged, number=newer.number) == newer else merged
 
 
 def sign_admission(admission: Admission, signing_key: Identity) -> bytes:
@@ -175,10 +194,10 @@ def sign_policy(policy: Policy, signing_key: Identity) -> Signed:
     return signing_key.sign(POLICY_DOMAIN, encode(policy))
 
 
-def verify_policy(signed: Signed, keys: Iterable[PublicKey], cluster_id: bytes) -> Policy:
+def verify_policy(signed: Signed, key: PublicKey, cluster_id: bytes) -> Policy:
     """Verify and decode a policy. Raises `IntegrityError` or `ProtocolError` if invalid."""
-    if signed.key not in keys:
-        raise IntegrityError("policy is not signed by a valid signing key")
+    if signed.key != key:
+        raise IntegrityError("policy is not signed by the current signing key")
     policy = decode(verify(signed, POLICY_DOMAIN), Policy, MAX_POLICY_BYTES)
     if policy.cluster_id != cluster_id:
         raise IntegrityError("policy belongs to another cluster")

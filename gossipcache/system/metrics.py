@@ -183,11 +183,6 @@ METRICS = (
         "Cluster policy updates rejected because of an invalid signature.",
     ),
     MetricDefinition(
-        "counter",
-        "policy_fetch_failures",
-        "Times that a deletion required a newer cluster policy and no member could provide it.",
-    ),
-    MetricDefinition(
         "counter", "member_syncs", "Completed push/pull exchanges of the member list."
     ),
     MetricDefinition(

@@ -15,7 +15,7 @@ import trio
 
 from gossipcache.auth.credentials import CREDENTIALS_FILE_NAME, Credentials, decode_credentials
 from gossipcache.auth.trust import ClusterIdentity, TrustStore
-from gossipcache.model.config import NodeConfig
+from gossipcache.model.config import ALL_ROLES, NodeConfig
 from gossipcache.net.interface import ChannelHandler
 from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.signing import Identity
@@ -245,6 +245,10 @@ class SimMachine:
     """Number of active faults that keep the node down."""
     is_temporary: bool = False
     """True if a fault added this machine, so it need not be running at the end."""
+
+    def claim_all_roles(self) -> None:
+        """Edit the credentials as an attacker would, to claim roles that the admission lacks."""
+        self.credentials = self.credentials._replace(roles=tuple(sorted(ALL_ROLES)))
 
     @property
     def is_up(self) -> bool:

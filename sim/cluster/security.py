@@ -17,7 +17,7 @@ import trio
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import ClusterIdentity, TrustStore
 from gossipcache.errors import ClusterMismatch, IntegrityError, NotPermitted
-from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
+from gossipcache.model.config import ALL_ROLES, Role
 from gossipcache.model.ids import INVITE_ID_BYTES, derive_node_id
 from gossipcache.net.interface import SecureSession
 from gossipcache.net.websocket import WebSocketStream
@@ -51,25 +51,29 @@ def cache_signature_checks() -> Iterator[None]:
 class SimAuthority:
     """The issuer of credentials for a simulated cluster."""
 
-    def __init__(self, rng: Random, write: WritePolicy = "anyone") -> None:
+    def __init__(self, rng: Random) -> None:
         self.root_key, self._signing_key = (Identity(rng.randbytes(SEED_BYTES)) for _ in range(2))
         self.cluster = ClusterIdentity(rng.randbytes(8), self.root_key.public_key)
         cluster_id, keys = self.cluster.cluster_id, (self._signing_key.public_key,)
         self._keys = sign_signing_keys(
             SigningKeys(cluster_id=cluster_id, number=1, keys=keys), self.root_key
         )
-        self._policy = sign_policy(create_initial_policy(cluster_id, write), self._signing_key)
+        self._policy = sign_policy(create_initial_policy(cluster_id), self._signing_key)
 
     def issue_credentials(
         self,
         node: Identity,
         roles: Iterable[Role] | None = ALL_ROLES,
         invite: bytes = bytes(INVITE_ID_BYTES),
+        *,
+        is_confined: bool = False,
     ) -> Credentials:
         """Issue credentials that grant `roles`, or that lack an admission if `roles` is None."""
         sorted_roles, admission = tuple(sorted(roles or ALL_ROLES)), b""
         if roles is not None:
-            admitted = Admission(self.cluster.cluster_id, node.node_id, sorted_roles, invite)
+            admitted = Admission(
+                self.cluster.cluster_id, node.node_id, sorted_roles, invite, is_confined
+            )
             admission = sign_admission(admitted, self._signing_key)
         is_scheduler = roles is not None and "scheduler" in sorted_roles
         return Credentials(

@@ -116,11 +116,7 @@ class RivalManifest(Fault, frozen=True, kw_only=True, tag="rival-manifest"):
 
 
 class ForgedDeletion(Fault, frozen=True, kw_only=True, tag="forged-deletion"):
-    """A node deletes another publisher's task, in a cluster where only publishers may delete.
-
-    It tries the genuine manifest and a re-signed one, each with the current policy number, an old
-    one and one that does not exist yet.
-    """
+    """A peer deletes another publisher's task, naming the genuine manifest and a re-signed one."""
 
     node: str
     cid: str

@@ -57,8 +57,8 @@ MEMBERSHIP_MUTANTS = (
         name="older-record-replaces-newer",
         breaks="delayed gossip reverts a member to an older incarnation",
         module="gossipcache.dht.membership.state",
-        old="elif member.incarnation > current.incarnation:",
-        new="elif member.incarnation != current.incarnation:",
+        old="and member.incarnation <= current.incarnation:",
+        new="and member.incarnation == current.incarnation:",
         scenarios=("pause",),
     ),
     Mutant(

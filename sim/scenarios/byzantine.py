@@ -16,7 +16,6 @@ from gossipcache.schedule.signing import sign_announcement
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
-from sim.cluster.machine import SimMachine
 from sim.faults import (
     AnyFault,
     BadSignature,
@@ -95,7 +94,11 @@ async def malicious_member(ctx: ScenarioContext) -> None:
     cluster = ctx.cluster
     rng = cluster.streams.get("malice")
     roles: tuple[Role, ...] = rng.choice((("peer",), ("peer", "scheduler")))
-    *honest, attacker = await _start_publisher_only_cluster(cluster, ctx.nodes, roles)
+    honest = [cluster.add_machine() for _ in range(ctx.nodes - 1)]
+    attacker = cluster.add_machine(admitted=roles)
+    attacker.claim_all_roles()
+    await cluster.start_all(cluster.machines)
+    await cluster.wait_converged(ctx.nodes)
     schedulers = [*honest, *([attacker] if "scheduler" in roles else [])]
     on_ring = {machine.identity.node_id for machine in schedulers}
     await cluster.expect_eventually(
@@ -108,10 +111,11 @@ async def malicious_member(ctx: ScenarioContext) -> None:
         FalseWitnesses(node=attacker.name, victim=rng.choice(names)),
         MintedKeys(node=attacker.name, victim=rng.choice(names)),
         BadSignature(node=attacker.name, victim=rng.choice(names)),
-        RivalManifest(node=attacker.name, cid=CID),
-        ForgedDeletion(node=attacker.name, cid=CID),
         ForgedPolicy(node=attacker.name),
     ]
+    if "scheduler" not in roles:  # A trusted member may write every name.
+        attacks.append(RivalManifest(node=attacker.name, cid=CID))
+        attacks.append(ForgedDeletion(node=attacker.name, cid=CID))
     rng.shuffle(attacks)
     async with AsyncExitStack() as stack:
         for name in names:
@@ -126,33 +130,6 @@ async def malicious_member(ctx: ScenarioContext) -> None:
     if cluster.name_of(found.publisher) != names[0]:
         cluster.report_violation(f"the task's publisher changed to {found.publisher}")
     await cluster.export(names[-1], CID)
-
-
-async def _start_publisher_only_cluster(
-    cluster: SimCluster, count: int, roles: tuple[Role, ...]
-) -> list[SimMachine]:
-    """Start a cluster in which only publishers may delete, and return its machines.
-
-    The last machine is admitted with `roles`.
-    """
-    machines = [cluster.add_machine() for _ in range(count - 1)]
-    machines.append(cluster.add_machine(admitted=roles))
-    async with trio.open_nursery() as nursery:
-        for machine in machines:
-            nursery.start_soon(cluster.start, machine.name)
-    await cluster.wait_converged(count)
-    await cluster.run_on_node(
-        machines[0].name, lambda node: node.change_cluster_policy(write="publisher")
-    )
-    await cluster.expect_eventually(
-        "all nodes have the policy",
-        lambda: (
-            {cluster.node(name).cluster_policy().write for name in cluster.running_names()}
-            == {"publisher"}
-        ),
-        within_s=30.0,
-    )
-    return machines
 
 
 def _distinct_rings(cluster: SimCluster) -> list[set[NodeId]]:

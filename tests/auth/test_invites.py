@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 
 from gossipcache.auth.invites import (
     ROLE_PEER,
     ROLE_SCHEDULER,
+    InviteClaims,
+    InviteToken,
     format_invite_token,
     parse_invite_token,
     sign_invite_claims,
@@ -20,8 +24,15 @@ KEY = Identity(b"k" * 32)
 NOW = 1_800_000_000.0
 INVITE = b"12345"
 ADDRESSES = (Address("10.0.0.1", 7101), Address("2001:db8::1", 1), Address("host", 65535))
-TOKEN = sign_invite_claims(KEY, INVITE, ROLE_PEER, NOW + 86400)
-INVITE_TEXT = format_invite_token(b"r" * 32, TOKEN, ADDRESSES)
+CLAIMS = InviteClaims(INVITE, ROLE_PEER, NOW + 86400, max_uses=8)
+TOKEN = sign_invite_claims(KEY, CLAIMS)
+
+
+def format_token(addresses: Sequence[Address]) -> str:
+    return format_invite_token(InviteToken(b"r" * 32, b"k" * 12, TOKEN, tuple(addresses)))
+
+
+INVITE_TEXT = format_token(ADDRESSES)
 
 
 @pytest.mark.parametrize(
@@ -34,21 +45,20 @@ INVITE_TEXT = format_invite_token(b"r" * 32, TOKEN, ADDRESSES)
     ],
 )
 def test_parse_invite_token_ignores_case_and_whitespace(text: str) -> None:
-    code = parse_invite_token(text)
-    assert (code.root_hash, code.token, code.addresses) == (b"r" * 16, TOKEN, ADDRESSES)
+    assert parse_invite_token(text) == InviteToken(b"r" * 16, b"k" * 12, TOKEN, ADDRESSES)
 
 
 def test_invite_token_is_short_with_one_ipv4_address() -> None:
-    assert len(format_invite_token(bytes(32), TOKEN, ADDRESSES[:1])) < 90
+    assert len(format_token(ADDRESSES[:1])) <= 110
 
 
 def test_format_invite_token_rejects_overlong_host_name() -> None:
     longest = ".".join(["a" * 63, "b" * 63])
-    code = format_invite_token(bytes(32), TOKEN, [Address(longest, 1)])
+    code = format_token([Address(longest, 1)])
     assert parse_invite_token(code).addresses == (Address(longest, 1),)
     for name in (f"{longest}.c", "a" * 64):
         with pytest.raises(UsageError, match="too long"):
-            format_invite_token(bytes(32), TOKEN, [Address(name, 1)])
+            format_token([Address(name, 1)])
 
 
 @pytest.mark.parametrize("index", range(3, len(INVITE_TEXT), 7))
@@ -68,11 +78,10 @@ def test_parse_invite_token_rejects_malformed_text(text: str) -> None:
 
 
 def test_invite_claims_are_valid_until_expiry() -> None:
-    token = verify_invite_claims(TOKEN, KEY, NOW + 86399)
-    assert (token.invite, token.roles) == (INVITE, ROLE_PEER)
+    assert verify_invite_claims(TOKEN, KEY, NOW + 86399) == CLAIMS
     with pytest.raises(NotPermitted, match="expired"):
         verify_invite_claims(TOKEN, KEY, NOW + 86461)
-    non_expiring = sign_invite_claims(KEY, INVITE, ROLE_SCHEDULER, None)
+    non_expiring = sign_invite_claims(KEY, InviteClaims(INVITE, ROLE_SCHEDULER))
     assert verify_invite_claims(non_expiring, KEY, 2**33).roles == ROLE_SCHEDULER
 
 

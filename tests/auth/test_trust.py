@@ -6,16 +6,20 @@ import pytest
 
 from gossipcache.auth import trust as trust_module
 from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore, rotate_signing_key
-from gossipcache.errors import IntegrityError, NotPermitted
+from gossipcache.errors import IntegrityError, NotPermitted, UsageError
 from gossipcache.model.config import Role
-from gossipcache.model.ids import NodeId
 from gossipcache.protocol.policy import (
+    MAX_GRANTS,
+    MAX_POLICY_BYTES,
+    MAX_PREFIX_BYTES,
+    MAX_REVOCATIONS,
     Admission,
     Policy,
     SigningKeys,
+    WriteGrant,
     amend_policy,
     create_initial_policy,
-    merge_revocations,
+    merge_policies,
     sign_admission,
     sign_policy,
     sign_signing_keys,
@@ -26,6 +30,7 @@ ROOT, OLD, NODE = (Identity(bytes([number]) * 32) for number in (1, 2, 3))
 NEW = bytes([4]) * 32
 CLUSTER = ClusterIdentity(b"cluster!", ROOT.public_key)
 KEYS = SigningKeys(cluster_id=CLUSTER.cluster_id, number=1, keys=(OLD.public_key,))
+SIGNED_KEYS = sign_signing_keys(KEYS, ROOT)
 INITIAL_POLICY = create_initial_policy(CLUSTER.cluster_id)
 INVITE = b"12345"
 ALL_ROLES = frozenset(("peer", "scheduler"))
@@ -45,7 +50,7 @@ def signed(policy: Policy, key: Identity = OLD) -> Signed:
 @pytest.fixture
 def trust() -> TrustStore:
     trust = TrustStore(CLUSTER)
-    assert trust.apply_update(sign_signing_keys(KEYS, ROOT), signed(INITIAL_POLICY))
+    assert trust.apply_update(SIGNED_KEYS, signed(INITIAL_POLICY))
     return trust
 
 
@@ -83,7 +88,7 @@ def test_admission_cache_is_bounded(trust: TrustStore, monkeypatch: pytest.Monke
 def test_revocation_applies_to_node_or_invite(
     trust: TrustStore, change: dict[str, list[bytes]], is_revoked: bool
 ) -> None:
-    trust.apply_update(None, signed(amend_policy(INITIAL_POLICY, **change)))  # type: ignore[arg-type]
+    trust.apply_update(SIGNED_KEYS, signed(amend_policy(INITIAL_POLICY, **change)))  # type: ignore[arg-type]
     if is_revoked:
         with pytest.raises(NotPermitted, match="revoked"):
             trust.authorize_member(NODE.node_id, ALL_ROLES, admission())
@@ -92,74 +97,86 @@ def test_revocation_applies_to_node_or_invite(
 
 
 def test_apply_update_accepts_only_newer_validly_signed_policy(trust: TrustStore) -> None:
-    second = amend_policy(INITIAL_POLICY, write="anyone")
-    assert not trust.may_write(NODE.node_id, OLD.node_id)
-    assert trust.apply_update(None, signed(second))
-    assert trust.may_write(NODE.node_id, OLD.node_id)
-    assert not trust.apply_update(None, signed(INITIAL_POLICY))
-    assert not trust.apply_update(None, signed(second))
+    second = amend_policy(INITIAL_POLICY, admission="closed")
+    assert trust.apply_update(SIGNED_KEYS, signed(second))
+    assert not trust.apply_update(SIGNED_KEYS, signed(INITIAL_POLICY))
+    assert not trust.apply_update(SIGNED_KEYS, signed(second))
     with pytest.raises(IntegrityError):
-        trust.apply_update(None, signed(amend_policy(second, write="publisher"), NODE))
+        trust.apply_update(SIGNED_KEYS, signed(amend_policy(second, admission="open"), NODE))
     assert trust.policy == second
 
 
-def test_publisher_may_write_own_tasks(trust: TrustStore) -> None:
-    assert trust.may_write(NodeId(NODE.node_id), NodeId(NODE.node_id))
+def test_may_write_requires_trust_when_another_node_is_publisher(trust: TrustStore) -> None:
+    peer, trusted, unknown = (Identity(bytes([number]) * 32) for number in (7, 8, 9))
+    trust.verify_claims(peer.node_id, admission(node=peer))
+    trust.verify_claims(trusted.node_id, admission(node=trusted, roles=("peer", "scheduler")))
+    assert trust.may_write(trusted.node_id, "model", peer.node_id)
+    assert trust.may_write(peer.node_id, "model", peer.node_id)
+    assert not trust.may_write(peer.node_id, "model", trusted.node_id)
+    assert not trust.may_write(unknown.node_id, "model", None)
+    trust.apply_update(SIGNED_KEYS, signed(amend_policy(INITIAL_POLICY, revoked_invites=[INVITE])))
+    assert not any(trust.may_write(node.node_id, "model", None) for node in (peer, trusted))
 
 
-def test_scheduler_may_write_tasks_of_revoked_publisher(trust: TrustStore) -> None:
-    peer, scheduler, publisher = (Identity(bytes([number]) * 32) for number in (7, 8, 9))
-    trust.authorize_member(peer.node_id, ALL_ROLES, admission(node=peer))
-    trust.authorize_member(
-        scheduler.node_id, ALL_ROLES, admission(node=scheduler, roles=("peer", "scheduler"))
+def test_policy_fits_size_limit_when_all_lists_are_full() -> None:
+    numbers = range(MAX_REVOCATIONS)
+    full = amend_policy(
+        INITIAL_POLICY,
+        revoked_nodes=[number.to_bytes(16) for number in numbers],
+        revoked_invites=[number.to_bytes(5) for number in numbers],
+        grants=[WriteGrant(INVITE, str(n).ljust(MAX_PREFIX_BYTES)) for n in range(MAX_GRANTS)],
     )
-    assert not trust.may_write(scheduler.node_id, publisher.node_id)
-    revoked = amend_policy(INITIAL_POLICY, revoked_nodes=[publisher.node_id])
-    trust.apply_update(None, signed(revoked))
-    assert trust.may_write(scheduler.node_id, publisher.node_id)
-    assert not trust.may_write(peer.node_id, publisher.node_id)
-    trust.apply_update(None, signed(amend_policy(revoked, revoked_nodes=[scheduler.node_id])))
-    assert not trust.may_write(scheduler.node_id, publisher.node_id)
+    assert len(signed(full).payload) <= MAX_POLICY_BYTES
+    with pytest.raises(UsageError):
+        amend_policy(full, grants=[WriteGrant(INVITE, "one more")])
 
 
-def test_merge_revocations_keeps_both_lists() -> None:
+def test_amend_policy_drops_grants_when_invite_is_revoked() -> None:
+    granted = amend_policy(INITIAL_POLICY, grants=[WriteGrant(INVITE, "models/")])
+    assert amend_policy(granted, closed_invites=[INVITE]).grants == granted.grants
+    assert merge_policies(amend_policy(granted, revoked_invites=[INVITE]), granted).grants == ()
+
+
+def test_merge_policies_keeps_both_lists() -> None:
     one = amend_policy(INITIAL_POLICY, revoked_nodes=[b"1" * 16])
     other = amend_policy(INITIAL_POLICY, revoked_invites=[INVITE])
-    both = merge_revocations(one, other)
+    both = merge_policies(one, other)
     assert (both.revoked_nodes, both.revoked_invites) == ((b"1" * 16,), (INVITE,))
     assert both.number > one.number
-    assert merge_revocations(both, one) is both
+    assert merge_policies(both, one) is both
 
 
 def test_key_rotation_retires_old_key_after_transition(trust: TrustStore) -> None:
     new, key = rotate_signing_key(ROOT.seed, NEW, KEYS), Identity(NEW)
     old_admission, new_admission = admission(), admission(key)
-    assert trust.apply_update(new.transitional_keys, None)
+    late = signed(amend_policy(amend_policy(INITIAL_POLICY)))
+    assert trust.apply_update(SIGNED_KEYS, late)
+    assert trust.apply_update(new.transitional_keys, signed(INITIAL_POLICY, key))
     for presented in (old_admission, new_admission):
         assert trust.authorize_member(NODE.node_id, ALL_ROLES, presented) == {"peer"}
     assert trust.has_current_admission(NODE.node_id)
-    # A policy signed with the new key outranks any signed with the old one, whatever its number.
-    assert trust.apply_update(None, signed(amend_policy(INITIAL_POLICY, write="anyone"), key))
-    late = signed(amend_policy(amend_policy(amend_policy(INITIAL_POLICY)), write="publisher"))
-    assert not trust.apply_update(None, late)
-    assert trust.apply_update(new.final_keys, None)
+    assert not trust.apply_update(SIGNED_KEYS, late), (
+        "a higher number does not count under the old key"
+    )
+    assert trust.apply_update(new.final_keys, signed(INITIAL_POLICY, key))
     assert trust.authorize_member(NODE.node_id, ALL_ROLES, new_admission) == {"peer"}
     with pytest.raises(NotPermitted):
         trust.authorize_member(NODE.node_id, ALL_ROLES, old_admission)
-    with pytest.raises(IntegrityError):
-        trust.apply_update(None, late)
-    assert not trust.apply_update(new.transitional_keys, None), "the old key must stay retired"
+    assert not trust.apply_update(new.transitional_keys, signed(INITIAL_POLICY, key))
 
 
-def test_apply_update_rolls_back_keys_when_policy_is_invalid(trust: TrustStore) -> None:
-    """Otherwise an attacker could change the keys unnoticed by pairing them with a bad policy."""
+def test_apply_update_rejects_new_keys_when_policy_is_signed_with_old_key(
+    trust: TrustStore,
+) -> None:
     new = rotate_signing_key(ROOT.seed, NEW, KEYS)
-    with pytest.raises(IntegrityError):
-        trust.apply_update(new.final_keys, signed(amend_policy(INITIAL_POLICY)))
-    assert trust.apply_update(new.final_keys, signed(amend_policy(INITIAL_POLICY), Identity(NEW)))
+    for keys in (new.transitional_keys, new.final_keys):
+        with pytest.raises(IntegrityError):
+            trust.apply_update(keys, signed(INITIAL_POLICY))
+    assert trust.keys == KEYS
 
 
 def test_apply_update_rejects_keys_not_signed_by_root(trust: TrustStore) -> None:
     for thief in (OLD, NODE):
+        keys = rotate_signing_key(thief.seed, NEW, KEYS).transitional_keys
         with pytest.raises(IntegrityError):
-            trust.apply_update(rotate_signing_key(thief.seed, NEW, KEYS).transitional_keys, None)
+            trust.apply_update(keys, signed(INITIAL_POLICY, Identity(NEW)))

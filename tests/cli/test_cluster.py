@@ -7,13 +7,18 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from gossipcache.auth.invites import format_invite_token
+from gossipcache.auth.invites import SIGNED_CLAIMS_BYTES, InviteToken, format_invite_token
 from gossipcache.cli.options import read_token_argument
-from gossipcache.home.directory import Home
+from gossipcache.home.directory import Home, write_private_file
 from gossipcache.model.ids import Address
+from gossipcache.model.results import GrantInfo, NamedNode
 from tests.cli.conftest import FakeTerminal, RunCli
 from tests.fakes.node import NODE_ID
 from tests.fakes.served import FakeDaemon
+
+UNREACHABLE_TOKEN = format_invite_token(
+    InviteToken(bytes(32), bytes(12), bytes(SIGNED_CLAIMS_BYTES), (Address("127.0.0.1", 1),))
+)
 
 
 def test_members_lists_nodes_and_times_out_on_unmet_expect(run: RunCli, daemon: FakeDaemon) -> None:
@@ -41,7 +46,7 @@ def test_ring_shows_record_owner(run: RunCli, daemon: FakeDaemon) -> None:
 
 
 def test_join_rejects_mistyped_token_before_connecting(run: RunCli, home: Home) -> None:
-    code = format_invite_token(bytes(32), bytes(26), [Address("127.0.0.1", 1)])
+    code = UNREACHABLE_TOKEN
     result = run("join", code[:20] + ("b" if code[20] != "b" else "c") + code[21:])
     assert result.code == 2
     assert "invite" in result.err
@@ -49,7 +54,7 @@ def test_join_rejects_mistyped_token_before_connecting(run: RunCli, home: Home) 
 
 
 def test_join_exits_4_when_scheduler_is_unreachable(run: RunCli, home: Home) -> None:
-    result = run("join", format_invite_token(bytes(32), bytes(26), [Address("127.0.0.1", 1)]))
+    result = run("join", UNREACHABLE_TOKEN)
     assert result.code == 4
     assert "127.0.0.1:1" in result.err
     assert home.read_credentials() is None
@@ -110,7 +115,7 @@ def test_revoke_prompts_when_node_has_sole_copies(
         ("build-7", "", "", 0), ("fake", "n", "", 130), ("fake", "y", "", 0), ("fake", "", "-y", 0)
     ):  # fmt: skip
         daemon.node.admin_calls.clear()
-        monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\n"))
+        monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\nn\n"))
         result = run("cluster", "revoke", name, *option.split())
         assert (result.code, bool(daemon.node.admin_calls)) == (code, code == 0)
         assert ("model (tag v1), model (tag v2) will" in result.err) == (name == "fake")
@@ -128,12 +133,58 @@ def test_revoke_with_nodes_warns_about_sole_copies(
     assert "model (tag v1) will become unavailable" in result.err
 
 
-def test_recover_lists_offline_members(
-    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("answer", "is_closed"), [("y", True), ("n", False)])
+def test_revoke_offers_to_close_invite_of_node(
+    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, answer: str, is_closed: bool
 ) -> None:
-    online = daemon.node.members()
-    offline = [replace(online[0], id=name, name=name, state="dead") for name in ("a", "b")]
-    monkeypatch.setattr(daemon.node, "members", lambda: (*online, *offline))
-    (tmp_path / "recovery.key").write_text("ab" * 32)
-    result = run("cluster", "recover", str(tmp_path / "recovery.key"), "--without", "a")
-    assert result.out.splitlines()[-1] == "offline members that must join again: b"
+    invited = [replace(member, invite="0123456789") for member in daemon.node.members()]
+    monkeypatch.setattr(daemon.node, "members", lambda: tuple(invited))
+    monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\n"))
+    result = run("cluster", "revoke", "fake")
+    assert (("0123456789", False) in daemon.node.admin_calls) == is_closed
+    assert ("cluster revoke 0123456789" in result.err) != is_closed
+
+
+@pytest.mark.parametrize(
+    ("options", "answers", "expected"),
+    [
+        ((), "y\ny\nn\n", (True, False)),
+        ((), "y\nn\ny\n", (False, True)),
+        (("-y",), "", (False, False)),
+        (("-y", "--keep-grants", "--readmit-revoked"), "", (True, True)),
+    ],
+)
+def test_recover_keeps_grants_and_revoked_members_only_when_confirmed(
+    run: RunCli,
+    daemon: FakeDaemon,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    options: tuple[str, ...],
+    answers: str,
+    expected: tuple[bool, bool],
+) -> None:
+    daemon.node.cluster_view = replace(
+        daemon.node.cluster_view,
+        grants=(GrantInfo("0123456789", "models/"),),
+        revoked_members=(NamedNode("f0" * 16, "build-7"),),
+    )
+    write_private_file(tmp_path / "key", b"00" * 32)
+    monkeypatch.setattr("sys.stdin", FakeTerminal(answers))
+    result = run("cluster", "recover", str(tmp_path / "key"), *options)
+    assert daemon.node.admin_calls == [(bytes(32), (), *expected)]
+    assert ("models/" not in result.err, "build-7" not in result.err) == expected
+    assert "laptop" in result.err
+
+
+def test_recover_refuses_to_trust_member_by_name(run: RunCli, tmp_path: Path) -> None:
+    write_private_file(tmp_path / "key", b"00" * 32)
+    assert run("cluster", "recover", str(tmp_path / "key"), "--trust", "build-7").code == 2
+
+
+def test_join_prompts_for_token_when_it_is_omitted(
+    run: RunCli, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert run("join").code == 2
+    monkeypatch.setattr("sys.stdin", FakeTerminal(""))
+    monkeypatch.setattr("click.termui.hidden_prompt_func", lambda _prompt: UNREACHABLE_TOKEN)
+    assert run("join").code == 4

@@ -79,7 +79,10 @@ def test_enrollment_tries_next_address_after_unrelated_server(
     with unrelated_server(tmp_path, response, pause_s=pause_s) as address:
         with pytest.raises(NodeUnreachable) as caught:
             request_admission(
-                home, InviteToken(b"r" * 16, bytes(SIGNED_CLAIMS_BYTES), (address, CLOSED_PORT))
+                home,
+                InviteToken(
+                    b"r" * 16, b"k" * 12, bytes(SIGNED_CLAIMS_BYTES), (address, CLOSED_PORT)
+                ),
             )
         assert reason in caught.value.message
         assert f"{CLOSED_PORT}: Connection refused" in caught.value.message
@@ -94,4 +97,6 @@ def test_enrollment_raises_cluster_mismatch_when_only_other_cluster_responds(
         unrelated_server(tmp_path, OTHER_CLUSTER_ROOT) as address,
         pytest.raises(ClusterMismatch, match=f"{address} belongs to another cluster"),
     ):
-        request_admission(home, InviteToken(b"r" * 16, bytes(SIGNED_CLAIMS_BYTES), (address,)))
+        request_admission(
+            home, InviteToken(b"r" * 16, b"k" * 12, bytes(SIGNED_CLAIMS_BYTES), (address,))
+        )

@@ -326,7 +326,7 @@ def test_recovery_validates_key_and_accepts_names_with_spaces(
     fake: FakeDaemon, client: ControlClient
 ) -> None:
     client.call("POST", "/v1/recovery", body={"root_key": "0a" * 32, "without": ["build 7", "b"]})
-    assert fake.node.admin_calls == [(b"\n" * 32, ("build 7", "b"))]
+    assert fake.node.admin_calls == [(b"\n" * 32, ("build 7", "b"), False, False)]
     for key in ("0a", "no hex"):
         with pytest.raises(UsageError, match="root_key"):
             client.call("POST", "/v1/recovery", body={"root_key": key})
@@ -395,7 +395,7 @@ def test_client_disconnect_cancels_command(fake: FakeDaemon, client: ControlClie
 def test_client_disconnect_cancels_drain(
     fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def drain(progress: ProgressCallback) -> None:
+    async def drain(progress: ProgressCallback, **_options: bool) -> None:
         progress(Progress("draining", 0, 1))
         try:
             await trio.sleep_forever()

@@ -63,7 +63,7 @@ def test_init_and_join_create_cluster(tmp_path: Path) -> None:
             assert (machine.directory / "copy").read_bytes() == (
                 owner.directory / name
             ).read_bytes()
-        assert run(two, "cluster", "settings", "show")["write"] == "publisher"
+        assert run(two, "cluster", "settings", "show")["is_trusted"]
         # Both nodes rejoin after a restart without any flags.
         for machine in (one, two):
             machine.gossipcache("node", "stop")
@@ -215,7 +215,7 @@ def test_scheduler_keeps_signing_key_when_joining_own_cluster(tmp_path: Path) ->
         code = run_on_loopback(founder, "cluster", "invite", "--role", "scheduler")["code"]
         run_on_loopback(other, "join", code)
         for_peers = run_on_loopback(founder, "cluster", "invite")["code"]
-        wait_until(lambda: has_signing_key(other), "the other one gets the signing key")
+        assert has_signing_key(other)
         run_on_loopback(other, "node", "stop")
         assert run_on_loopback(other, "join", for_peers)["members"] == 2
         # Joining again reconnects a node that has forgotten the other members.
@@ -355,16 +355,14 @@ def test_only_schedulers_can_invite(tmp_path: Path, role: str) -> None:
         one.gossipcache("cluster", "init")
         two.gossipcache("join", run(one, "cluster", "invite", "--role", role)["code"])
         if role == "peer":
-            assert "not a scheduler" in run(two, "cluster", "invite", exit_code=10)
+            run(two, "cluster", "invite", exit_code=10)
             return
-
-        wait_until(lambda: can_invite(two), "the second scheduler gets the signing key")
         code = run(two, "cluster", "invite")["code"]
         one.gossipcache("node", "stop")
         assert run(three, "join", code)["members"] == 2
 
 
-def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
+def test_recover_does_not_interrupt_export(tmp_path: Path) -> None:
     """A stolen scheduler is revoked, and its copy of the signing key becomes useless."""
     with create_network(tmp_path, 4) as network:
         one, two, three, stolen = network.machines
@@ -375,22 +373,26 @@ def test_signing_key_rotation_does_not_interrupt_export(tmp_path: Path) -> None:
             run(machine, "join", created["code"])
         content = random_file(one.directory / "content", 24 * 2**20)
         one.gossipcache("import", "-i", "big", content)
-        one.gossipcache("limits", "--upload-rate", "4MiB/s")
+        one.gossipcache("limits", "--upload-rate", "2MiB/s")
         refused = run(one, "cluster", "revoke", "machine-4", exit_code=10)
         assert "cluster recover" in refused
 
         export = two.start_process(*GOSSIPCACHE_COMMAND, "export", "-i", "big", "-O", "copy")
         wait_until(lambda: received_bytes(two) > 2**20, "the export receives content")
-        done = run(one, "cluster", "recover", recovery, "--without", "machine-4")
-        assert done == {"renewed": 3, "nodes": 3}
+        trusted = run(three, "node", "status")["id"]
+        done = run(
+            one, "cluster", "recover", recovery, "--without", "machine-4", "--trust", trusted
+        )
+        assert [node["name"] for node in done["peers"]] == ["machine-2"]
         assert received_bytes(two) < 20 * 2**20, "the export was still under way"
+        one.gossipcache("limits", "--upload-rate", "1GiB/s")
         assert export.wait(60) == 0
         assert (two.directory / "copy").read_bytes() == content.read_bytes()
         for machine in (one, two, three):
             run(machine, "members", "--expect", "3", "--timeout", "10s")
 
         assert "no longer valid" in run(stolen, "join", created["code"], exit_code=10)
-        wait_until(lambda: can_invite(three), "the other schedulers get the new key")
+        run(two, "cluster", "invite", exit_code=10)
         code = run(three, "cluster", "invite", "--role", "scheduler")["code"]
         assert "revoked" in run(stolen, "join", code, exit_code=10)
         # The new key and the revocation survive restarts.
@@ -408,10 +410,6 @@ def received_bytes(machine: Machine) -> int:
 def has_signing_key(node: Node) -> bool:
     credentials = node.home.read_credentials()
     return credentials is not None and bool(credentials.signing_seed)
-
-
-def can_invite(machine: Machine) -> bool:
-    return machine.gossipcache("cluster", "invite", exit_code=None).returncode == 0
 
 
 OLD_SYSTEM = """

@@ -6,11 +6,14 @@ from typing import Any
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import (
+    FOUNDER_INVITE_ID,
     CertificateAuthority,
+    NodeClaims,
+    build_credentials,
     create_cluster,
-    issue_own_credentials,
     load_authority,
 )
+from gossipcache.model.config import ALL_ROLES
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.policy import Policy, amend_policy, sign_policy
 from gossipcache.protocol.signing import Identity, Signed
@@ -36,12 +39,12 @@ class FakeCluster:
 
     def credentials(self, node: Identity, **settings: Any) -> Credentials:
         """Issue scheduler credentials whose policy is amended with `settings`."""
-        signing_key = self.authority.signing_key
+        authority = self.authority
         policy = decode(decode(self._first.policy, Signed).payload, Policy)
-        return issue_own_credentials(
-            self.authority,
-            node,
-            signing_keys=decode(self._first.signing_keys, Signed),
-            policy=sign_policy(amend_policy(policy, **settings), signing_key),
-            signing_seed=signing_key.seed,
+        issued = authority.issue_credentials(
+            node.public_key,
+            NodeClaims(node.node_id, ALL_ROLES, FOUNDER_INVITE_ID),
+            decode(self._first.signing_keys, Signed),
+            sign_policy(amend_policy(policy, **settings), authority.signing_key),
         )
+        return build_credentials(authority.cluster, authority.root, issued)

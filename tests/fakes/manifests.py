@@ -89,4 +89,4 @@ def make_reference(signed: SignedManifest, state: ReferenceState = "current") ->
 
 def make_signed_tombstone(manifest: SignedManifest, deleted_at: int = 0) -> SignedTombstone:
     """Sign a tombstone for `manifest` as the default publisher."""
-    return sign_tombstone(manifest, PUBLISHER, policy_number=0, deleted_at=deleted_at)
+    return sign_tombstone(manifest, PUBLISHER, deleted_at=deleted_at)

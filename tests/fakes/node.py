@@ -18,7 +18,6 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.model.config import WritePolicy
 from gossipcache.model.ids import Address, derive_task_id
 from gossipcache.model.results import (
     BatchItemResult,
@@ -38,7 +37,6 @@ from gossipcache.model.results import (
     ImportResult,
     InviteInfo,
     JoinFailure,
-    KeyRotationProgress,
     LimitsInfo,
     LocalCopy,
     LocalTask,
@@ -49,6 +47,7 @@ from gossipcache.model.results import (
     Progress,
     ProgressCallback,
     Reachability,
+    RecoveryResult,
     RingResult,
     RingShare,
     StatResult,
@@ -157,7 +156,7 @@ class FakeNode(Node):
         """Whether to simulate a store with no space for downloads."""
         self.publisher = NODE_ID
         self.importing = trio.Event()
-        self.cluster_view = ClusterInfo("63" * 8, 1, "publisher", "on", "open", True, (), (), ())
+        self.cluster_view = ClusterInfo("63" * 8, 1, "on", is_trusted=True)
         slow = TaskLimits("00" * 32, "big", "", 2**20, None)
         self.limits_view = LimitsInfo(10 * 2**20, None, None, None, 64, 2, 1, (slow,))
         self.admin_calls: list[object] = []
@@ -354,7 +353,9 @@ class FakeNode(Node):
             for (cid, tag), data in self.tasks.items()
         )  # fmt: skip
 
-    async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
+    async def drain(
+        self, progress: ProgressCallback | None = None, *, force: bool = False, leave: bool = False
+    ) -> DrainResult:
         if self.unreplicated_cids:
             raise NoSpace("other nodes cannot take 'x'")
         return DrainResult(len(self.tasks), 1, 2048)
@@ -435,15 +436,21 @@ class FakeNode(Node):
 
     async def change_cluster_policy(
         self,
-        write: WritePolicy | None = None,
         encryption: Literal["on", "off"] | None = None,
         admission: Literal["open", "closed"] | None = None,
+        forget_after_s: float | None = None,
     ) -> ClusterInfo:
-        self.admin_calls.append((write, encryption, admission))
+        self.admin_calls.append((encryption, admission, forget_after_s))
         return self.cluster_view
 
     async def create_invite(
-        self, role: str | None, ttl_s: float | None, addresses: Sequence[Address] = ()
+        self,
+        role: str | None,
+        ttl_s: float | None,
+        addresses: Sequence[Address] = (),
+        *,
+        max_uses: int | None = None,
+        prefixes: Sequence[str] | None = None,
     ) -> InviteInfo:
         self.admin_calls.append((role, ttl_s, *addresses))
         return InviteInfo("gc1-code", "00" * 5, role or "auto", None)
@@ -452,11 +459,17 @@ class FakeNode(Node):
         self.admin_calls.append((name, with_nodes))
         return self.cluster_view
 
-    async def rotate_signing_key(
-        self, root_seed: bytes, without: Sequence[str]
-    ) -> KeyRotationProgress:
-        self.admin_calls.append((root_seed, tuple(without)))
-        return KeyRotationProgress(2, 2)
+    async def recover(
+        self,
+        root_seed: bytes,
+        *,
+        trusted: Sequence[str] = (),
+        without: Sequence[str] = (),
+        keep_grants: bool = False,
+        readmit_revoked: bool = False,
+    ) -> RecoveryResult:
+        self.admin_calls.append((root_seed, tuple(without), keep_grants, readmit_revoked))
+        return RecoveryResult((NamedNode(NODE_ID, "fake"),), (), (NamedNode("0f" * 16, "laptop"),))
 
     def describe_ring(self, task: TaskQuery | None) -> RingResult:
         owner = None if task is None else NODE_ID

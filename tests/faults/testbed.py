@@ -120,7 +120,6 @@ class Testbed:
         first, *others = self.hosts
         try:
             first.run_checked("cluster", "init", "--listen", first.listen)
-            first.run_checked("cluster", "settings", "set", "write=anyone")
         finally:
             # `cluster init` starts a daemon, but we need a child process to observe its exit.
             first.run_command("node", "stop")

@@ -11,14 +11,13 @@ from typing import Any
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore
+from gossipcache.auth.trust import load_trust_store
 from gossipcache.errors import DuplicateNodeKey, IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import EnrollmentHandler
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager
 from gossipcache.net.tls import TlsSecurity
-from gossipcache.node.cluster.policy_sync import load_saved_trust_state
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, Hello
 from gossipcache.protocol.signing import Identity
@@ -101,10 +100,7 @@ def make_tls(
     identity: Identity, credentials: Credentials | None = None, env: Env | None = None
 ) -> TlsSecurity:
     """Create the TLS layer for a node with the given identity."""
-    cluster = LOOPBACK_CLUSTER
-    if credentials is not None:
-        cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
-    trust = load_saved_trust_state(credentials, TrustStore(cluster))
+    trust = load_trust_store(credentials)
     tls = TlsSecurity(env or create_real_env(), identity, credentials, trust)
     # Create the contexts now, because a worker thread does not mix with a virtual clock.
     tls._contexts = tls._create_ssl_contexts()

@@ -273,7 +273,9 @@ async def test_revocation_closes_only_revoked_nodes_connections() -> None:
             assert await revoked.echo(one, "not revoked yet") == "NOT REVOKED YET"
 
             credentials = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-            one.pool._trust.apply_update(None, decode(credentials.policy, Signed))
+            one.pool._trust.apply_update(
+                decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed)
+            )
             one.pool.close_unauthorized()
             with trio.fail_after(5), pytest.raises(trio.EndOfChannel):
                 await channel.receive()
@@ -294,7 +296,9 @@ async def test_node_revoked_during_handshake_is_rejected(
 
     async def revoke_first(stream: WebSocketStream, *arguments: Any) -> Any:
         credentials = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-        one.pool._trust.apply_update(None, decode(credentials.policy, Signed))
+        one.pool._trust.apply_update(
+            decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed)
+        )
         one.pool.close_unauthorized()
         return await open_stream(stream, *arguments)
 

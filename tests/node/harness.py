@@ -7,7 +7,6 @@ from pathlib import PurePath
 
 import trio
 
-from gossipcache.model.config import WritePolicy
 from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
@@ -16,7 +15,6 @@ from gossipcache.transfer.store.rows import Blob, Reference
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import DATA_DIR
-from sim.cluster.security import SimAuthority
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
@@ -44,20 +42,23 @@ __all__ = [
 def run_in_cluster(
     test: Callable[[SimCluster], Awaitable[None]],
     nodes: int = 3,
-    write: WritePolicy = "anyone",
+    peers: int = 0,
     **changes: object,
 ) -> None:
     """Run `test` in a converged cluster of nodes named `n0`, `n1` and so on.
 
-    `write` is the cluster's write policy. `changes` override the configuration of every node.
+    `nodes` trusted members come first, followed by `peers` peers. `changes` override the
+    configuration of the trusted members.
     """
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
         async with trio.open_nursery() as nursery:
             world = SimCluster(clock, streams, Trace(clock), nursery)
-            world.authority = SimAuthority(streams.get("cluster"), write)
             try:
                 await world.start_cluster(nodes, **changes)
+                for _ in range(peers):
+                    await world.start(world.add_machine(admitted=("peer",)).name)
+                    await world.wait_converged(len(world.machines))
                 await test(world)
             finally:
                 world.shutdown()

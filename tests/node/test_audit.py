@@ -29,7 +29,7 @@ def test_audit_log_records_each_mutating_command(
         await world.node("n1").push(PushRequest(query("k"), ("n2", "zone=")))
         await world.node("n2").delete(make_delete_request("k", local=True))
         await world.node("n1").delete(make_delete_request("k"))
-        await world.node("n0").change_cluster_policy(write="publisher")
+        await world.node("n0").change_cluster_policy(admission="closed")
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     run_in_cluster(test)
@@ -51,7 +51,7 @@ def test_audit_log_records_each_mutating_command(
     assert [each["size"] for each in fields[:-1]] == [3, 3, 5, 5, 5, 5]
     assert fields[0]["digest"] == fields[1]["digest"] != fields[2]["digest"]
     assert fields[3]["to"] == "n2,zone="
-    assert fields[-1]["write"] == "publisher"
+    assert fields[-1]["admission"] == "closed"
 
 
 def test_audit_log_records_each_file_in_batch(caplog: pytest.LogCaptureFixture) -> None:

@@ -208,6 +208,21 @@ def test_one_epoch_keeps_all_writes_when_both_sides_forget_each_other() -> None:
     run_in_cluster(test, nodes=5)
 
 
+def test_write_survives_when_publisher_loses_power_and_its_epoch_loses() -> None:
+    async def test(world: SimCluster) -> None:
+        async with partition(world, "n0", "n2"):
+            for scheduler, other, peer in (("n0", "n1", "n2"), ("n1", "n0", "n3")):
+                await forget(world, scheduler, other)
+                await put(world, peer, peer.encode(), f"from {peer}")
+                await world.kill(peer, power_loss=True)
+        await world.start_all(["n2", "n3"])
+        await trio.sleep(3 * SETTLE_S)
+        for peer in ("n2", "n3"):
+            assert await read_content(world, "n0", f"from {peer}") == peer.encode()
+
+    run_in_cluster(test, nodes=2, peers=2)
+
+
 def test_forget_is_refused_when_member_is_online_or_others_are_offline() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(Conflict):

@@ -37,7 +37,9 @@ class AttackScenario:
 
     def add_member(self, roles: tuple[Role, ...] | None = ("peer", "scheduler")) -> SimMachine:
         """Add a machine that claims both roles but was admitted with `roles` (None: not at all)."""
-        return self.world.add_machine(admitted=roles)
+        machine = self.world.add_machine(admitted=roles)
+        machine.claim_all_roles()
+        return machine
 
     async def wait_for_ring(self, names: list[str]) -> None:
         """Wait until the ring of every honest node consists of exactly `names`."""

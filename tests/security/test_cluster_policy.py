@@ -2,31 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 
 import pytest
 import trio
 from msgspec import structs
 
-from gossipcache.auth.trust import rotate_signing_key
-from gossipcache.errors import NotFound, NotPermitted, NotReady
-from gossipcache.model.config import ALL_ROLES
-from gossipcache.model.ids import NodeId, derive_task_id
-from gossipcache.protocol.manifest import sign_tombstone
+from gossipcache.errors import NotFound, NotPermitted
 from gossipcache.protocol.messages.enrollment import (
     PolicyUpdate,
-    SigningKeyRequest,
-    SigningKeyResponse,
 )
-from gossipcache.protocol.messages.records import (
-    RecordChange,
-    WriteRecordsRequest,
-    WriteRecordsResponse,
-)
-from gossipcache.protocol.policy import amend_policy, create_initial_policy, sign_policy
+from gossipcache.protocol.policy import create_initial_policy, sign_policy
 from sim.cluster.machine import SimMachine
-from tests.node.harness import make_delete_request
 from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
 
@@ -161,11 +148,9 @@ async def _revoke(cluster: AttackScenario, on: str, node: bytes) -> None:
 def test_forged_and_replayed_policies_are_ignored() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_untrusted_scheduler(cluster)
-        old = await cluster.amend_policy("n0", write="publisher")
+        old = await cluster.amend_policy("n0", encryption="off")
         await cluster.amend_policy("n0", admission="closed")
-        made_up = structs.replace(
-            create_initial_policy(attacker.cluster.cluster_id, "anyone"), number=9
-        )
+        made_up = structs.replace(create_initial_policy(attacker.cluster.cluster_id), number=9)
         own = PolicyUpdate(
             signing_keys=old.signing_keys, policy=sign_policy(made_up, attacker.identity)
         )
@@ -178,22 +163,17 @@ def test_forged_and_replayed_policies_are_ignored() -> None:
     run_scenario(test)
 
 
-def test_peer_cannot_change_policy_invite_or_fetch_signing_key() -> None:
+def test_peer_cannot_change_policy_or_invite() -> None:
     async def test(cluster: AttackScenario) -> None:
         peer = await start_with_peer(cluster)
-        with pytest.raises(NotPermitted, match="not a scheduler"):
+        with pytest.raises(NotPermitted):
             await cluster.world.run_on_node(
-                peer.name, lambda node: node.change_cluster_policy(write="publisher")
+                peer.name, lambda node: node.change_cluster_policy(admission="closed")
             )
-        with pytest.raises(NotPermitted, match="not a scheduler"):
+        with pytest.raises(NotPermitted):
             await cluster.world.run_on_node(peer.name, lambda node: node.create_invite(None, None))
-        response = await cluster.request(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
-        assert isinstance(response, NotPermitted)
 
     run_scenario(test)
-
-
-# Record replicas with a stale policy
 
 
 async def start_with_peer(cluster: AttackScenario) -> SimMachine:
@@ -205,126 +185,3 @@ async def start_with_peer(cluster: AttackScenario) -> SimMachine:
         "the peer is a member", lambda: cluster.states(peer.name) == {"alive"}, within_s=30.0
     )
     return peer
-
-
-async def make_tombstone_write(
-    cluster: AttackScenario, attacker: SimMachine, number: int
-) -> WriteRecordsRequest:
-    record = await cluster.world.run_on_node(
-        "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
-    )
-    assert record is not None
-    assert record.manifest is not None
-    stone = sign_tombstone(record.manifest, attacker.identity, policy_number=number, deleted_at=0)
-    change = RecordChange(task_id=stone.task_id, write_id=b"the liar", tombstone=stone.signed)
-    return WriteRecordsRequest(changes=(change,))
-
-
-def test_stale_replica_fetches_policy_before_authorizing_deletion() -> None:
-    async def test(cluster: AttackScenario) -> None:
-        attacker = await start_with_peer(cluster)
-        await cluster.world.import_content("n0", CID, SIZE)
-        trust = cluster.world.node("n0").services.policy.trust
-        assert trust.policy is not None
-        signing_key = cluster.world.node("n0").services.policy.authority.signing_key
-        policy = sign_policy(amend_policy(trust.policy, write="publisher"), signing_key)
-        for ahead in ("n0", "n1"):  # They have not propagated the policy yet.
-            cluster.world.node(ahead).services.policy.trust.apply_update(None, policy)
-        assert cluster.policy_numbers() == {1, 2}
-        write = await make_tombstone_write(cluster, attacker, 2)
-        response = await cluster.request(attacker.name, "n2", write, WriteRecordsResponse)
-        assert isinstance(response, WriteRecordsResponse)
-        assert response.results[0].code == "not_permitted"
-        assert cluster.policy_numbers() == {2}
-
-    run_scenario(test)
-
-
-def test_deletion_under_unknown_policy_is_deferred() -> None:
-    async def test(cluster: AttackScenario) -> None:
-        attacker = await start_with_peer(cluster)
-        await cluster.world.import_content("n0", CID, SIZE)
-        write = await make_tombstone_write(cluster, attacker, 7)
-        for honest in cluster.honest:
-            response = await cluster.request(attacker.name, honest, write, WriteRecordsResponse)
-            assert isinstance(response, NotReady)
-        await cluster.world.export("n1", CID)
-
-    run_scenario(test)
-
-
-def test_deletion_under_earlier_policy_remains_valid() -> None:
-    async def test(cluster: AttackScenario) -> None:
-        await cluster.start(4)
-        await cluster.world.import_content("n0", CID, SIZE)
-        await cluster.world.export("n3", CID)
-        await cluster.world.kill("n3")
-        await cluster.world.run_on_node("n1", lambda node: node.delete(make_delete_request(CID)))
-        cluster.honest.remove("n3")
-        await cluster.amend_policy("n0", write="publisher")
-        await cluster.world.start("n3")
-        cluster.honest.append("n3")
-        await cluster.world.expect_eventually(
-            "the one that was away has dropped its copy",
-            lambda: not cluster.world.node("n3").list_tasks(),
-            within_s=60.0,
-        )
-
-    run_scenario(test)
-
-
-# Signing key rotation
-
-
-async def _recover(
-    cluster: AttackScenario, on: str, without: Sequence[NodeId] = ()
-) -> tuple[int, int]:
-    policy_service = cluster.world.node(on).services.policy
-    assert policy_service.trust.keys is not None
-    root = cluster.world.authority.root_key
-    new = rotate_signing_key(root.seed, b"n" * 32, policy_service.trust.keys)
-    return await cluster.world.run_on_node(
-        on, lambda _node: policy_service.rotate_signing_key(new, without)
-    )
-
-
-def test_rotation_excludes_nodes_admitted_with_stolen_key() -> None:
-    """The thief uses the old key to admit its own nodes before and during the rotation."""
-
-    async def test(cluster: AttackScenario) -> None:
-        thief = await start_with_untrusted_scheduler(cluster)
-        late = cluster.add_member()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cluster.world.start, late.name)
-            done = await _recover(cluster, "n0", [thief.identity.node_id])
-        assert done == (3, 3)
-        await cluster.wait_for_ring(["n0", "n1", "n2"])
-        await restart(cluster, late.name)
-        await trio.sleep(30.0)
-        assert cluster.states(thief.name) == cluster.states(late.name) == {"unknown"}
-        # The remaining schedulers can sign with the new key.
-        await cluster.amend_policy("n2", write="publisher")
-
-    run_scenario(test)
-
-
-def test_node_offline_during_rotation_can_be_readmitted() -> None:
-    async def test(cluster: AttackScenario) -> None:
-        away = await start_with_untrusted_scheduler(cluster)
-        await cluster.world.kill(away.name)
-        await cluster.wait_for_ring(["n0", "n1", "n2"])
-        assert await _recover(cluster, "n1") == (3, 3)
-        await cluster.world.start(away.name)
-        await trio.sleep(20.0)
-        assert cluster.states(away.name) <= {"unknown", "dead"}
-        authority = cluster.world.node("n2").services.policy.authority
-        _, admission = authority.admit(away.identity.public_key, ALL_ROLES, b"later")
-        present = cluster.world.node("n2").services.policy.credentials
-        assert present is not None
-        await cluster.world.kill(away.name)
-        cluster.world.wipe_disk(away.name)
-        away.credentials = present._replace(admission=admission)
-        await cluster.world.start(away.name)
-        await cluster.wait_for_ring(["n0", "n1", "n2", away.name])
-
-    run_scenario(test)

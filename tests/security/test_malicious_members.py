@@ -261,23 +261,15 @@ async def try_record_change(
     return response.results[0].code
 
 
-def forge_tombstones(
-    genuine: SignedManifest, attacker: SimMachine, numbers: tuple[int, ...]
-) -> list[SignedTombstone]:
-    """Return malicious tombstones for the genuine and a re-signed manifest, per policy number."""
+def forge_tombstones(genuine: SignedManifest, attacker: SimMachine) -> list[SignedTombstone]:
+    """Return malicious tombstones for the genuine and a re-signed manifest."""
     own = sign_manifest(genuine.manifest, attacker.identity)
-    return [
-        sign_tombstone(dead, attacker.identity, policy_number=number, deleted_at=0)
-        for dead in (genuine, own)
-        for number in numbers
-    ]
+    return [sign_tombstone(dead, attacker.identity, deleted_at=0) for dead in (genuine, own)]
 
 
-async def try_to_delete(
-    cluster: AttackScenario, attacker: SimMachine, numbers: tuple[int, ...]
-) -> None:
+async def try_to_delete(cluster: AttackScenario, attacker: SimMachine) -> None:
     """Send malicious tombstones to the replicas, and change notices to the holders."""
-    for tombstone in forge_tombstones(await read_manifest(cluster), attacker, numbers):
+    for tombstone in forge_tombstones(await read_manifest(cluster), attacker):
         notice = ReconcileRequest(task_ids=(tombstone.task_id,), ends_publish=True)
         for honest in cluster.honest:
             assert await try_record_change(cluster, attacker, honest, tombstone=tombstone.signed)
@@ -296,19 +288,11 @@ async def assert_task_intact(cluster: AttackScenario, attacker: SimMachine) -> N
     await cluster.world.export("n2", CID)
 
 
-@pytest.mark.parametrize("roles", [("peer",), SCHEDULER])
-def test_publisher_policy_prevents_deletion_by_other_members(roles: tuple[Role, ...]) -> None:
+def test_peer_cannot_delete_task_of_another_publisher() -> None:
     async def test(cluster: AttackScenario) -> None:
-        attacker = await start_with_attacker(cluster, roles)
-        await cluster.amend_policy("n0", write="publisher")
+        attacker = await start_with_attacker(cluster, ("peer",))
         await cluster.world.import_content("n0", CID, SIZE)
-        await cluster.world.expect_eventually(
-            "the liar has heard of it",
-            lambda: cluster.world.node(attacker.name).cluster_policy().write == "publisher",
-            within_s=30.0,
-        )
-        # Number 1 pretends not to know the new policy, and 7 claims a policy that does not exist.
-        await try_to_delete(cluster, attacker, (0, 1, 2, 7))
+        await try_to_delete(cluster, attacker)
         await assert_task_intact(cluster, attacker)
         await cluster.world.run_on_node("n0", lambda node: node.delete(make_delete_request(CID)))
 

@@ -57,8 +57,6 @@ async def import_on(cluster: AttackScenario, machine: str, cid: str) -> SignedMa
 def test_unpublished_manifest_is_refused_unless_sender_may_publish_it() -> None:
     async def test(cluster: AttackScenario) -> None:
         victim, (peer, other) = await start_with_peers(cluster, 2)
-        await cluster.amend_policy("n0", write="publisher")
-        await trio.sleep(5.0)
         genuine = await import_on(cluster, victim, "model")
         takeover = sign_as(cluster, peer, genuine, "model")
         relayed = sign_as(cluster, other, genuine, "alias")

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import FOUNDER_INVITE_ID, CertificateAuthority, rotate_signing_key
 from gossipcache.errors import NotPermitted
+from gossipcache.protocol.policy import create_initial_policy, sign_policy
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import make_node, make_tls, run_nodes
@@ -65,7 +66,10 @@ async def test_pool_closes_connection_when_its_role_came_from_retired_key() -> N
 
     async with run_nodes(honest, thief):
         await thief.echo(honest)
-        trust.apply_update(new.final_keys, None)
+        trust.apply_update(
+            new.final_keys,
+            sign_policy(create_initial_policy(CLUSTER.cluster_id), authority.signing_key),
+        )
         trust.verify_claims(THIEF.node_id, admission)
         honest.pool.close_unauthorized()
         assert honest.metrics.value("connections_revoked") == 1

@@ -207,16 +207,17 @@ class GossipVerifier:
     def verify_record(self, signed: Signed) -> Member:
         """Verify a member record and return the member, in state "alive" or "left".
 
+        Call `authorize` next, which reduces its roles to those that it was granted.
+
         Raises:
             IntegrityError: The signature, cluster ID, address or name is invalid.
             ProtocolError: The payload cannot be decoded.
-            NotPermitted: The node is not allowed in the cluster.
         """
         member = self._verified_members.get(signed)
         if member is None:
             member = self._parse_record(signed)
             _insert_with_eviction(self._verified_members, signed, member, self._cache_size)
-        return self.authorize(member)
+        return member
 
     def _parse_record(self, signed: Signed) -> Member:
         self.verify(signed, MEMBER_DOMAIN)

@@ -58,7 +58,7 @@ from gossipcache.protocol.messages.membership import (
     TcpPingResponse,
 )
 from gossipcache.protocol.messages.rpc import REFUSAL_MESSAGE_PREFIX
-from gossipcache.protocol.signing import Identity, PublicKey
+from gossipcache.protocol.signing import Identity, PublicKey, Signed
 from gossipcache.system.concurrency import log_errors, run_and_log_errors, supervise
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
 from gossipcache.system.metrics import Metrics
@@ -208,6 +208,8 @@ class MembershipService:
         self._cached_members: tuple[Member, ...] | None = None
         self._cached_schedulers: list[NodeId] | None = None
         self._forgotten: set[NodeId] = set()
+        self.revoked: dict[NodeId, Member] = {}
+        """The members that this process has removed because they were revoked."""
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
@@ -306,7 +308,16 @@ class MembershipService:
     def reauthorize_members(self) -> None:
         """Recheck every member's roles after a policy change, and remove revoked nodes."""
         if self._core is not None:
+            is_revoked = self._trust.is_node_revoked
+            others = (m for m in self.members() if m.node_id != self._identity.node_id)
+            known = (*self.revoked.values(), *others)
+            self.revoked = {m.node_id: m for m in known if is_revoked(m.node_id)}
             self._apply_effects(self._core.reauthorize_members(trio.current_time()))
+
+    def apply_record(self, record: Signed) -> None:
+        """Apply a member record that did not arrive by gossip. An invalid one is ignored."""
+        if self._core is not None:
+            self._apply_effects(self._core.merge_remote_state([record], (), trio.current_time()))
 
     def update_admission(self, admission: bytes) -> None:
         """Announce this node's renewed admission to the cluster."""
@@ -343,7 +354,7 @@ class MembershipService:
         """Return all members sorted by ID, including this node. Forgotten ones are omitted."""
         if self._cached_members is None:
             known = () if self._core is None else self._core.table
-            self._cached_members = tuple(m for m in known if m.node_id not in self._forgotten)
+            self._cached_members = tuple(m for m in known if not self.is_forgotten(m.node_id))
         return self._cached_members
 
     def schedulers(self) -> list[NodeId]:
@@ -354,19 +365,18 @@ class MembershipService:
         return list(self._cached_schedulers)
 
     def forget(self, nodes: Iterable[NodeId]) -> None:
-        """Treat those of `nodes` that are not live as gone for good, unless they return.
+        """Treat `nodes` as gone for good once they are not live, unless they return.
 
         They stay in the member table, so that we still find them if a partition heals.
         """
         for node in nodes:
-            if not self.is_alive(node):
-                self._forgotten.add(node)
-                self._down_since.pop(node, None)
+            self._forgotten.add(node)
+            self._down_since.pop(node, None)
         self._push_pull.mark_joined()  # They may be all that a restarted survivor is waiting for.
         self._notify_changed()
 
     def is_forgotten(self, node_id: NodeId) -> bool:
-        return node_id in self._forgotten
+        return node_id in self._forgotten and not self.is_alive(node_id)
 
     @property
     def me(self) -> Member:
@@ -508,13 +518,6 @@ class MembershipService:
             self._forgotten.discard(member.node_id)
         elif member.node_id not in self._forgotten:
             self._down_since.setdefault(member.node_id, self._env.wall_time())
-        if member.node_id == self._identity.node_id and member.roles != self._roles:
-            self._roles = member.roles
-            if missing := sorted(member.claimed_roles - member.roles):
-                _log.warning(
-                    "ignoring configured roles not granted to this node: %s",
-                    " and ".join(missing),
-                )
         _log.info("member %s (%s) marked %s", member.name, member.node_id.hex(), member.state)
         self._notify_changed()
 

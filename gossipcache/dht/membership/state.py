@@ -115,21 +115,26 @@ class MembershipState:
         current = self.table.get(node)
         if current is not None and current.record == record:
             return
-        try:
-            member = self._verifier.verify_record(record)
-        except NotPermitted:
-            self._metrics.count("members_unauthorized")
-            return
-        if current is None:
-            self._add_member(member, now, rebroadcast)
-        elif node == self.me.node_id:
+        member = self._verifier.verify_record(record)
+        if node == self.me.node_id:
             self._probe_for_duplicate_key(member, now)
             if member.incarnation >= self.me.incarnation:
                 self._max_foreign_incarnation = max(
                     self._max_foreign_incarnation, member.incarnation
                 )
                 self._schedule_refutation(now)
-        elif member.incarnation > current.incarnation:
+            return
+        # Check this first, or replaying an old record would restore the permissions that it had.
+        if current is not None and member.incarnation <= current.incarnation:
+            return
+        try:
+            member = self._verifier.authorize(member)
+        except NotPermitted:
+            self._metrics.count("members_unauthorized")
+            return
+        if current is None:
+            self._add_member(member, now, rebroadcast)
+        else:
             self._update_member(current, member, now, rebroadcast)
 
     def _probe_for_duplicate_key(self, member: Member, now: float) -> None:

@@ -467,7 +467,7 @@ class SwimCore:
         if self._verify_limiter.is_exhausted(sender, now):
             return None
         try:
-            member = self._verifier.verify_record(record)
+            member = self._verifier.authorize(self._verifier.verify_record(record))
         except (IntegrityError, NotPermitted, ProtocolError):
             self._verify_limiter.charge(sender, INVALID_SIGNATURE_COST, now)
             return None

@@ -235,17 +235,25 @@ class RecordClient:
 
         If this is cancelled, the scheduler rejoins. On a peer, it returns immediately.
         """
-        if (server := self._server) is None:
-            return
         try:
-            server.acceptor.set_leaving(self._me, True)
-            server.trigger_reconfiguration()
-            while self._me in server.reconfigurer.list_needed_members():  # noqa: ASYNC110
+            self.set_leaving(True)
+            while self.is_needed:  # noqa: ASYNC110
                 await trio.sleep(RETRY_INTERVAL_S)
         except BaseException:
-            server.acceptor.set_leaving(self._me, False)
-            server.trigger_reconfiguration()
+            self.set_leaving(False)
             raise
+
+    def set_leaving(self, is_leaving: bool) -> None:
+        """Start or stop handing this scheduler's records to the others."""
+        if self._server is not None:
+            self._server.acceptor.set_leaving(self._me, is_leaving)
+            self._server.trigger_reconfiguration()
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the ring may store records on this node."""
+        server = self._server
+        return server is not None and self._me in server.reconfigurer.list_needed_members()
 
     def on_members_changed(self) -> None:
         """Restart watches and reconfiguration after the set of schedulers has changed."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -52,6 +53,33 @@ higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
 MAX_COPIES_BY_NON_PUBLISHER = 3
 """The maximum copy count that a node other than the publisher may request."""
+
+
+class WritePermissions(Protocol):
+    """The part of `TrustStore` that authorizes writes."""
+
+    def is_admitted(self, node: NodeId) -> bool: ...
+
+    def is_trusted(self, node: NodeId) -> bool: ...
+
+    def may_write(self, node: NodeId, cid: str, publisher: NodeId | None) -> bool: ...
+
+
+def may_replay(
+    permissions: WritePermissions,
+    signed: SignedManifest,
+    sender: NodeId,
+    live: SignedManifest | None,
+) -> bool:
+    """Return whether a holder, `sender`, may make `signed` the current manifest instead of `live`.
+
+    The signer's permissions apply. If the signer is no longer a member, its manifest may only fill
+    a vacant name, under the sender's permissions.
+    """
+    cid, signer = signed.manifest.cid, signed.publisher
+    if permissions.is_admitted(signer):
+        return permissions.may_write(signer, cid, None if live is None else live.publisher)
+    return live is None and permissions.may_write(sender, cid, None)
 
 
 def decode_manifest(value: RecordValue) -> SignedManifest | None:
@@ -107,7 +135,8 @@ class TaskRecord:
 
     def has_revision(self, manifest: Manifest) -> bool:
         """Return whether the history shows `manifest`, or a later write of the same content."""
-        return _has_revision(self.history, manifest)
+        is_deleted = self.tombstone is not None and self.tombstone.manifest.manifest == manifest
+        return is_deleted or _has_revision(self.history, manifest)
 
     def get_generation(self, version: int) -> int:
         """Translate a version in `history` to the generation of its manifest.
@@ -162,10 +191,7 @@ class RecordMutation:
     get_cluster_time: Callable[[], float]
     """Returns the cluster time. Called after the prepare phase, which samples the clocks."""
     max_purged_version: int
-    may_write: Callable[[NodeId, NodeId], bool]
-    """Called as `may_write(node, publisher)` to authorize a replacement or deletion."""
-    is_trusted: bool = False
-    """Whether the sender is a scheduler."""
+    permissions: WritePermissions
     now_s: float = 0.0
     """The cluster time of the write. Set by `apply`."""
     last_version: int = 0
@@ -253,7 +279,10 @@ class RecordMutation:
         self, node: NodeId, current: SignedManifest, renewed: SignedManifest
     ) -> bool:
         limit = max(current.manifest.copies, MAX_COPIES_BY_NON_PUBLISHER)
-        return renewed.manifest.copies <= limit or self.may_write(node, current.publisher)
+        return renewed.manifest.copies <= limit or self._may_change(node, current)
+
+    def _may_change(self, node: NodeId, current: SignedManifest) -> bool:
+        return self.permissions.may_write(node, current.manifest.cid, current.publisher)
 
     def _should_replay(self, value: RecordValue | None, signed: SignedManifest) -> bool:
         """Return whether a manifest that no quorum has confirmed has yet to be written.
@@ -262,24 +291,27 @@ class RecordMutation:
         """
         manifest = signed.manifest
         known = None if value is None else decode_manifest(value)
+        live = decode_live_manifest(value, self.now_s)
+        is_permitted = may_replay(self.permissions, signed, self.sender, live)
         if value is None or known is None:
             if manifest.generation <= self.max_purged_version:
                 raise TaskNotFound("the record may have been deleted and purged")
+            if not is_permitted:
+                raise NotPermitted("the publisher may not write this name")
             return True
-        if self.is_trusted and self.change.disproves == known.hash:
+        if self.permissions.is_trusted(self.sender) and self.change.disproves == known.hash:
             return True
         if _has_revision(value.history, manifest):
             return False
-        live = decode_live_manifest(value, self.now_s)
         is_newer = manifest.generation > known.manifest.generation
         is_base = manifest.base == hash_manifest(value.tombstone or known.signed)
         if live is None:
-            if is_base or (is_newer and value.tombstone is None):
+            if is_permitted and (is_base or (is_newer and value.tombstone is None)):
                 return True
         else:
             is_same = live.blob_id == signed.blob_id
             is_harmless = is_base or (is_same and is_newer and manifest.outlasts(live.manifest))
-            if is_harmless and self.may_write(signed.publisher, live.publisher):
+            if is_permitted and is_harmless:
                 return True
             if is_same:
                 return False
@@ -289,8 +321,11 @@ class RecordMutation:
         live = decode_live_manifest(value, self.now_s)
         if not check_condition(self.change.condition, live, manifest.manifest):
             return False
-        if live is not None and not self.may_write(manifest.publisher, live.publisher):
-            raise NotPermitted("only the publisher may replace this entry")
+        if manifest.publisher != self.sender:
+            raise NotPermitted("the manifest was signed by another node")
+        publisher = None if live is None else live.publisher
+        if not self.permissions.may_write(self.sender, manifest.manifest.cid, publisher):
+            raise NotPermitted("this node may not write this name")
         return True
 
     def _apply_renewal(self, value: RecordValue | None, version: int) -> RecordValue:
@@ -301,6 +336,8 @@ class RecordMutation:
         if renewal.manifest_hash != current.hash:
             raise Conflict("the entry has been replaced")
         renewed = verify_renewal(current, self.change.renewal)
+        if not self.permissions.may_write(self.sender, current.manifest.cid, None):
+            raise NotPermitted("this node may not write this name")
         if not self._may_request_copies(self.sender, current, renewed):
             raise NotPermitted(
                 f"only the publisher may request more than {MAX_COPIES_BY_NON_PUBLISHER} copies"
@@ -325,10 +362,10 @@ class RecordMutation:
         if (known := decode_manifest(value)) is not None and target_hash != known.hash:
             raise Conflict("the entry has been replaced")
         tombstone = verify_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
-        # Schedulers sweep the members of indexes, whoever published them.
-        is_swept = self.is_trusted and known is not None and known.manifest.retention == "indexed"
-        if not (is_swept or self.may_write(tombstone.signer, tombstone.manifest.publisher)):
-            raise NotPermitted("only the publisher may delete this entry")
+        # A holder that restores a lost deletion sends another node's tombstone.
+        writers = tombstone.signer, self.sender
+        if not any(self._may_change(node, tombstone.manifest) for node in writers):
+            raise NotPermitted("this node may not delete this entry")
         return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)
 
 
@@ -349,13 +386,6 @@ def check_condition(condition: str, live: SignedManifest | None, new: Manifest) 
         raise Conflict(f"the entry already exists with digest {old.digest}")
     attributes = attrgetter("kind", "metadata", "executable")
     return not old.is_equivalent(new) or attributes(old) != attributes(new)
-
-
-def get_required_policy_number(change: RecordChange) -> int:
-    """Return the policy version that a deletion was signed under, or 0 for other changes."""
-    if change.tombstone is None:
-        return 0
-    return decode(change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES).policy_number
 
 
 def find_purgeable(acceptor: Acceptor, keys: Iterable[TaskId], cutoff_s: float) -> list[TaskId]:

@@ -7,7 +7,6 @@ import logging
 from collections import Counter
 from collections.abc import (
     AsyncIterator,
-    Awaitable,
     Callable,
     Collection,
     Hashable,
@@ -41,11 +40,12 @@ from gossipcache.dht.records.mutations import (
     TOMBSTONE_RETENTION_S,
     RecordMutation,
     TaskRecord,
+    WritePermissions,
     decode_manifest,
     decode_record,
     find_purgeable,
-    get_required_policy_number,
     is_purgeable,
+    may_replay,
 )
 from gossipcache.dht.records.offers import OfferTable
 from gossipcache.dht.records.proposer import (
@@ -156,12 +156,11 @@ class RecordDependencies:
     """Returns whether every scheduler that could have a ring is live."""
     is_first_join: Callable[[], bool]
     """Returns whether this node has been standalone so far, and is now joining others."""
-    may_write: Callable[[NodeId, NodeId], bool]
-    """Called as `may_write(node, publisher)` to authorize a replacement or deletion."""
+    get_epoch_floor: Callable[[], int]
+    """Returns a value that the epoch of a newly founded ring must exceed."""
+    permissions: WritePermissions
     get_quota_invite: Callable[[NodeId], bytes | None]
     """Returns the invite that a peer's records are charged to, or None for a scheduler."""
-    ensure_policy: Callable[[int], Awaitable[None]]
-    """Fetches the given policy version, which is needed to authorize deletions. 0 is a no-op."""
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
     get_holders: Callable[[TaskId, bytes], Sequence[NodeId]]
@@ -196,7 +195,7 @@ class RecordServer:
             dependencies.schedulers,
             dependencies.is_forgotten,
             dependencies.may_found_ring,
-            get_known_epoch,
+            lambda: max(get_known_epoch(), dependencies.get_epoch_floor()),
         )
         self._offers = OfferTable()
         self._path = journal_path
@@ -521,7 +520,7 @@ class RecordServer:
         is_repeated = known is not None and known.is_degraded and live == signed
         if known is not None and known.version >= generation and not is_repeated:
             return True
-        if live is not None and not self._dependencies.may_write(signed.publisher, live.publisher):
+        if not (is_repeated or may_replay(self._dependencies.permissions, signed, sender, live)):
             return False
         if not self._offers.put(signed, epoch, sender, trio.current_time()):
             return False
@@ -630,16 +629,14 @@ class RecordServer:
     async def _handle_write(self, peer: Peer, message: WriteRecordsRequest) -> WriteRecordsResponse:
         """Validate and commit a batch of changes. Every client write passes through here."""
         sender = peer.node_id
+        if not self._dependencies.permissions.is_admitted(sender):
+            raise NotReady("the scheduler does not know this node yet")
         changes = {TaskId(change.task_id): change for change in message.changes}
-        await self._dependencies.ensure_policy(
-            max(map(get_required_policy_number, changes.values()), default=0)
-        )
         manifests, outcomes = await self._env.workers.run(partial(self._verify_manifests, changes))
         self._penalize_invalid_signatures(sender, outcomes)
         epoch = self.acceptor.ring.epoch
         for key in filter(self.reconfigurer.is_degraded, changes):
             outcomes.setdefault(key, make_quorum_lost_error())
-        is_trusted = sender == self._me or self._dependencies.get_quota_invite(sender) is None
         writes = {
             key: RecordMutation(
                 change=change,
@@ -648,8 +645,7 @@ class RecordServer:
                 cluster_id=self._cluster_id,
                 get_cluster_time=self._get_cluster_time,
                 max_purged_version=self.acceptor.state.max_purged_version,
-                may_write=self._dependencies.may_write,
-                is_trusted=is_trusted,
+                permissions=self._dependencies.permissions,
             )
             for key, change in changes.items()
             if key not in outcomes

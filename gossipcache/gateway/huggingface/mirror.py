@@ -129,13 +129,13 @@ class HubMirror:
                 return known
             await self._refresh_revision(origin, repository, revision, known)
             return await find() or known
-        key = self._build_cid(repository, is_shared=self._is_scheduler).removeprefix(MIRROR_PREFIX)
+        key = self._build_cid(repository, is_shared=self._is_trusted).removeprefix(MIRROR_PREFIX)
         fetch = partial(self._fetch_revision, origin, repository, revision)
         return await self._revision_jobs.run_once(key, find, fetch, tag=revision)
 
     async def check_upload_allowed(self, repository: Repository) -> None:
         """Raise `NotPermitted` if other gateways would ignore an upload made through this node."""
-        if self._origin is None or self._is_scheduler:
+        if self._origin is None or self._is_trusted:
             return
         is_mirrored = await self.find_cached(repository, MAIN_BRANCH) is not None
         if not is_mirrored:
@@ -158,7 +158,7 @@ class HubMirror:
         metadata: Metadata = ((COMMIT_ID_KEY, commit_id),)
         if revision != commit_id:
             metadata += self._build_timestamp()
-        for is_shared in (True, False) if self._is_scheduler else (False,):
+        for is_shared in (True, False) if self._is_trusted else (False,):
             cid = self._build_cid(repository, is_shared=is_shared)
             with suppress(NotPermitted):  # A peer has taken the name.
                 request = ImportRequest(None, cid, revision, replace=True, metadata=metadata)
@@ -233,8 +233,8 @@ class HubMirror:
         return f"{MIRROR_PREFIX}nodes/{self._node.node_id.hex()}/"
 
     @property
-    def _is_scheduler(self) -> bool:
-        return self._node.services.policy.trust.is_scheduler(self._node.node_id)
+    def _is_trusted(self) -> bool:
+        return self._node.services.policy.trust.is_trusted(self._node.node_id)
 
     def _build_timestamp(self) -> Metadata:
         return ((CHECKED_AT_KEY, str(int(self._get_cluster_time() * 1000))),)
@@ -321,7 +321,7 @@ class HubMirror:
 
     async def _may_write(self, query: TaskQuery) -> bool:
         signed, trust = await self._objects.find(query), self._node.services.policy.trust
-        return signed is None or trust.may_write(self._node.node_id, signed.publisher)
+        return signed is None or trust.may_write(self._node.node_id, query.cid, signed.publisher)
 
     async def _verify_file(self, reader: TaskReader, file: RepoFile) -> None:
         """Raise `IntegrityError` unless the content has the expected size and hash."""

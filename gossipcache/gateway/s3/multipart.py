@@ -18,15 +18,15 @@ from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
 from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.httpd.exchange import parse_uint
-from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.model.ids import AUXILIARY_PREFIX
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
 
-UPLOAD_PREFIX = f"{INTERNAL_PREFIX}s3/uploads/"
+UPLOAD_PREFIX = f"{AUXILIARY_PREFIX}s3-uploads/"
 """Followed by the object's path. The tag is the upload id."""
-PART_PREFIX = f"{INTERNAL_PREFIX}s3/parts/"
-"""Followed by the upload id. The tag is the part number, padded so that it sorts correctly."""
+PART_PREFIX = f"{AUXILIARY_PREFIX}s3-parts/"
+"""Followed by the path and the upload id. The tag is the part number, padded so that it sorts."""
 UPLOAD_TTL_S = 86_400.0
 MAX_PARTS = 10_000
 MAX_CONCURRENT_PARTS = 32
@@ -43,7 +43,7 @@ class MultipartUpload:
         self.upload_id = upload_id
         self._objects = objects
         self._query = TaskQuery(UPLOAD_PREFIX + path, upload_id)
-        self._part_cid = PART_PREFIX + upload_id
+        self._part_cid = f"{PART_PREFIX}{path}/{upload_id}"
 
     async def create(self, metadata: Metadata) -> None:
         request = _build_request(self._query.cid, self.upload_id)

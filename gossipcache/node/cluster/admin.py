@@ -1,26 +1,31 @@
-"""Administrative commands that run on a scheduler: invites, revocation and key rotation."""
+"""Administrative commands that run on a trusted member: settings, invites and revocation."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Literal
 
 from gossipcache.auth.invites import (
     MAX_TOKEN_ADDRESSES,
     ROLE_AUTO_SCHEDULER,
+    ROLE_CONFINED,
     ROLE_PEER,
     ROLE_SCHEDULER,
+    InviteClaims,
+    InviteToken,
     format_invite_token,
+    hash_signing_key,
     sign_invite_claims,
 )
-from gossipcache.auth.trust import hash_root_certificate, rotate_signing_key
+from gossipcache.auth.trust import hash_root_certificate
 from gossipcache.errors import NotFound, NotPermitted, UsageError
-from gossipcache.model.config import Role, WritePolicy
+from gossipcache.model.config import Role
 from gossipcache.model.ids import INVITE_ID_BYTES, Address, NodeId, is_invite_id, parse_node_id
-from gossipcache.model.results import ClusterInfo, InviteInfo, KeyRotationProgress
+from gossipcache.model.results import ClusterInfo, GrantInfo, InviteInfo, NamedNode
 from gossipcache.node.audit import log_event
 from gossipcache.node.context import NodeContext
-from gossipcache.protocol.signing import SEED_BYTES
+from gossipcache.protocol.policy import MAX_PREFIX_BYTES, WriteGrant
 
 _ROLE_FLAGS: dict[Role | None, int] = {
     "peer": ROLE_PEER,
@@ -30,29 +35,35 @@ _ROLE_FLAGS: dict[Role | None, int] = {
 
 
 def describe_cluster(services: NodeContext) -> ClusterInfo:
-    """Return the cluster settings and revocations as known to this node."""
-    trust, credentials = services.policy.trust, services.policy.credentials
-    policy = trust.policy
-    is_scheduler = credentials is not None and "scheduler" in credentials.roles
-    cluster_id = trust.cluster.cluster_id.hex()
-    if policy is None:
-        return ClusterInfo(cluster_id, 0, "anyone", "off", "open", False, (), (), ())
-    lists = (policy.revoked_nodes, policy.closed_invites, policy.revoked_invites)
-    revoked, closed, with_nodes = (tuple(item.hex() for item in items) for items in lists)
+    """Return the cluster policy as known to this node."""
+    trust, cluster_id = services.policy.trust, services.cluster.cluster_id.hex()
+    if (policy := trust.policy) is None:
+        return ClusterInfo(cluster_id)
+    revoked = services.membership.revoked
     return ClusterInfo(
-        cluster_id, policy.number, policy.write, policy.encryption, policy.admission,
-        is_scheduler, revoked, closed, with_nodes,
-    )  # fmt: skip
+        cluster_id=cluster_id,
+        number=policy.number,
+        encryption=policy.encryption,
+        admission=policy.admission,
+        forget_after_s=policy.forget_after_s or None,
+        is_trusted=trust.is_trusted(services.node_id),
+        grants=tuple(GrantInfo(grant.invite.hex(), grant.prefix) for grant in policy.grants),
+        revoked_nodes=tuple(node.hex() for node in policy.revoked_nodes),
+        closed_invites=tuple(invite.hex() for invite in policy.closed_invites),
+        revoked_invites=tuple(invite.hex() for invite in policy.revoked_invites),
+        revoked_members=tuple(NamedNode(node.hex(), item.name) for node, item in revoked.items()),
+    )
 
 
 async def change_policy(
     services: NodeContext,
-    write: WritePolicy | None = None,
     encryption: Literal["on", "off"] | None = None,
     admission: Literal["open", "closed"] | None = None,
+    forget_after_s: float | None = None,
 ) -> ClusterInfo:
-    """Change cluster-wide settings. None leaves a setting unchanged."""
-    changes = {"write": write, "encryption": encryption, "admission": admission}
+    """Change cluster-wide settings. None leaves a setting unchanged, and 0 turns a timeout off."""
+    seconds = None if forget_after_s is None else math.ceil(forget_after_s)
+    changes = {"encryption": encryption, "admission": admission, "forget_after_s": seconds}
     await services.policy.amend_policy(**changes)
     changed = {key: value for key, value in changes.items() if value is not None}
     log_event(services, "cluster settings changed", **changed)
@@ -60,68 +71,84 @@ async def change_policy(
 
 
 async def create_invite(
-    services: NodeContext, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
+    services: NodeContext,
+    role: Role | None,
+    ttl_s: float | None,
+    addresses: Sequence[Address] = (),
+    *,
+    max_uses: int | None = None,
+    prefixes: Sequence[str] | None = None,
 ) -> InviteInfo:
     """Create an invite token.
 
     Args:
-        services: The node, which must be a scheduler.
+        services: The node, which must be trusted.
         role: The role of joining nodes. If None, they are volunteers (see `standby`).
         ttl_s: The token's lifetime, or None if it never expires.
         addresses: Where joining nodes should connect. Defaults to the current schedulers.
+        max_uses: How many nodes may join, up to `MAX_INVITE_USES`, or None for any number.
+        prefixes: The only prefixes that the peers may write. If empty, they are read-only.
 
     Raises:
-        NotPermitted: This node is not a scheduler.
-        NotReady: This scheduler does not have the signing key yet.
-        UsageError: There are too many addresses.
+        NotPermitted: This node is not trusted.
+        UsageError: An argument is invalid, or the policy has too many grants.
     """
     if len(addresses) > MAX_TOKEN_ADDRESSES:
         raise UsageError(
             f"too many addresses: an invite token holds at most {MAX_TOKEN_ADDRESSES}",
             "use a DNS name that resolves to all of them",
         )
+    if prefixes is not None:
+        _check_confinable(role, prefixes)
     authority = services.policy.authority
-    invite_id = services.env.entropy(INVITE_ID_BYTES)
-    expires_at = None if ttl_s is None else services.env.wall_time() + ttl_s
-    token = sign_invite_claims(authority.signing_key, invite_id, _ROLE_FLAGS[role], expires_at)
-    code = format_invite_token(
-        hash_root_certificate(authority.root), token, addresses or seed_addresses(services)
+    claims = InviteClaims(
+        invite=services.env.entropy(INVITE_ID_BYTES),
+        roles=_ROLE_FLAGS[role] | (0 if prefixes is None else ROLE_CONFINED),
+        expires_at=None if ttl_s is None else services.env.wall_time() + ttl_s,
+        max_uses=max_uses,
     )
-    expiry = None if expires_at is None else int(expires_at)
-    log_event(services, "invite created", invite=invite_id, role=role or "auto")
-    return InviteInfo(code, invite_id.hex(), role or "auto", expiry)
+    code = format_invite_token(
+        InviteToken(
+            hash_root_certificate(authority.root),
+            hash_signing_key(authority.signing_key.public_key),
+            sign_invite_claims(authority.signing_key, claims),
+            tuple(addresses or seed_addresses(services)),
+        )
+    )
+    if prefixes:
+        grants = [WriteGrant(claims.invite, prefix) for prefix in prefixes]
+        await services.policy.amend_policy(grants=grants)
+    limits = {"uses": max_uses, "write": None if prefixes is None else ",".join(prefixes)}
+    fields = {key: value for key, value in limits.items() if value is not None}
+    log_event(services, "invite created", invite=claims.invite, role=role or "auto", **fields)
+    expiry = None if claims.expires_at is None else int(claims.expires_at)
+    return InviteInfo(code, claims.invite.hex(), role or "auto", expiry)
+
+
+def _check_confinable(role: Role | None, prefixes: Sequence[str]) -> None:
+    if role != "peer":
+        raise UsageError(
+            "cannot confine this invite: trusted members may write every name",
+            "omit --role to invite peers",
+        )
+    for prefix in prefixes:
+        if not (prefix.isprintable() and 0 < len(prefix.encode()) <= MAX_PREFIX_BYTES):
+            raise UsageError(
+                f"invalid prefix {prefix!r}: expected 1 to {MAX_PREFIX_BYTES} printable bytes"
+            )
 
 
 def seed_addresses(services: NodeContext) -> list[Address]:
     """Return the addresses that new nodes can use to join the cluster.
 
-    This node's address comes first, followed by those of the other live schedulers.
+    This node's address comes first if it is trusted, followed by those of the live schedulers.
     """
     membership = services.membership
     others = [membership.get_member(node) for node in services.other_alive_members()]
     schedulers = [member.node_id for member in others if member and member.is_scheduler]
-    addresses = [membership.resolve(node) for node in (services.node_id, *schedulers)]
+    own = [services.node_id] if services.policy.trust.is_trusted(services.node_id) else []
+    addresses = [membership.resolve(node) for node in (*own, *schedulers)]
     return [address for address in addresses if address is not None][:MAX_TOKEN_ADDRESSES]
-
-
-async def rotate_key_with_recovery_file(
-    services: NodeContext, root_seed: bytes, without: Sequence[str]
-) -> KeyRotationProgress:
-    """Rotate the signing key using the root key from the recovery file.
-
-    `without` lists the names or IDs of nodes to revoke. See `PolicyService.rotate_signing_key`.
-    """
-    current_keys = services.policy.trust.keys
-    if current_keys is None:
-        raise NotPermitted("this node is not in a cluster", "run 'gossipcache cluster init'")
-    revoked = [resolve_node_id(services, name) for name in without]
-    seed = services.env.entropy(SEED_BYTES)
-    new_key = await services.env.workers.run(
-        lambda: rotate_signing_key(root_seed, seed, current_keys)
-    )
-    renewed = await services.policy.rotate_signing_key(new_key, revoked)
-    log_event(services, "signing key rotated", without=",".join(without))
-    return KeyRotationProgress(*renewed)
 
 
 def resolve_node_id(services: NodeContext, name: str) -> NodeId:
@@ -134,7 +161,9 @@ def resolve_node_id(services: NodeContext, name: str) -> NodeId:
     """
     if (node_id := parse_node_id(name)) is not None:
         return node_id
-    nodes = [member.node_id for member in services.membership.members() if member.name == name]
+    members, revoked = services.membership.members(), services.membership.revoked.values()
+    nodes = [member.node_id for member in members if member.name == name]
+    nodes = nodes or [member.node_id for member in revoked if member.name == name]
     if len(nodes) != 1:
         reason = "more than one member is named" if nodes else "no member or invite matches"
         raise NotFound(
@@ -145,11 +174,10 @@ def resolve_node_id(services: NodeContext, name: str) -> NodeId:
 
 
 def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
-    """Raise `NotPermitted` if `node` is a scheduler."""
-    known = services.policy.trust.cached_claims(node)
-    if known is not None and "scheduler" in known.roles:
+    """Raise `NotPermitted` if `node` is trusted."""
+    if services.policy.trust.is_trusted(node):
         raise NotPermitted(
-            f"cannot revoke {name}: it is a scheduler, so it holds the signing key"
+            f"cannot revoke {name}: it is trusted, so it holds the signing key"
             " and could readmit itself",
             f"run 'gossipcache cluster recover FILE --without {name}' with the recovery file",
         )
@@ -165,9 +193,10 @@ async def revoke_invite_or_node(
 
     Raises:
         NotFound: `name` is neither an ID nor the name of exactly one member.
-        NotPermitted: A scheduler would be revoked.
+        NotPermitted: A trusted member would be revoked.
     """
     policy_service, members = services.policy, services.membership.members()
+    _ = policy_service.authority  # Report this error first.
     if is_invite_id(name):
         field = "revoked_invites" if with_nodes else "closed_invites"
         # A node could be named like an invite ID to evade revocation, so revoke both.

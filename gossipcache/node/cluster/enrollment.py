@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from typing import Any
 
 import trio
 
 from gossipcache.auth.invites import (
     ROLE_AUTO_SCHEDULER,
-    ROLE_PEER,
+    ROLE_CONFINED,
     ROLE_SCHEDULER,
     WANTED_SCHEDULERS,
     InviteClaims,
     verify_invite_claims,
 )
-from gossipcache.auth.trust import hash_root_certificate
-from gossipcache.errors import Busy, GossipcacheError, IntegrityError, NotPermitted, NotReady
-from gossipcache.model.config import Role
-from gossipcache.model.ids import Address, NodeId
-from gossipcache.node.cluster.policy_sync import PolicyService
+from gossipcache.auth.trust import NodeClaims, hash_root_certificate
+from gossipcache.errors import (
+    Busy,
+    Conflict,
+    GossipcacheError,
+    IntegrityError,
+    NotPermitted,
+    NotReady,
+    TimedOut,
+)
+from gossipcache.model.config import ALL_ROLES
+from gossipcache.model.ids import INVITE_USE_PREFIX, NodeId, derive_task_id
+from gossipcache.node.audit import log_event
+from gossipcache.node.cluster.admin import seed_addresses
+from gossipcache.node.commands.import_ import import_files
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -33,8 +43,8 @@ from gossipcache.protocol.messages.enrollment import (
 )
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Signed, verify
-from gossipcache.system.env import ByteStream, Env
-from gossipcache.system.metrics import Metrics
+from gossipcache.requests import ImportRequest
+from gossipcache.system.env import ByteStream
 from gossipcache.system.rate_limit import TokenBucket
 
 _REQUEST_TYPES: Any = RootCertificateRequest | EnrollmentRequest
@@ -43,27 +53,15 @@ JOINS_PER_S, JOINS_BURST = 20.0, 200.0
 """The rate limit per invite, so that a leaked token cannot quickly fill the member table."""
 PENDING_SCHEDULER_TTL_S = 300.0
 """How long a newly enrolled scheduler counts toward the limit without having joined."""
+USE_RECORD_MARGIN_S = 3600.0
+"""How long the uses of an invite are recorded after its expiry, in case clocks disagree."""
 
 
 class EnrollmentServer:
-    """The server side of enrollment, which runs on connections without a client certificate.
+    """The server side of enrollment, which runs on connections without a client certificate."""
 
-    Args:
-        get_schedulers: Returns the live schedulers, including this node. Dead ones are excluded so
-            that their replacements become schedulers in turn.
-        get_seed_addresses: Returns the addresses that an enrolled node should join through.
-    """
-
-    def __init__(
-        self,
-        env: Env,
-        policy_service: PolicyService,
-        metrics: Metrics,
-        get_schedulers: Callable[[], Iterable[NodeId]],
-        get_seed_addresses: Callable[[], Iterable[Address]],
-    ) -> None:
-        self._env, self._policy_service, self._metrics = env, policy_service, metrics
-        self._get_schedulers, self._get_seed_addresses = get_schedulers, get_seed_addresses
+    def __init__(self, services: NodeContext) -> None:
+        self._services = services
         self._pending_schedulers: dict[NodeId, float] = {}
         """Enrollment times of new schedulers, so that concurrent joins cannot exceed the limit."""
         self._rate_limiters: dict[bytes, TokenBucket] = {}
@@ -78,8 +76,8 @@ class EnrollmentServer:
             try:
                 response = await self._handle_request(request)
             except GossipcacheError as error:
-                self._metrics.count("enrollments_rejected")
-                is_busy = isinstance(error, Busy | NotReady)
+                self._services.metrics.count("enrollments_rejected")
+                is_busy = isinstance(error, Busy | NotReady | TimedOut)
                 response = HandshakeRefusal(
                     code="busy" if is_busy else "not_permitted", message=error.message[:256]
                 )
@@ -87,21 +85,24 @@ class EnrollmentServer:
             await stream.send_all(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
 
     async def _handle_request(self, request: RootCertificateRequest | EnrollmentRequest) -> Message:
-        credentials = self._policy_service.credentials
+        credentials = self._services.policy.credentials
         if credentials is None:
             raise NotPermitted("the contacted node is not in a cluster")
         if isinstance(request, RootCertificateRequest):
-            return RootCertificateResponse(certificate=credentials.root)
+            schedulers = () if credentials.is_trusted else self._list_seeds()
+            return RootCertificateResponse(certificate=credentials.root, schedulers=schedulers)
         return await self._enroll(request.request, hash_root_certificate(credentials.root))
 
     async def _enroll(self, signed: Signed, own_root_hash: bytes) -> EnrollmentResponse:
-        authority, trust = self._policy_service.authority, self._policy_service.trust
+        authority, trust = self._services.policy.authority, self._services.policy.trust
         request = decode(verify(signed, JOIN_DOMAIN), EnrollmentClaim)
         if request.root_hash != own_root_hash:
             raise IntegrityError("enrollment request is for a different cluster")
         policy = trust.policy
         assert policy is not None
-        token = verify_invite_claims(request.token, authority.signing_key, self._env.wall_time())
+        token = verify_invite_claims(
+            request.token, authority.signing_key, self._services.env.wall_time()
+        )
         if policy.admission == "closed":
             raise NotPermitted("the cluster is closed to new nodes (admission = closed)")
         if signed.signer in policy.revoked_nodes:
@@ -115,27 +116,34 @@ class EnrollmentServer:
             # Rejected attempts are not charged, or retrying nodes would lock each other out.
             raise Busy("too many nodes are joining with this invite token")
         limiter.consume(1.0, trio.current_time())
+        await record_invite_use(self._services, token, signed.signer)
         is_volunteer = bool(token.roles & ROLE_AUTO_SCHEDULER)
+        is_trusted = is_volunteer or bool(token.roles & ROLE_SCHEDULER)
         is_standby = is_volunteer and not self._is_scheduler_needed(signed.signer)
-        roles = _list_granted_roles(token)
-        if "scheduler" in roles and not is_standby:
+        if is_trusted and not is_standby:
             self._pending_schedulers[signed.signer] = trio.current_time()
-        chain, admission = await self._env.workers.run(
-            lambda: authority.admit(signed.key, roles, token.invite)
+        roles = ALL_ROLES if is_trusted else frozenset(("peer",))
+        claims = NodeClaims(
+            signed.signer, roles, token.invite, is_confined=bool(token.roles & ROLE_CONFINED)
         )
-        self._metrics.count("enrollments_accepted")
-        assert trust.signed_keys is not None
-        assert trust.signed_policy is not None
+        signed_keys, signed_policy = trust.signed_keys, trust.signed_policy
+        assert signed_keys is not None
+        assert signed_policy is not None
+        credentials = await self._services.env.workers.run(
+            lambda: authority.issue_credentials(signed.key, claims, signed_keys, signed_policy)
+        )
+        self._services.metrics.count("enrollments_accepted")
+        fields = {"admitted": signed.signer, "invite": token.invite, "trusted": is_trusted}
+        log_event(self._services, "node admitted", **fields)
         return EnrollmentResponse(
-            chain=chain,
-            admission=admission,
-            roles=roles,
-            signing_keys=trust.signed_keys,
-            policy=trust.signed_policy,
-            members=tuple(str(address) for address in self._get_seed_addresses())[:8],
+            credentials=credentials,
+            members=self._list_seeds(),
             is_volunteer=is_volunteer,
             is_standby=is_standby,
         )
+
+    def _list_seeds(self) -> tuple[str, ...]:
+        return tuple(map(str, seed_addresses(self._services)))
 
     def _is_scheduler_needed(self, node: NodeId) -> bool:
         pending = {
@@ -143,14 +151,37 @@ class EnrollmentServer:
             for scheduler, enrolled_at in self._pending_schedulers.items()
             if trio.current_time() < enrolled_at + PENDING_SCHEDULER_TTL_S
         }
-        known = {*self._get_schedulers(), *pending}
+        known = {*self._services.membership.schedulers(), *pending}
         return node in known or len(known) < WANTED_SCHEDULERS
 
 
-def _list_granted_roles(token: InviteClaims) -> tuple[Role, ...]:
-    if not token.roles & (ROLE_SCHEDULER | ROLE_AUTO_SCHEDULER):
-        return ("peer",)
-    return ("peer", "scheduler") if token.roles & ROLE_PEER else ("scheduler",)
+async def record_invite_use(services: NodeContext, token: InviteClaims, node: NodeId) -> None:
+    """Take one of an invite's uses for `node`, unless it has one. Raises if none is left.
+
+    Each use is a task that is created conditionally, so concurrent joins cannot share one.
+    """
+    if token.max_uses is None:
+        return
+    cid, metadata = INVITE_USE_PREFIX + token.invite.hex(), (("node", node.hex()),)
+    tags = {derive_task_id(cid, str(use)): str(use) for use in range(token.max_uses)}
+    for task_id, record in (await services.records.read_many(list(tags))).items():
+        if (used := services.get_live_manifest(record)) is not None:
+            if used.manifest.metadata == metadata:
+                return
+            del tags[task_id]
+    ttl_s = None
+    if token.expires_at is not None:
+        ttl_s = token.expires_at - services.env.wall_time() + USE_RECORD_MARGIN_S
+    for tag in services.env.rng.sample(list(tags.values()), len(tags)):
+        request = ImportRequest(
+            None, cid, tag, ttl_s, copies=2, no_wait=True, if_digest="none", metadata=metadata
+        )
+        (outcome,) = await import_files(services, [request], [node])
+        if not isinstance(outcome, GossipcacheError):
+            return
+        if not isinstance(outcome, Conflict):
+            raise outcome
+    raise NotPermitted("the invite token has no uses left")
 
 
 async def _receive_request(stream: ByteStream) -> RootCertificateRequest | EnrollmentRequest | None:

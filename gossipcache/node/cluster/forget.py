@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import trio
 
@@ -18,6 +18,7 @@ from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
 
 RECOVERY_TIMEOUT_S = 60.0
+AUTO_FORGET_INTERVAL_S = 5.0
 
 
 async def forget_members(services: NodeContext, names: Sequence[str]) -> ForgetResult:
@@ -32,7 +33,7 @@ async def forget_members(services: NodeContext, names: Sequence[str]) -> ForgetR
         QuorumLost: The records also need other offline schedulers. Nothing was changed.
         TimedOut: The remaining schedulers are still copying records.
     """
-    membership, records = services.membership, services.records
+    membership = services.membership
     if not membership.me.is_scheduler:
         raise NotPermitted(
             "cannot forget members: this node is not a scheduler",
@@ -49,21 +50,54 @@ async def forget_members(services: NodeContext, names: Sequence[str]) -> ForgetR
         )
     _check_no_other_offline_member(services, nodes)
     named = tuple(NamedNode(node.hex(), services.get_member_name(node)) for node in nodes)
-    request = ForgetRequest(nodes=tuple(nodes))
     log_event(services, "members forgotten", members=",".join(names))
-    members = [services.node_id, *services.other_alive_members()]
-    await services.request_all(members, request, ForgetResponse, RPC_TIMEOUT_S)
+    await forget_and_wait(services, nodes)
+    return ForgetResult(named, services.records.epoch_counter)
+
+
+async def forget_and_wait(services: NodeContext, nodes: Collection[NodeId]) -> None:
+    """Have every member forget `nodes`, and wait until no record is degraded."""
+    records, request = services.records, ForgetRequest(nodes=tuple(nodes))
+    await broadcast_forget(services, nodes)
     with trio.move_on_after(RECOVERY_TIMEOUT_S):
         # A scheduler that misses the request, or restarts, may be the one that has to act on it.
-        while records.is_degraded or nodes.keys() & records.list_offline_members():
+        while records.is_degraded or any(node in nodes for node in records.list_offline_members()):
             await trio.sleep(RPC_RETRY_INTERVAL_S)
-            schedulers = membership.schedulers()
+            schedulers = services.membership.schedulers()
             await services.request_all(schedulers, request, ForgetResponse, RPC_TIMEOUT_S)
-        return ForgetResult(named, records.epoch_counter)
+        return
     raise TimedOut(
         "forgot the members, but the remaining schedulers are still copying records",
         "run 'gossipcache doctor' to check on them",
     )
+
+
+async def broadcast_forget(services: NodeContext, nodes: Collection[NodeId]) -> None:
+    members = [services.node_id, *services.other_alive_members()]
+    request = ForgetRequest(nodes=tuple(nodes))
+    await services.request_all(members, request, ForgetResponse, RPC_TIMEOUT_S)
+
+
+async def auto_forget_loop(services: NodeContext) -> None:
+    """Forget the offline schedulers that the ring needs, once the setting `forget_after` allows.
+
+    Only a majority of the ring may do so, or both sides of a partition would start an epoch.
+    """
+    records, offline_since = services.records, dict[NodeId, float]()
+    while True:
+        await trio.sleep(AUTO_FORGET_INTERVAL_S)
+        now, policy = trio.current_time(), services.policy.trust.policy
+        offline_since = {
+            node: offline_since.get(node, now) for node in records.list_offline_members()
+        }
+        if not (offline_since and policy and policy.forget_after_s):
+            continue
+        ring = records.ring.members
+        has_majority = 2 * sum(node not in offline_since for node in ring) > len(ring)
+        if has_majority and now >= max(offline_since.values()) + policy.forget_after_s:
+            names = ",".join(map(services.get_member_name, offline_since))
+            log_event(services, "members forgotten", members=names)
+            await broadcast_forget(services, offline_since)
 
 
 def _check_no_other_offline_member(services: NodeContext, nodes: dict[NodeId, str]) -> None:
@@ -84,7 +118,7 @@ def _check_no_other_offline_member(services: NodeContext, nodes: dict[NodeId, st
 async def handle_forget_request(
     services: NodeContext, peer: Peer, request: ForgetRequest
 ) -> ForgetResponse:
-    if "scheduler" not in peer.roles:
-        raise NotPermitted("only schedulers may send this message")
+    if "scheduler" not in peer.roles and request.nodes != (peer.node_id,):
+        raise NotPermitted("only schedulers may forget other members")
     services.membership.forget(map(NodeId, request.nodes))
     return ForgetResponse()

@@ -14,6 +14,7 @@ import trio
 
 from gossipcache.auth.invites import WANTED_SCHEDULERS
 from gossipcache.dht.membership.swim import PEER_ISOLATION_INTERVALS
+from gossipcache.model.config import ALL_ROLES
 from gossipcache.node.context import NodeContext
 
 ROLE_CHANGE_DELAY_S = 30.0
@@ -24,7 +25,36 @@ POLL_INTERVAL_S = 1.0
 STEP_DOWN_TIMEOUT_S = 1800.0
 
 
-async def wait_until_needed(services: NodeContext) -> None:
+def choose_roles(services: NodeContext) -> frozenset[str]:
+    """Return the roles in which this node should act now."""
+    credentials, roles = services.policy.credentials, services.config.roles
+    if credentials is not None and (not credentials.is_trusted or _is_on_standby(services)):
+        return frozenset(("peer",))
+    return roles
+
+
+def _is_volunteer(services: NodeContext) -> bool:
+    credentials = services.policy.credentials
+    return bool(credentials and credentials.is_volunteer) and services.config.roles == ALL_ROLES
+
+
+def _is_on_standby(services: NodeContext) -> bool:
+    credentials = services.policy.credentials
+    return bool(credentials and credentials.is_standby) and _is_volunteer(services)
+
+
+async def toggle_standby(services: NodeContext) -> None:
+    """Wait until a volunteer should change its role, and record that in its credentials."""
+    if not _is_volunteer(services):
+        return
+    is_standby = _is_on_standby(services)
+    await (_wait_until_needed if is_standby else _step_down_when_surplus)(services)
+    assert services.policy.credentials is not None
+    credentials = services.policy.credentials._replace(is_standby=not is_standby)
+    services.policy.update_credentials(credentials)
+
+
+async def _wait_until_needed(services: NodeContext) -> None:
     """Wait until the cluster has lacked schedulers for so long that it is this node's turn."""
     membership, trust = services.membership, services.policy.trust
 
@@ -39,7 +69,7 @@ async def wait_until_needed(services: NodeContext) -> None:
         if missing_count <= 0 or services.drain_lock.locked():
             return inf
         rank = sum(
-            member.is_live and not member.is_scheduler and trust.is_scheduler(member.node_id)
+            member.is_live and not member.is_scheduler and trust.is_trusted(member.node_id)
             for member in membership.members()
             if member.node_id < services.node_id
         )
@@ -48,7 +78,7 @@ async def wait_until_needed(services: NodeContext) -> None:
     await _wait_for_turn(get_delay_s)
 
 
-async def step_down_when_surplus(services: NodeContext) -> None:
+async def _step_down_when_surplus(services: NodeContext) -> None:
     """Wait until the cluster has too many schedulers, and then hand off this node's records."""
     membership = services.membership
 

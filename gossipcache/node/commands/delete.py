@@ -81,9 +81,7 @@ async def delete_manifest(
 ) -> DeleteResult:
     """Delete a task like `delete`, provided that `signed` is still its current manifest."""
     deadline = trio.current_time() + request.timeout_s
-    is_swept = request.record_version is not None and signed.manifest.retention == "indexed"
-    if not (is_swept and "scheduler" in services.config.roles):
-        check_write_permission(services, signed, "delete", request.user)
+    check_write_permission(services, signed, "delete", request.user)
     holders, offline = await _find_holders_and_offline_copies(services, signed)
     tombstone = _create_tombstone(services, signed)
     record_copies = await services.records.delete(
@@ -107,12 +105,7 @@ def _remember_deletion(services: NodeContext, tombstone: SignedTombstone) -> Non
 
 
 def _create_tombstone(services: NodeContext, signed: SignedManifest) -> SignedTombstone:
-    return sign_tombstone(
-        signed,
-        services.identity,
-        policy_number=services.policy.trust.policy_number,
-        deleted_at=int(services.records.clock.now()),
-    )
+    return sign_tombstone(signed, services.identity, deleted_at=int(services.records.clock.now()))
 
 
 def _build_delete_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
@@ -220,7 +213,7 @@ def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId,
 
 
 async def _restore_lost_tombstones(services: NodeContext) -> None:
-    index = services.store.index
+    index, is_trusted = services.store.index, services.policy.trust.is_trusted(services.node_id)
     latest = index.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
     records = await services.records.read_many(latest) if latest else {}
     for task_id, record in records.items():
@@ -231,7 +224,7 @@ async def _restore_lost_tombstones(services: NodeContext) -> None:
             partial(services.store.read_tombstone, task_id, services.cluster.cluster_id)
         )
         if tombstone is None or tombstone.manifest.hash != current.hash:
-            if not services.policy.trust.may_write(services.node_id, current.publisher):
+            if current.publisher != services.node_id and not is_trusted:
                 continue
             tombstone = _create_tombstone(services, current)
         with suppress(GossipcacheError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 
 import trio
 
@@ -13,6 +14,7 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import format_truncated_list
+from gossipcache.node.cluster.forget import broadcast_forget
 from gossipcache.node.content.replication import CopyGoal, ensure_copies, list_storage_nodes
 from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import (
@@ -35,13 +37,21 @@ MIN_HANDOFF_RECORDS_PER_S = 1000
 UNREPLICATED_CHECK_TIMEOUT_S = 2.0
 
 
-async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
+async def drain(
+    services: NodeContext, tracker: ProgressTracker, *, force: bool = False, leave: bool = False
+) -> DrainResult:
     """Replicate this node's tasks to other nodes, so that it can leave without losing data.
 
     Each task gets its configured number of copies, or one per node if there are fewer nodes.
 
     On success, the cluster no longer counts this node's copies and the node accepts no new ones;
     the caller should then stop it. On failure or cancellation, the node carries on as before.
+
+    Args:
+        services: The node.
+        tracker: Receives the progress.
+        force: Whether to succeed even if no scheduler can take over the records.
+        leave: Whether the other members should forget this node once it has stopped.
 
     Raises:
         NoSpace: No other node can accept some tasks. The message names them.
@@ -55,9 +65,14 @@ async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
         raise Busy("a drain is already in progress") from None
     work = _DrainOperation(services, tracker)
     try:
-        _check_successor(services)
+        ignored = (NotPermitted, QuorumLost) if force else ()
+        with suppress(*ignored):
+            _check_successor(services)
         result = await work.run()
-        await _hand_off_records(services)
+        with suppress(*ignored):
+            await _hand_off_records(services)
+        if leave:
+            await broadcast_forget(services, [services.node_id])
         return result
     except BaseException:
         services.drain_lock.release()
@@ -104,8 +119,8 @@ def _check_no_offline_member(services: NodeContext) -> None:
 def _make_last_scheduler_error() -> NotPermitted:
     return NotPermitted(
         "cannot drain the last scheduler while other members depend on it",
-        "add another scheduler first with 'gossipcache cluster invite --role scheduler', or run"
-        " 'gossipcache node stop' to shut the cluster down",
+        "add another scheduler first with 'gossipcache cluster invite --role scheduler', or pass"
+        " --force to shut the cluster down",
     )
 
 

@@ -268,8 +268,8 @@ class _Marker:
         queue, now = self._services.sweep_queue, trio.current_time()
         queue.blocked_since = {node: queue.blocked_since.get(node, now) for node in self.unreadable}
         for publisher, name in self.unreadable.items():
-            is_scheduler = self._services.policy.trust.is_scheduler(publisher)
-            if is_scheduler or now < queue.blocked_since[publisher] + MAX_BLOCKED_S:
+            is_trusted = self._services.policy.trust.is_trusted(publisher)
+            if is_trusted or now < queue.blocked_since[publisher] + MAX_BLOCKED_S:
                 raise Busy(
                     f"the index {format_task_name(name.cid, name.tag)} is unavailable",
                     "start a node that has it, or delete it",

@@ -1,7 +1,8 @@
 """Keep the writes that lost their name, under the tag `conflict-HASH`.
 
 A provisional write loses its name if the record has changed by the time it is replayed. Every
-holder derives the same tag from the manifest, so they all create the same copy.
+holder derives the same tag from the manifest, so they all create the same copy. A holder that may
+not write the name has a scheduler create it.
 """
 
 from __future__ import annotations
@@ -11,9 +12,15 @@ import logging
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.mutations import may_replay
+from gossipcache.errors import GossipcacheError, NotPermitted, NotReady
 from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id
-from gossipcache.node.content.publish import Publication, publish
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
+from gossipcache.net.interface import Peer
+from gossipcache.node.content.publish import PUBLISH_TIMEOUT_S, Publication, publish
 from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
+from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest, verify_renewal
+from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
 from gossipcache.transfer.store.rows import Reference
 
 CONFLICT_TAG_PREFIX = "conflict-"
@@ -28,42 +35,85 @@ async def conflict_loop(services: NodeContext) -> None:
     reconciler = services.reconciler
     while True:
         await keep_conflicts(services)
-        retry_at = trio.current_time() + RETRY_INTERVAL_S if reconciler.conflicts else None
+        is_unfinished = any(reconciler.conflicts.values())
+        retry_at = trio.current_time() + RETRY_INTERVAL_S if is_unfinished else None
         await reconciler.conflict_found.wait_until(retry_at)
 
 
 async def keep_conflicts(services: NodeContext) -> None:
     """Copy the references whose replay was refused, and then release them."""
     reconciler = services.reconciler
-    for key in list(reconciler.conflicts):
+    for key in [key for key, is_due in reconciler.conflicts.items() if is_due]:
         reference = services.store.index.find_reference(*key)
-        if reference is None or not reference.is_provisional:
-            del reconciler.conflicts[key]
-        elif await _keep_conflict(services, reference):
+        if reference is not None and reference.is_provisional:
+            try:
+                await _keep_conflict(services, reference)
+            except GossipcacheError as error:
+                name = format_task_name(
+                    reference.signed.manifest.cid, reference.signed.manifest.tag
+                )
+                _log.warning("cannot publish this node's version of %s: %s", name, error.message)
+                reconciler.conflicts[key] = not isinstance(error, NotPermitted)
+                continue
             await reconciler.supersede(reference)
-            del reconciler.conflicts[key]
+        reconciler.conflicts.pop(key, None)
 
 
-async def _keep_conflict(services: NodeContext, reference: Reference) -> bool:
-    """Publish a reference under its conflict tag, and return whether it may be released."""
-    old = reference.signed.manifest
+async def _keep_conflict(services: NodeContext, reference: Reference) -> None:
+    signed, old = reference.signed, reference.signed.manifest
     if old.retention == "cache" or old.cid.startswith(INTERNAL_PREFIX):
-        return True  # Its last copy may be evicted anyway, or no user could find it.
-    tag = CONFLICT_TAG_PREFIX + reference.manifest_hash[:TAG_HASH_BYTES].hex()
-    item = Publication(
-        manifest=replace(old, tag=tag, task_id=derive_task_id(old.cid, tag), retention="keep"),
-        content=reference.signed,
-        condition="",
-        pin=reference.is_pinned,
-        user=services.store.index.get_owner(reference.task_id),
-        action="conflict copy",
-    )
-    await publish(services, [item], ProgressTracker())
-    name = format_task_name(old.cid, old.tag)
-    if item.error is not None:
-        _log.warning("cannot keep a conflicting write of %s: %s", name, item.error.message)
-        return False
+        return  # Its last copy may be evicted anyway, or no user could find it.
+    if services.policy.trust.may_write(services.node_id, old.cid, None):
+        user = services.store.index.get_owner(reference.task_id)
+        await _publish_copy(services, signed, pin=reference.is_pinned, user=user)
+    elif replicas := services.get_record_replicas(signed.task_id):
+        request = ConflictCopyRequest(manifest=signed.signed, renewal=signed.renewal)
+        await services.transport.request(
+            services.env.rng.choice(replicas), request, ConflictCopyResponse, PUBLISH_TIMEOUT_S
+        )
+    else:
+        raise NotReady("no scheduler is online")
+    name, tag = format_task_name(old.cid, old.tag), _build_copy_manifest(signed).tag
     _log.warning("%s has changed elsewhere; this node's version is kept under tag %s", name, tag)
     services.metrics.count("write_conflicts")
     services.recent_conflicts.append((trio.current_time(), format_task_name(old.cid, tag)))
-    return True
+
+
+async def handle_conflict_copy_request(
+    services: NodeContext, peer: Peer, request: ConflictCopyRequest
+) -> ConflictCopyResponse:
+    """Create the conflict copy of a manifest that the sender could replay to a vacant name."""
+    signed = verify_manifest(request.manifest, services.cluster.cluster_id)
+    if request.renewal is not None:
+        signed = verify_renewal(signed, request.renewal)
+    if not may_replay(services.policy.trust, signed, peer.node_id, None):
+        raise NotPermitted("neither its publisher nor this node may write the name")
+    copy_id = derive_task_id(signed.manifest.cid, _build_copy_manifest(signed).tag)
+    record = await services.records.read(signed.task_id, timeout_s=RPC_TIMEOUT_S)
+    copy = await services.records.read(copy_id, timeout_s=RPC_TIMEOUT_S)
+    # Otherwise any peer could bring back what a writer has replaced or deleted.
+    if not ((record and record.has_revision(signed.manifest)) or (copy and copy.tombstone)):
+        await _publish_copy(services, signed)
+    return ConflictCopyResponse()
+
+
+def _build_copy_manifest(signed: SignedManifest) -> Manifest:
+    tag = CONFLICT_TAG_PREFIX + signed.hash[:TAG_HASH_BYTES].hex()
+    task_id = derive_task_id(signed.manifest.cid, tag)
+    return replace(signed.manifest, tag=tag, task_id=task_id, retention="keep")
+
+
+async def _publish_copy(
+    services: NodeContext, signed: SignedManifest, *, pin: bool = False, user: int | None = None
+) -> None:
+    item = Publication(
+        manifest=_build_copy_manifest(signed),
+        content=signed,
+        condition="",
+        pin=pin,
+        user=user,
+        action="conflict copy",
+    )
+    await publish(services, [item], ProgressTracker())
+    if item.error is not None:
+        raise item.error

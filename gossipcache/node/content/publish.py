@@ -55,6 +55,7 @@ from gossipcache.node.content.replication import (
 from gossipcache.node.context import (
     NodeContext,
     ProgressTracker,
+    check_node_permission,
     check_write_permission,
     format_task_name,
 )
@@ -166,7 +167,9 @@ def check_publishable(
             f" {services.get_member_name(live.publisher)}",
             None if condition else "use --replace to replace it",
         ) from None
-    if is_change and live is not None:
+    if live is None:
+        check_node_permission(services, new, None, "create")
+    elif is_change:
         check_write_permission(services, live, "replace", user)
     return is_change
 
@@ -415,7 +418,7 @@ class _PublishBatch:
         ]
         references = [
             replace(
-                Reference.create(item.goal.signed, "unpublished", 0),
+                Reference.create(item.goal.signed, "unpublished", 0, services.records.epoch),
                 is_pending=True,
                 is_pinned=item.pin,
             )

@@ -116,8 +116,8 @@ class Reconciler:
         self._unconfirmed: dict[TaskId, None] = {}
         """The tasks to reconcile once their records have a quorum."""
         self._scanned_epoch = 0
-        self.conflicts: dict[tuple[TaskId, BlobId], None] = {}
-        """The provisional references whose replay was refused."""
+        self.conflicts: dict[tuple[TaskId, BlobId], bool] = {}
+        """The provisional references whose replay was refused, and whether to try to copy each."""
         self.conflict_found = Wakeup()
         self._timer_wakeup, self._unknown_wakeup = Wakeup(), Wakeup()
         self._unconfirmed_wakeup = Wakeup()
@@ -228,7 +228,13 @@ class Reconciler:
                 return references
             else:
                 planned = plan_references(
-                    references, record, now_s, pending, self.is_idle, self._can_replay
+                    references,
+                    record,
+                    now_s,
+                    pending,
+                    self.is_idle,
+                    self._can_replay,
+                    self._records.epoch,
                 )
             for old, new in zip(references, planned, strict=True):
                 # The idle time starts now, because a reader may have just resolved this version.
@@ -401,7 +407,7 @@ class Reconciler:
             try:
                 record = await self._records.replay(item.signed, BATCH_TIMEOUT_S)
             except (Conflict, NotPermitted):
-                self.conflicts[task_id, item.blob_id] = None
+                self.conflicts[task_id, item.blob_id] = True
                 self.conflict_found.notify()
             except TaskNotFound:  # It may have been deleted, so only this node keeps it.
                 self._unconfirmed.pop(task_id, None)
@@ -443,7 +449,7 @@ class Reconciler:
         while True:
             if (epoch := self._records.epoch) != self._scanned_epoch:
                 outdated = await self._workers.run(partial(self._find_outside_epoch, epoch))
-                self._unconfirmed |= dict.fromkeys(outdated)
+                self._unconfirmed |= dict.fromkeys((*outdated, *self._holds))
                 self._scanned_epoch = epoch
             if not self._unconfirmed:
                 await self._unconfirmed_wakeup.wait_until(None)
@@ -531,6 +537,7 @@ def plan_references(
     pending: Collection[BlobId],
     is_idle: Callable[[Reference], bool],
     can_replay: Callable[[Reference], bool],
+    current_epoch: int = 0,
 ) -> list[Reference | RemovalReason]:
     """Decide what becomes of each of a task's references, given a quorum's record.
 
@@ -540,6 +547,7 @@ def plan_references(
         the record                          the reference
         has not confirmed this current one  becomes provisional, to be replayed
         has this blob as current            becomes current
+        is not of the epoch written to      becomes provisional: the write may have succeeded there
         may be revived by such a replay     stays
         has this blob as previous           becomes previous
         never named this blob               is removed
@@ -562,6 +570,13 @@ def plan_references(
         is_superseded = is_confirmed or record.has_revision(item.signed.manifest)
         return not is_superseded and (live is None or can_replay(item))
 
+    def is_in_doubt(item: Reference) -> bool:
+        if item.state != "unpublished" or item.epoch in (0, epoch or current_epoch):
+            return False
+        is_known = record is not None and record.has_revision(item.signed.manifest)
+        is_known |= live is not None and live.blob_id == item.blob_id
+        return not is_known and item.blob_id not in pending
+
     is_record_lost = live is None and any(map(needs_replay, references))
 
     def plan(old: Reference) -> tuple[Reference, RemovalReason | None]:
@@ -569,6 +584,8 @@ def plan_references(
             return replace(old, epoch=0), None
         if live is not None and old.blob_id == live.blob_id:
             return old.with_manifest(live, "current"), None
+        if is_in_doubt(old):
+            return replace(old.with_state("current"), version=0, epoch=0), None
         if is_record_lost:
             is_unused = old.state == "unpublished" or (not old.is_current and is_idle(old))
             return old, "superseded" if is_unused else None
@@ -593,8 +610,9 @@ def plan_references(
             continue
         # One reference suffices to remember the version, which saves rewriting all the others.
         is_outdated = new.is_current or not has_version or new.version > version
-        if is_outdated and not (is_record_lost or needs_replay(old)):
-            new, has_version = replace(new, version=version, epoch=epoch), True
+        if is_outdated and not (is_record_lost or needs_replay(old) or is_in_doubt(old)):
+            new_epoch = old.epoch if new.state == "unpublished" else epoch
+            new, has_version = replace(new, version=version, epoch=new_epoch), True
         planned.append(replace(new, is_pending=is_pending))
     return planned
 

@@ -23,6 +23,7 @@ from gossipcache.errors import (
     Interrupted,
     NoSpace,
     NotPermitted,
+    NotReady,
     TaskNotFound,
     normalize_error,
 )
@@ -191,21 +192,24 @@ class ReplicationQueue:
             raise NotPermitted("only its signer may request a copy of an unpublished entry")
         if services.reconciler.count_holds(job.requester) >= MAX_JOBS_PER_NODE:
             raise Busy("too many copies are pending on this node")
+        manifest, trust = signed.manifest, services.policy.trust
+        if not trust.is_admitted(signed.publisher):
+            raise NotReady("it does not know this node yet")
+        if not trust.may_write(signed.publisher, manifest.cid, None):
+            raise NotPermitted("this node may not write this name")
         if live is None:
             return None
-        manifest = signed.manifest
         if manifest.is_content_addressed and not live.manifest.is_equivalent(manifest):
             # With another leaf size, even the genuine content would have another root.
             is_comparable = manifest.leaf_size == services.config.transfer.leaf_size_bytes
             blob = services.store.index.find_blob(live.blob_id)
             is_proven = blob is not None and live.manifest.digest in blob.digests
             is_newer = manifest.generation > live.manifest.generation
-            is_scheduler = "scheduler" in services.config.roles
-            if is_scheduler and is_comparable and is_newer and not is_proven:
+            if trust.is_trusted(services.node_id) and is_comparable and is_newer and not is_proven:
                 return live
-        elif services.policy.trust.may_write(signed.publisher, live.publisher):
+        elif trust.may_write(signed.publisher, manifest.cid, live.publisher):
             return None
-        raise NotPermitted("only the publisher may replace this entry")
+        raise NotPermitted("this node may not replace this entry")
 
     def _check_peer_quota(self, job: _Job, size_bytes: int) -> None:
         """Raise `NoSpace` if other content would be evicted for more than a peer's quota."""

@@ -12,7 +12,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from gossipcache.model.config import Role
-from gossipcache.protocol.codec import CompactRecord, Message
+from gossipcache.protocol.codec import CompactRecord, MapRecord, Message
 from gossipcache.protocol.policy import EncodedAdmission
 from gossipcache.protocol.signing import Signed
 
@@ -21,7 +21,21 @@ MAX_ENROLLMENT_MESSAGE_BYTES = 16 * 1024
 LENGTH_PREFIX_BYTES = 4
 
 Pem = Annotated[str, Meta(max_length=4096)]
-KeySeed = Annotated[bytes, Meta(min_length=32, max_length=32)]
+AddressList = Annotated[tuple[Annotated[str, Meta(max_length=80)], ...], Meta(max_length=8)]
+"""Addresses, as `HOST:PORT`."""
+
+
+class IssuedCredentials(MapRecord, frozen=True, kw_only=True):
+    """A node's certificates, and the keys and the policy that they are valid under."""
+
+    chain: Pem
+    admission: EncodedAdmission
+    roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
+    signing_keys: Signed
+    policy: Signed
+    signing_seed: Annotated[bytes, Meta(max_length=32)] = b""
+    """The private signing key. Only trusted members receive it."""
+    signing_certificate: Pem = ""
 
 
 class RootCertificateRequest(Message, frozen=True, kw_only=True, tag="ask-root"):
@@ -32,6 +46,8 @@ class RootCertificateResponse(Message, frozen=True, kw_only=True, tag="root-held
     """The cluster's root certificate. The joining node checks its hash against the invite token."""
 
     certificate: Pem
+    schedulers: AddressList = ()
+    """Where to request admission, unless the responder is a trusted member itself."""
 
 
 class EnrollmentClaim(CompactRecord, frozen=True):
@@ -54,35 +70,40 @@ class EnrollmentRequest(Message, frozen=True, kw_only=True, tag="ask-admission")
 class EnrollmentResponse(Message, frozen=True, kw_only=True, tag="admission-given"):
     """The credentials and cluster state that a joining node needs to start."""
 
-    chain: Pem
-    admission: EncodedAdmission
-    roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
-    signing_keys: Signed
-    policy: Signed
-    members: Annotated[tuple[Annotated[str, Meta(max_length=80)], ...], Meta(max_length=8)]
-    """Seed addresses, as `HOST:PORT`."""
+    credentials: IssuedCredentials
+    members: AddressList
+    """The seeds to join through."""
     is_volunteer: bool = False
     """Whether the node should be a scheduler only while the cluster has too few."""
     is_standby: bool = False
     """Whether the cluster has enough schedulers at the moment."""
 
 
-class CertificateRenewalRequest(Message, frozen=True, kw_only=True, tag="ask-certificate"):
-    """A member's request to a scheduler for a new certificate after a signing key rotation.
+class RecoveryDatagram(Message, frozen=True, kw_only=True, tag="recovery"):
+    """The new signing keys and an empty policy, from the node that runs `cluster recover`.
 
-    The response is `EnrollmentResponse`.
+    It needs no connection, which the receiver would refuse until it knows the new key, or if the
+    old key has revoked the sender. The root key's signature is all the proof that it needs.
     """
 
+    signing_keys: Signed
+    policy: Signed
 
-class SigningKeyRequest(Message, frozen=True, kw_only=True, tag="ask-signing-key"):
-    """One scheduler's request to another for the cluster's signing key."""
+
+class ReadmitRequest(Message, frozen=True, kw_only=True, tag="readmit"):
+    """New credentials for a member, from the node that runs `cluster recover`."""
+
+    credentials: IssuedCredentials
+    record: Signed
+    """The sender's member record, which proves that it is trusted under the new key."""
+    is_forced: bool
+    """Unless this is set, a scheduler that becomes a peer is busy until it has left the ring."""
 
 
-class SigningKeyResponse(Message, frozen=True, kw_only=True, tag="signing-key-held"):
-    """The private signing key and its certificate. Only schedulers may receive it."""
+class ReadmitResponse(Message, frozen=True, kw_only=True, tag="readmitted"):
+    """The responder's member record, with its new admission."""
 
-    seed: KeySeed
-    certificate: Pem
+    record: Signed
 
 
 class PolicyRequest(Message, frozen=True, kw_only=True, tag="ask-decisions"):

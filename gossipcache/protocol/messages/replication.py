@@ -84,3 +84,17 @@ class StorageProofResponse(Message, frozen=True, kw_only=True, tag="storage_prov
     """For each task, the BLAKE2b-256 digest of the nonce, the responder's id and the samples."""
 
     digests: Annotated[tuple[Digest | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class ConflictCopyRequest(Message, frozen=True, kw_only=True, tag="copy_conflict"):
+    """A holder's request to a scheduler to publish a manifest under its conflict tag.
+
+    It is sent if the replay was refused, and the holder may not write the name itself.
+    """
+
+    manifest: Signed
+    renewal: Signed | None
+
+
+class ConflictCopyResponse(Message, frozen=True, kw_only=True, tag="conflict_copied"):
+    """An acknowledgement of a `ConflictCopyRequest`. The holder may release its reference."""

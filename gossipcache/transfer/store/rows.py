@@ -167,7 +167,7 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     version: int
     """The version of the task's record from which `state` was derived, or 0 without a quorum."""
     epoch: int
-    """The epoch that confirmed the manifest, or 0."""
+    """The epoch that confirmed the manifest, or 0. If unpublished, the one that it was sent to."""
     payload: bytes
     key: bytes
     signature: bytes

@@ -28,8 +28,6 @@ from sim.faults.injection import forged_gossip
 from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
 
 REQUEST_TIMEOUT_S = 5.0
-FUTURE_POLICY_NUMBER = 1 << 40
-"""A policy number that no cluster has reached."""
 
 Request = tuple[Message, type[Message]]
 
@@ -91,17 +89,11 @@ async def _inject_forged_deletion(injection: Injection, fault: ForgedDeletion) -
         return no_hits
     attacker = injection.cluster.machines[fault.node]
     own = sign_manifest(genuine.manifest, attacker.identity)
-    current_number = injection.cluster.node(fault.node).services.policy.trust.policy_number
     requests: list[Request] = []
     for manifest in (genuine, own):
-        for number in sorted({0, current_number, FUTURE_POLICY_NUMBER}):
-            tombstone = sign_tombstone(
-                manifest, attacker.identity, policy_number=number, deleted_at=0
-            )
-            change = RecordChange(
-                task_id=manifest.task_id, write_id=b"deleted!", tombstone=tombstone.signed
-            )
-            requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
+        tombstone = sign_tombstone(manifest, attacker.identity, deleted_at=0).signed
+        change = RecordChange(task_id=manifest.task_id, write_id=b"deleted!", tombstone=tombstone)
+        requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
     requests.append((ReconcileRequest(task_ids=(genuine.task_id,)), ReconcileResponse))
     return await _send_requests_to_all(injection, attacker, requests)
 
@@ -112,9 +104,7 @@ async def _inject_forged_policy(injection: Injection, fault: ForgedPolicy) -> Hi
     if injection.running_instance(fault.node) is None:
         return no_hits
     attacker = cluster.machines[fault.node]
-    forged = replace(
-        create_initial_policy(attacker.cluster.cluster_id, "anyone"), number=MAX_POLICY_NUMBER
-    )
+    forged = replace(create_initial_policy(attacker.cluster.cluster_id), number=MAX_POLICY_NUMBER)
     keys = cluster.node(fault.node).services.policy.trust.signed_keys
     assert keys is not None
     update = PolicyUpdate(signing_keys=keys, policy=sign_policy(forged, attacker.identity))

@@ -15,7 +15,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from gossipcache.auth.trust import LOOPBACK_CLUSTER, TrustStore
+from gossipcache.auth.trust import load_trust_store
 from gossipcache.dht.membership import service
 from gossipcache.dht.membership.member import SavedMember
 from gossipcache.dht.membership.push_pull import (
@@ -41,7 +41,6 @@ from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.policy_sync import load_saved_trust_state
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.membership import (
     Gossip,
@@ -144,9 +143,7 @@ class Node:
             zone=zone,
         )
         credentials = None if cluster is None else cluster.issue_credentials(self.identity, roles)
-        self.trust = load_saved_trust_state(
-            credentials, TrustStore(LOOPBACK_CLUSTER if cluster is None else cluster.cluster)
-        )
+        self.trust = load_trust_store(credentials)
         self.cipher = boxes = cast(Any, DatagramCipher(self.identity, env.entropy))
         self.service = MembershipService(
             env, config, self.identity, self.trust, boxes, self.links, self.metrics,
@@ -354,7 +351,8 @@ async def test_revoked_node_is_removed_from_members(autojump_clock: trio.testing
         assert node.trust.policy is not None
         policy = amend_policy(node.trust.policy, revoked_nodes=[node_id(2)])
         signing_key = Identity(CLUSTER.issue_credentials(node.identity).signing_seed)
-        node.trust.apply_update(None, sign_policy(policy, signing_key))
+        assert node.trust.signed_keys is not None
+        node.trust.apply_update(node.trust.signed_keys, sign_policy(policy, signing_key))
         node.service.reauthorize_members()
         assert {member.node_id for member in node.service.members()} == {node_id(0), node_id(1)}
         assert node_id(2) not in node.service.ring().members

@@ -76,8 +76,8 @@ class Node:
             is_first_join=lambda: False,
             on_reset=lambda: None,
             get_quota_invite=cluster.invites.get,
-            may_write=lambda signer, publisher: cluster.anyone_may_write or publisher == signer,
-            ensure_policy=cluster.ensure_policy,
+            get_epoch_floor=lambda: 0,
+            permissions=cluster,
             on_invalid_signatures=lambda node, count: cluster.invalid_signatures.update(
                 {node: count}
             ),
@@ -131,14 +131,12 @@ class Node:
             if isinstance(outcome, PublishResult) and outcome.is_written
         }
 
-    async def delete(self, cid: str, *, policy_number: int = 0) -> int:
-        """Delete a task with a tombstone that this node signs under `policy_number`."""
+    async def delete(self, cid: str) -> int:
+        """Delete a task with a tombstone that this node signs."""
         record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
         assert record is not None
         assert record.manifest is not None
-        tombstone = sign_tombstone(
-            record.manifest, self.identity, policy_number=policy_number, deleted_at=0
-        )
+        tombstone = sign_tombstone(record.manifest, self.identity, deleted_at=0)
         return await self.service.delete(tombstone, timeout_s=10.0)
 
     async def replay(self, signed: SignedManifest, disproves: SignedManifest | None = None) -> bool:
@@ -161,8 +159,6 @@ class Cluster:
         self.nursery = nursery
         self.anyone_may_write = True
         """Whether any node may replace or delete tasks that another node published."""
-        self.permissive_policy = 0
-        """The first policy number that lets anyone write, once the schedulers have fetched it."""
         self.invalid_signatures: Counter[NodeId] = Counter()
         """The number of invalid signatures received from each node."""
         self.invites: dict[NodeId, bytes] = {}
@@ -185,9 +181,14 @@ class Cluster:
             node == one.node_id and not one.is_scheduler for one in self.nodes
         )
 
-    async def ensure_policy(self, number: int) -> None:
-        """Simulate fetching the policy with this number."""
-        self.anyone_may_write |= 0 < self.permissive_policy <= number
+    def is_admitted(self, node: NodeId) -> bool:
+        return True
+
+    def is_trusted(self, node: NodeId) -> bool:
+        return node not in self.invites
+
+    def may_write(self, node: NodeId, cid: str, publisher: NodeId | None) -> bool:
+        return self.anyone_may_write or publisher in (None, node)
 
     def set_live(self, live: list[NodeId]) -> None:
         """Set the live schedulers and notify every node."""

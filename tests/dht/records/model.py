@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
 
+from gossipcache.auth.trust import LOOPBACK_CLUSTER, TrustStore
 from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value
 from gossipcache.dht.records.mutations import RecordMutation, find_purgeable
 from gossipcache.dht.records.proposer import Proposer, ResponsesByNode
@@ -340,7 +341,13 @@ class Client:
                     return node.proposer.write({key: UnsignedDelete(self._id, now_s, seen.version)})
                 forgotten = node.replica.state.max_purged_version
                 work = UnsignedWrite(
-                    change, None, NodeId(bytes(16)), b"", lambda: now_s, forgotten, lambda *_: True
+                    change,
+                    None,
+                    NodeId(bytes(16)),
+                    b"",
+                    lambda: now_s,
+                    forgotten,
+                    TrustStore(LOOPBACK_CLUSTER),
                 )
                 return node.proposer.write({key: work})
 

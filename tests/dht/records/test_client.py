@@ -122,7 +122,7 @@ async def test_deleted_task_stays_deleted_until_republished(
         assert await three.read("model") == new.manifest.digest
 
 
-async def test_publisher_policy_rejects_writes_from_other_nodes(
+async def test_write_is_rejected_when_not_permitted(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster(3) as cluster:
@@ -152,19 +152,6 @@ async def test_invited_peer_cannot_disprove_manifest_of_another_node(
                 publisher=node.identity,
             )
             assert await node.replay(other, disproves=honest) is is_taken
-
-
-async def test_delete_is_authorized_by_policy_named_in_tombstone(
-    autojump_clock: MockClock,
-) -> None:
-    async with open_cluster(3) as cluster:
-        cluster.anyone_may_write, cluster.permissive_policy = False, 7
-        one, two, _ = cluster.nodes
-        await one.publish("model")
-        with pytest.raises(NotPermitted):
-            await two.delete("model", policy_number=6)
-        await two.delete("model", policy_number=7)
-        assert await one.read("model") is None
 
 
 async def test_each_change_notifies_every_replica(
@@ -210,7 +197,10 @@ async def test_forged_manifests_are_rejected_and_attributed_to_sender(
     async with open_cluster(3) as cluster:
         attacker = cluster.add(is_scheduler=False)
         version = attacker.service.next_version()
-        true, *others = (make_signed_manifest(f"task {n}", generation=version) for n in range(3))
+        true, *others = (
+            make_signed_manifest(f"task {n}", generation=version, publisher=attacker.identity)
+            for n in range(3)
+        )
         forged = [
             replace(one, signed=replace_struct(one.signed, signature=bytes(64))) for one in others
         ]
@@ -259,8 +249,8 @@ async def test_publish_retries_records_rejected_by_higher_ballot(
     async with open_cluster(3) as cluster:
         one, *others = cluster.nodes
         refused, taken, ring = (
-            make_signed_manifest("a"),
-            make_signed_manifest("b"),
+            make_signed_manifest("a", publisher=one.identity),
+            make_signed_manifest("b", publisher=one.identity),
             one.service.ring,
         )
         ballot = Ballot(ring.epoch, ring.number, 1000, bytes(8))
@@ -277,7 +267,10 @@ async def test_unresponsive_replica_does_not_block_repair_of_others(
         writer, stuck, away = cluster.nodes[:3]
         await trio.sleep(5.0)
         ring = writer.service.ring.members
-        tasks = [make_signed_manifest(f"task {number}") for number in range(400)]
+        tasks = [
+            make_signed_manifest(f"task {number}", publisher=writer.identity)
+            for number in range(400)
+        ]
         of_stuck = [one for one in tasks if stuck.node_id in get_replicas(ring, one.task_id)]
         others = [one for one in tasks if one not in of_stuck]
         missed = [one for one in others if away.node_id in get_replicas(ring, one.task_id)][:2]
@@ -301,7 +294,8 @@ async def test_publish_batches_messages(
         peer = cluster.add(is_scheduler=False)
         version = peer.service.next_version()
         manifests = [
-            make_signed_manifest(f"task {number}", generation=version) for number in range(40)
+            make_signed_manifest(f"task {number}", generation=version, publisher=peer.identity)
+            for number in range(40)
         ]
         before = len(cluster.board.sent)
         published = await peer.publish_many(manifests)
@@ -321,7 +315,7 @@ async def test_publish_reports_outcome_of_each_write(autojump_clock: MockClock) 
         await node.publish("taken", "other")
         version = node.service.next_version(existing.manifest.generation + 1000)
         manifests = [
-            manifest_for(b"content", cid=cid, generation=version)
+            manifest_for(b"content", cid=cid, generation=version, publisher=node.identity)
             for cid in ("new", "same", "taken")
         ]
         new, same, taken = await node.service.publish(list(map(make_write, manifests)), 10.0)
@@ -343,7 +337,8 @@ async def test_batch_is_completed_when_response_exceeds_size_limit(
         service = cluster.nodes[0].service
         long_name = "x" * 1000
         tasks = [
-            make_signed_manifest(f"{long_name}{number}") for number in range(MAX_TASKS_PER_MESSAGE)
+            make_signed_manifest(f"{long_name}{number}", publisher=cluster.nodes[0].identity)
+            for number in range(MAX_TASKS_PER_MESSAGE)
         ]
         assert len(await cluster.nodes[0].publish_many(tasks)) == MAX_TASKS_PER_MESSAGE
         assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS_PER_MESSAGE
@@ -354,18 +349,21 @@ async def test_overlapping_batches_do_not_deadlock(
 ) -> None:
     async with open_cluster(1) as cluster:
         peers = [cluster.add(is_scheduler=False) for _ in range(4)]
-        tasks = [make_signed_manifest("a"), make_signed_manifest("b")]
+        cids = ["a", "b"]
         with trio.fail_after(1.0):
             async with trio.open_nursery() as nursery:
                 for peer in peers:
+                    tasks = [make_signed_manifest(cid, publisher=peer.identity) for cid in cids]
                     nursery.start_soon(peer.publish_many, tasks)
-                    tasks = tasks[::-1]
+                    cids.reverse()
 
 
 async def test_expired_record_is_dropped_from_cache(autojump_clock: MockClock) -> None:
     async with open_cluster(1) as cluster:
         service = cluster.nodes[0].service
-        short = make_signed_manifest("short", expires_at=int(START_S) + 60)
+        short = make_signed_manifest(
+            "short", expires_at=int(START_S) + 60, publisher=cluster.nodes[0].identity
+        )
         await cluster.nodes[0].publish_many([short])
         for is_there in (True, False):
             assert (await service.read(short.task_id, timeout_s=1.0) is not None) == is_there
@@ -413,7 +411,10 @@ async def test_new_scheduler_copies_records_in_few_messages(
         node = cluster.nodes[0]
         version = node.service.next_version()
         await node.publish_many(
-            [make_signed_manifest(f"task {number}", generation=version) for number in range(300)]
+            [
+                make_signed_manifest(f"task {number}", generation=version, publisher=node.identity)
+                for number in range(300)
+            ]
         )
         new_node = cluster.add()
         before = len(cluster.board.sent)
@@ -464,7 +465,9 @@ async def test_expiry_follows_majority_of_scheduler_clocks(
         wrong.clock_ahead_s = 3600.0
         version = others[0].service.next_version()
         ends_at = int(START_S + trio.current_time()) + 60
-        short = make_signed_manifest("short", generation=version, expires_at=ends_at)
+        short = make_signed_manifest(
+            "short", generation=version, expires_at=ends_at, publisher=others[0].identity
+        )
         await others[0].publish_many([short])
         assert await wrong.read("short") is not None
         await trio.sleep(61.0)

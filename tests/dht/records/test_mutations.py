@@ -274,7 +274,7 @@ async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock:
         current = (await one.publish_many([layer]))[layer.task_id]
         again = renew_manifest(current, None, 1, two.identity, force=True)
         await two.service.renew(again, 5.0)
-        tombstone = sign_tombstone(current, one.identity, policy_number=0, deleted_at=0)
+        tombstone = sign_tombstone(current, one.identity, deleted_at=0)
         with pytest.raises(Conflict, match="modified"):
             await one.service.delete(tombstone, 5.0, seen)
         renewed = await one.service.read(layer.task_id, timeout_s=5.0)
@@ -292,10 +292,14 @@ async def test_expired_record_is_purged_after_retention_period(
         one = cluster.nodes[0]
         version, ends_at = one.service.next_version(), int(START_S) + 100
         short = [
-            make_signed_manifest(f"short {number}", generation=version, expires_at=ends_at)
+            make_signed_manifest(
+                f"short {number}", generation=version, expires_at=ends_at, publisher=one.identity
+            )
             for number in range(MAX_TASKS_PER_MESSAGE + 1)
         ]
-        await one.publish_many([*short, make_signed_manifest("kept", generation=version)])
+        await one.publish_many(
+            [*short, make_signed_manifest("kept", generation=version, publisher=one.identity)]
+        )
         await trio.sleep(650.0)
         assert one.service.record_count == len(short) + 1
         await trio.sleep(200.0)
@@ -329,7 +333,9 @@ async def test_fast_clock_does_not_purge_live_records(
         wrong, one, _ = cluster.nodes
         version, ends_at = one.service.next_version(), int(START_S) + 10 * 24 * 3600
         tasks = [
-            make_signed_manifest(f"task {number}", generation=version, expires_at=ends_at)
+            make_signed_manifest(
+                f"task {number}", generation=version, expires_at=ends_at, publisher=one.identity
+            )
             for number in range(20)
         ]
         await one.publish_many(tasks)
@@ -345,14 +351,14 @@ async def test_renew_and_delete_raise_conflict_after_replacement(
         one, two, _ = cluster.nodes
         old = await one.publish("model")
         new = await two.publish("model", "other", condition="any")
-        stone = sign_tombstone(old, one.identity, policy_number=0, deleted_at=0)
+        stone = sign_tombstone(old, one.identity, deleted_at=0)
         with pytest.raises(Conflict, match="replaced"):
             await one.service.delete(stone, 5.0)
         with pytest.raises(Conflict, match="replaced"):
             await one.service.renew(renew_manifest(old, None, 2, one.identity), 5.0)
         assert await one.read("model") == new.manifest.digest
         assert not cluster.invalid_signatures
-        forged = sign_tombstone(new, one.identity, policy_number=0, deleted_at=0)
+        forged = sign_tombstone(new, one.identity, deleted_at=0)
         signed = replace_struct(forged.signed, signature=bytes(64))
         with pytest.raises(IntegrityError):
             await one.service.delete(replace(forged, signed=signed), 5.0)

@@ -34,7 +34,7 @@ from gossipcache.gateway.huggingface.single_flight import (
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest
-from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
+from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role
 from gossipcache.model.ids import Address
 from gossipcache.protocol.index import COMMIT_MEDIA_TYPE
 from gossipcache.requests import ImportRequest, Metadata
@@ -213,12 +213,7 @@ ScenarioRunner = Callable[[Callable[[MirrorScenario], Awaitable[None]]], None]
 
 
 @pytest.fixture
-def write_policy() -> WritePolicy:
-    return "publisher"
-
-
-@pytest.fixture
-def run_mirror(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> ScenarioRunner:
+def run_mirror(monkeypatch: pytest.MonkeyPatch) -> ScenarioRunner:
     origin = FakeOrigin()
     monkeypatch.setattr(api, "UpstreamHub", lambda _address: origin)
     monkeypatch.setattr(mirror, "REVISION_CACHE_TTL_S", ORIGIN_AGE_S)
@@ -234,7 +229,6 @@ def run_mirror(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> Sc
             cluster.honest = [SCHEDULER, OTHER_SCHEDULER]
             await world.wait_converged(4)
             await cluster.wait_for_ring(cluster.honest)
-            await cluster.amend_policy(SCHEDULER, write=write_policy)
             await test(MirrorScenario(cluster, origin))
 
         run_scenario(main)
@@ -273,7 +267,6 @@ def test_mirror_serves_origin_when_peer_publishes_false_manifest(
 
 
 @on_each_gateway
-@pytest.mark.parametrize("write_policy", ["publisher", "anyone"])
 def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await scenario.upload(ATTACKER, CID, "main", COMMIT, "v2")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -14,12 +15,17 @@ from gossipcache.auth.invites import (
     ROLE_AUTO_SCHEDULER,
     ROLE_PEER,
     ROLE_SCHEDULER,
+    InviteClaims,
     sign_invite_claims,
 )
-from gossipcache.auth.trust import ClusterIdentity, TrustStore, hash_root_certificate
-from gossipcache.model.ids import Address
-from gossipcache.node.cluster.enrollment import PENDING_SCHEDULER_TTL_S, EnrollmentServer
-from gossipcache.node.cluster.policy_sync import load_saved_trust_state
+from gossipcache.auth.trust import hash_root_certificate, load_trust_store
+from gossipcache.errors import NotPermitted, QuorumLost
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.node.cluster.enrollment import (
+    PENDING_SCHEDULER_TTL_S,
+    EnrollmentServer,
+    record_invite_use,
+)
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -31,10 +37,12 @@ from gossipcache.protocol.messages.enrollment import (
 )
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Identity
+from gossipcache.system.concurrency import map_concurrent, result_or_error
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.real_env import create_real_env
 from tests.fakes.authority import FakeCluster
 from tests.net.memory import stream_pair
+from tests.node.harness import SimCluster, run_in_cluster
 
 CLUSTER = FakeCluster()
 KEY = CLUSTER.authority.signing_key
@@ -46,16 +54,21 @@ RESPONSE_TYPES: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRe
 
 def make_server(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
     """Create an enrollment server for a cluster with this scheduler count and policy."""
-    credentials = CLUSTER.credentials(Identity(b"s" * 32), **settings)
-    trust = load_saved_trust_state(
-        credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
-    )
-    decisions = SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority)
-    env = dataclasses.replace(create_real_env(), wall_time=lambda: NOW)
+    identity = Identity(b"s" * 32)
+    credentials = CLUSTER.credentials(identity, **settings)
+    trust = load_trust_store(credentials)
+    trust.verify_claims(identity.node_id, credentials.admission)
     known = [Identity(bytes((number,)) * 32).node_id for number in range(schedulers)]
-    return EnrollmentServer(
-        env, cast(Any, decisions), Metrics(), lambda: known, lambda: [Address("10.0.0.1", 1)]
+    services = SimpleNamespace(
+        node_id=identity.node_id,
+        config=SimpleNamespace(name="scheduler"),
+        env=dataclasses.replace(create_real_env(), wall_time=lambda: NOW),
+        metrics=Metrics(),
+        policy=SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority),
+        membership=SimpleNamespace(schedulers=known.copy, resolve=lambda _: Address("10.0.0.1", 1)),
+        other_alive_members=list,
     )
+    return EnrollmentServer(cast(Any, services))
 
 
 async def send_request(server: EnrollmentServer, message: Message) -> Any:
@@ -79,7 +92,7 @@ def make_request(
     cluster: bytes = ROOT_HASH,
     identity: Identity = JOINING_NODE,
 ) -> EnrollmentRequest:
-    token = sign_invite_claims(key, invite, roles, ends_at)
+    token = sign_invite_claims(key, InviteClaims(invite, roles, ends_at))
     return EnrollmentRequest(
         request=identity.sign(JOIN_DOMAIN, encode(EnrollmentClaim(token, cluster)))
     )
@@ -103,7 +116,8 @@ async def test_roles_depend_on_invite_and_scheduler_count(
     roles: int, schedulers: int, given: tuple[str, ...]
 ) -> None:
     response = await send_request(make_server(schedulers), make_request(roles))
-    assert response.roles == given
+    assert response.credentials.roles == given
+    assert response.credentials.signing_seed == (KEY.seed if "scheduler" in given else b"")
     assert response.is_standby == (schedulers == 5)
     assert response.members == ("10.0.0.1:1",)
 
@@ -168,3 +182,33 @@ async def test_refused_attempts_do_not_consume_rate_limit(
         admitted += sum(isinstance(response, EnrollmentResponse) for response in responses)
         await trio.sleep(1.0)
     assert admitted == 30  # Three per second after the initial burst.
+
+
+async def use_invite(world: SimCluster, number: int) -> object:
+    """Take one of an invite's three uses for joining node `number`, and return any error."""
+    claims, node = InviteClaims(b"12345", ROLE_PEER, max_uses=3), NodeId(bytes([number]) * 16)
+    name = world.running_names()[number % len(world.running_names())]
+    return await world.run_on_node(
+        name, lambda it: result_or_error(partial(record_invite_use, it.services, claims, node))
+    )
+
+
+def test_invite_admits_only_its_uses_when_nodes_join_concurrently() -> None:
+    async def test(world: SimCluster) -> None:
+        errors = await map_concurrent(range(9), partial(use_invite, world), limit=9)
+        admitted = [number for number, error in enumerate(errors) if error is None]
+        assert len(admitted) == 3
+        assert sum(isinstance(error, NotPermitted) for error in errors) == 6
+        assert await use_invite(world, admitted[0]) is None, "a retry needs no further use"
+
+    run_in_cluster(test)
+
+
+def test_limited_invite_admits_nobody_when_records_are_degraded() -> None:
+    async def test(world: SimCluster) -> None:
+        for name in ("n1", "n2"):
+            await world.kill(name)
+        await trio.sleep(30.0)
+        assert isinstance(await use_invite(world, 0), QuorumLost)
+
+    run_in_cluster(test)

@@ -191,7 +191,7 @@ def test_copy_rejects_invalid_destination_and_foreign_move() -> None:
             await copy(world, "n1", move=True)
         assert not (await copy(world, "n1")).already_present
 
-    run_in_cluster(test, write="publisher")
+    run_in_cluster(test, nodes=1, peers=1)
 
 
 def test_move_keeps_ttl_whereas_copy_drops_it() -> None:

@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, NotPermitted, TaskNotFound
-from gossipcache.model.config import WritePolicy
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
 from sim.cluster.machine import DATA_DIR
@@ -212,7 +211,7 @@ def test_restarted_holder_checks_record_before_exporting() -> None:
     run_in_cluster(test, nodes=4)
 
 
-def test_publisher_policy_rejects_delete_from_other_nodes() -> None:
+def test_delete_is_rejected_when_peer_is_not_publisher() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NotPermitted, match=r"publisher.*n0"):
@@ -220,7 +219,7 @@ def test_publisher_policy_rejects_delete_from_other_nodes() -> None:
         assert await world.stat("n1", "report")
         await world.delete("n0", "report")
 
-    run_in_cluster(test, write="publisher")
+    run_in_cluster(test, nodes=1, peers=1)
 
 
 def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
@@ -278,8 +277,7 @@ def test_holder_keeps_copy_when_record_does_not_confirm_reported_change() -> Non
     run_in_cluster(test)
 
 
-@pytest.mark.parametrize("write", ["anyone", "publisher"])
-def test_deletion_survives_rollback_of_all_record_replicas(write: WritePolicy) -> None:
+def test_deletion_survives_rollback_of_all_record_replicas() -> None:
     """The deleting node and former holders keep the tombstone and can restore it."""
 
     async def test(world: SimCluster) -> None:
@@ -299,7 +297,7 @@ def test_deletion_survives_rollback_of_all_record_replicas(write: WritePolicy) -
                 await world.stat(name, "report")
             assert world.node(name).list_tasks() == ()
 
-    run_in_cluster(test, nodes=4, write=write)
+    run_in_cluster(test, nodes=4)
 
 
 def test_user_can_delete_only_own_tasks() -> None:

@@ -129,7 +129,7 @@ def test_large_import_is_rejected_before_copying(monkeypatch: pytest.MonkeyPatch
             with pytest.raises(error):
                 await world.run_on_node("n1", partial(SimNode.import_file, request=request))
 
-    run_in_cluster(test, write="publisher")
+    run_in_cluster(test, nodes=1, peers=1)
 
 
 def test_import_accepts_stream() -> None:

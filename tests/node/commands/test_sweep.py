@@ -94,7 +94,7 @@ def test_sweep_deletes_only_old_members_that_no_index_lists() -> None:
         assert await run_sweep(world) == 1
         assert await list_members(world) == {*listed, imported, fresh}
 
-    run_in_cluster(test, write="publisher")
+    run_in_cluster(test)
 
 
 def test_delete_frees_unshared_members_promptly() -> None:
@@ -268,7 +268,7 @@ def test_unreadable_index_blocks_sweep_for_limited_time_only_if_from_peer(
         await result_or_error(partial(run_sweep, world))
         assert await list_members(world) == ({*own} if is_peer else {*own, abandoned})
 
-    run_in_cluster(test, write="publisher")
+    run_in_cluster(test)
 
 
 def test_sweep_aborts_when_nested_index_is_unreadable() -> None:

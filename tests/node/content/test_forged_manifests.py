@@ -40,7 +40,6 @@ def run_with_peers(test: Callable[[AttackScenario, SimMachine], Awaitable[None]]
 
     async def main(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster, ("peer",))
-        await cluster.amend_policy("n0", write="publisher")
         assert cluster.add_member(("peer",)).name == PEER
         await cluster.world.start(PEER)
         await cluster.world.wait_converged(5)

@@ -1,0 +1,127 @@
+"""Tests for what an invite grants, and for leaving a cluster, with real nodes on loopback."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from gossipcache.errors import NotPermitted
+from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
+from tests.e2e.test_clusters import run_on_loopback as run
+from tests.gateway.conftest import GatewayClient
+from tests.gateway.s3.test_api import create_upload
+from tests.gateway.s3.test_multipart import complete
+from tests.gateway.test_oci import push_image
+
+pytestmark = pytest.mark.usefixtures("forked_commands")
+REFUSED = NotPermitted.exit_code
+
+
+@pytest.fixture
+def create_node(tmp_path: Path) -> Iterator[Callable[[], Node]]:
+    with create_cluster(tmp_path) as cluster:
+        try:
+            yield cluster.create_node
+        finally:
+            for node in cluster.nodes:
+                node.run("node", "stop")
+
+
+@pytest.fixture
+def founder(create_node: Callable[[], Node]) -> Node:
+    node = create_node()
+    run(node, "cluster", "init")
+    return node
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> list[str]:
+    return [str(random_file(tmp_path / f"file-{number}", 1000)) for number in range(2)]
+
+
+def invite(node: Node, *options: str) -> str:
+    return str(run(node, "cluster", "invite", *options)["code"])
+
+
+def join_with_gateway(node: Node, token: str) -> GatewayClient:
+    run(node, "config", "set", "gateway.listen", "127.0.0.1:0")
+    run(node, "join", token)
+    return GatewayClient(cast(Any, SimpleNamespace(home=node.home.path)))
+
+
+@pytest.mark.parametrize("options", [["--role", "auto"], ["--write", "job/", "--write", "oci/job"]])
+def test_job_replaces_its_names_when_it_has_moved_to_another_machine(
+    create_node: Callable[[], Node], founder: Node, files: list[str], options: list[str]
+) -> None:
+    token = invite(founder, *options)
+    for file in files:
+        node = create_node()
+        gateway = join_with_gateway(node, token)
+        run(node, "import", "--replace", "-i", "job/cli", file)
+        content = Path(file).read_bytes()
+        assert gateway("PUT", "/cache/job/http", content).status in (201, 204)
+        upload = create_upload(gateway, "/s3/job/multipart")
+        etag = gateway("PUT", f"{upload}&partNumber=1", content).headers["etag"]
+        assert complete(gateway, upload, etag).status == 200
+        push_image(gateway, "latest", "job")
+        run(node, "cluster", "leave")
+    for name in ("job/cli", "job/http", "job/multipart"):
+        copy = founder.home.path.parent / name.replace("/", "-")
+        run(founder, "export", "-i", name, "-O", str(copy))
+        assert copy.read_bytes() == content
+    assert len(run(founder, "members")["members"]) == 1
+    run(founder, "doctor")
+
+
+def test_peer_writes_only_what_its_invite_allows(
+    create_node: Callable[[], Node], founder: Node, files: list[str]
+) -> None:
+    node = create_node()
+    run(founder, "import", "-i", "models/a", files[0])
+    gateway = join_with_gateway(node, invite(founder, "--read-only"))
+    assert gateway("GET", "/cache/models/a").status == 200
+    assert gateway("PUT", "/cache/notes", b"x").status == 403
+    run(node, "import", files[1], exit_code=REFUSED)
+    run(node, "delete", "-i", "models/a", exit_code=REFUSED)
+
+    run(node, "join", invite(founder, "--write", "models/"))
+    run(node, "import", "-i", "notes", files[1], exit_code=REFUSED)
+    run(node, "import", "--replace", "-i", "models/a", files[1])
+
+    run(node, "join", invite(founder))
+    run(node, "import", "-i", "notes", files[1])
+    run(node, "import", "-i", "models/b", files[1], exit_code=REFUSED)
+
+
+def test_join_is_redirected_by_peer_until_invite_is_used_up(
+    create_node: Callable[[], Node], founder: Node
+) -> None:
+    address = run(create_node(), "join", invite(founder))["listen"]
+    token = invite(founder, "--address", address, "--uses", "1")
+    node = create_node()
+    assert run(node, "join", token)["members"] == 3
+    run(node, "join", token)
+    run(create_node(), "join", token, exit_code=REFUSED)
+
+
+def test_revoke_names_open_invite_of_node(create_node: Callable[[], Node], founder: Node) -> None:
+    created = run(founder, "cluster", "invite")
+    node_id = run(create_node(), "join", created["code"])["node"]
+    assert f"cluster revoke {created['invite']}" in founder.run("cluster", "revoke", node_id).stderr
+
+
+def test_node_runs_standalone_and_can_rejoin_when_it_has_left(
+    create_node: Callable[[], Node], founder: Node, files: list[str]
+) -> None:
+    node, token = create_node(), invite(founder)
+    run(node, "join", token, "--listen", "0.0.0.0:0")
+    run(founder, "cluster", "leave", exit_code=REFUSED)
+    run(node, "cluster", "leave")
+    assert node.run("import", "-i", "alone", files[0]).returncode == 0
+    run(node, "join", token)
+    wait_until(lambda: founder.run("stat", "-i", "alone").returncode == 0, "it is republished")
+    run(founder, "cluster", "leave", "--force")

@@ -1,0 +1,196 @@
+"""No write exceeds its author's permissions, whether it is published, replayed or offered."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossipcache.errors import NotPermitted, TaskNotFound
+from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.manifest import SignedManifest, renew_manifest, sign_manifest
+from gossipcache.protocol.messages.membership import SyncPush
+from gossipcache.protocol.messages.records import (
+    OfferRecordsRequest,
+    OfferRecordsResponse,
+    RecordChange,
+    RecordOffer,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
+)
+from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
+from gossipcache.protocol.policy import WriteGrant
+from gossipcache.protocol.signing import Identity
+from sim.cluster.machine import SimMachine
+from tests.security.scenario import SIZE, AttackScenario, run_scenario
+
+WRITER, READER = b"write", b"read-"
+THROWAWAY_KEY = Identity(b"t" * 32)
+
+
+async def start_peer(cluster: AttackScenario, confined_invite: bytes | None) -> SimMachine:
+    world = cluster.world
+    machine = world.add_machine(admitted=("peer",))
+    if confined_invite is not None:
+        machine.credentials = world.authority.issue_credentials(
+            machine.identity, ("peer",), confined_invite, is_confined=True
+        )
+    await world.start(machine.name)
+    await world.wait_converged(len(world.running_names()))
+    return machine
+
+
+async def start_cluster(cluster: AttackScenario) -> SignedManifest:
+    """Start a cluster in which `WRITER` may write `models/`, and publish `models/a`."""
+    await cluster.start(3)
+    await cluster.amend_policy("n0", grants=[WriteGrant(WRITER, "models/")])
+    await cluster.world.import_content("n0", "models/a", SIZE)
+    index = cluster.world.node("n0").services.store.index
+    return index.get_references(derive_task_id("models/a", ""))[0].signed
+
+
+def forge(genuine: SignedManifest, cid: str, signer: Identity) -> SignedManifest:
+    """Sign other content for `cid`, as a successor of `genuine`."""
+    manifest = replace(
+        genuine.manifest,
+        cid=cid,
+        task_id=derive_task_id(cid, ""),
+        generation=genuine.manifest.generation + 1,
+        root=bytes(32),
+        digest=f"blake3:{'0' * 64}",
+        base=genuine.hash,
+    )
+    return sign_manifest(manifest, signer)
+
+
+async def write(
+    cluster: AttackScenario, sender: SimMachine, signed: SignedManifest, *, is_replay: bool
+) -> str:
+    """Send a write past the sender's own checks, and return its error code."""
+    change = RecordChange(
+        task_id=signed.task_id,
+        write_id=signed.hash[:8],
+        manifest=None if signed.renewal else signed.signed,
+        renewal=signed.renewal,
+        condition="any",
+        is_replay=is_replay,
+    )
+    request = WriteRecordsRequest(changes=(change,))
+    response = await cluster.request(sender.name, "n0", request, WriteRecordsResponse)
+    assert isinstance(response, WriteRecordsResponse)
+    return response.results[0].code
+
+
+def test_confined_peer_replaces_names_under_its_prefix_when_job_has_moved() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        await start_cluster(cluster)
+        first = await start_peer(cluster, WRITER)
+        await world.import_content(first.name, "models/b", SIZE)
+        await world.kill(first.name)
+        second = await start_peer(cluster, WRITER)
+        await world.import_content(second.name, "models/b", SIZE + 1, replace=True)
+        await world.delete(second.name, "models/a")
+        with pytest.raises(NotPermitted):
+            await world.import_content(second.name, "notes", SIZE)
+
+    run_scenario(test)
+
+
+@pytest.mark.parametrize("is_replay", [False, True])
+@pytest.mark.parametrize(
+    ("invite", "cids"),
+    [(None, ["models/a", "models/b"]), (WRITER, ["notes"]), (READER, ["models/a", "notes"])],
+)
+def test_scheduler_refuses_write_when_peer_lacks_permission(
+    invite: bytes | None, cids: list[str], is_replay: bool
+) -> None:
+    async def test(cluster: AttackScenario) -> None:
+        genuine, peer = await start_cluster(cluster), await start_peer(cluster, invite)
+        for cid in cids:
+            for signer in (peer.identity, THROWAWAY_KEY):
+                code = await write(cluster, peer, forge(genuine, cid, signer), is_replay=is_replay)
+                assert code in ("not_permitted", "conflict")
+        await cluster.world.export(peer.name, "models/a")
+        for cid in ("models/b", "notes"):
+            with pytest.raises(TaskNotFound):
+                await cluster.world.stat("n1", cid)
+
+    run_scenario(test)
+
+
+def test_scheduler_refuses_renewal_when_peer_is_read_only() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        genuine, peer = await start_cluster(cluster), await start_peer(cluster, READER)
+        renewed = renew_manifest(genuine, None, 2, peer.identity)
+        assert await write(cluster, peer, renewed, is_replay=False) == "not_permitted"
+
+    run_scenario(test)
+
+
+def test_manifest_of_non_member_fills_only_vacant_name_by_replay() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        genuine, peer = await start_cluster(cluster), await start_peer(cluster, WRITER)
+        taken, vacant = (forge(genuine, cid, THROWAWAY_KEY) for cid in ("models/a", "models/b"))
+        assert await write(cluster, peer, vacant, is_replay=False) == "not_permitted"
+        assert await write(cluster, peer, taken, is_replay=True) == "conflict"
+        assert await write(cluster, peer, vacant, is_replay=True) == ""
+        await cluster.world.delete("n1", "models/b")
+
+    run_scenario(test)
+
+
+def test_scheduler_refuses_offer_when_peer_lacks_permission() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        genuine, peer = await start_cluster(cluster), await start_peer(cluster, WRITER)
+        for name in ("n1", "n2"):
+            await cluster.world.kill(name)
+        await trio.sleep(30.0)
+        manifests = [forge(genuine, cid, peer.identity) for cid in ("notes", "models/b")]
+        offers = tuple(RecordOffer(item.signed, None, 0) for item in manifests)
+        request = OfferRecordsRequest(offers=offers)
+        response = await cluster.request(peer.name, "n0", request, OfferRecordsResponse)
+        assert response == OfferRecordsResponse(accepted=(manifests[1].task_id,))
+
+    run_scenario(test)
+
+
+def test_read_only_holder_gets_conflict_copy_only_when_version_is_unknown() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        genuine, peer = await start_cluster(cluster), await start_peer(cluster, READER)
+        await world.export(peer.name, "models/a")
+        await world.import_content("n0", "models/a", SIZE + 1, replace=True)
+        # The same content, as if another scheduler had published it in a partition.
+        manifest = replace(genuine.manifest, generation=genuine.manifest.generation + 10**6)
+        unknown = sign_manifest(manifest, world.machines["n1"].identity)
+        for signed, tag_count in (
+            (sign_manifest(manifest, peer.identity), 1),
+            (genuine, 1),
+            (unknown, 2),
+        ):
+            request = ConflictCopyRequest(manifest=signed.signed, renewal=None)
+            await cluster.request(peer.name, "n0", request, ConflictCopyResponse)
+            listing = await world.run_on_node("n0", lambda node: node.list_cluster_tasks())
+            assert len(listing.tasks) == tag_count
+
+    run_scenario(test)
+
+
+def test_permissions_stay_when_old_member_record_is_replayed() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        await start_cluster(cluster)
+        attacker, peer = await start_peer(cluster, READER), await start_peer(cluster, READER)
+        old_record = world.node(peer.name).services.membership.me.record
+        await world.kill(peer.name)
+        world.wipe_disk(peer.name)
+        peer.credentials = world.authority.issue_credentials(peer.identity, ("peer",))
+        await world.start(peer.name)
+        await trio.sleep(10.0)
+        push = SyncPush(records=(old_record,), accusations=())
+        await cluster.notify(attacker.name, push, [*cluster.honest, peer.name])
+        await trio.sleep(1.0)
+        await world.import_content(peer.name, "notes", SIZE)
+
+    run_scenario(test)
