@@ -4,21 +4,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from random import Random
 
 import trio
 
-from gossipcache.errors import Conflict, QuorumLost
-from gossipcache.model.results import ImportResult
-from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
+from gossipcache.errors import Conflict
 from sim.cluster.client import SimNode
-from sim.cluster.cluster import SimCluster
 from sim.faults import Partition
 from sim.harness.scenario import ScenarioContext, scenario
+from sim.scenarios.helpers.partitions import check_recovered, check_writes_survive, write_on_side
 
-NAMES = ("model", "dataset", "counter")
 ROUND_COUNT = 3
-FILE_BYTES = 500
 PARTITION_S = 70.0
 DETECTION_S = 35.0
 SETTLE_S = 40.0
@@ -56,54 +51,16 @@ async def _run_rounds(ctx: ScenarioContext, forget_probability: float) -> None:
                 with suppress(Conflict):  # Some of them may only be suspect so far.
                     await cluster.run_on_node(side[0], partial(_forget, other))
                     has_forgotten = True
-        writes = [await _write_on_side(cluster, rng, side, base) for side in sides]
+        writes = [await write_on_side(cluster, rng, side, base) for side in sides]
         if not has_forgotten and all("counter" in written for written in writes):
             cluster.report_violation("a conditional write succeeded on both sides")
         restarted = rng.choice(machines)
         await cluster.kill(restarted, power_loss=True)
         await cluster.start(restarted)
         await trio.sleep_until(heals_at + SETTLE_S)
-        await _check_writes_survive(cluster, writes)
-        _check_recovered(cluster, may_change_epoch=forget_probability > 0)
+        await check_writes_survive(cluster, "n0", writes)
+        check_recovered(cluster, cluster.running_names(), may_change_epoch=forget_probability > 0)
 
 
 async def _forget(names: list[str], node: SimNode) -> None:
     await node.forget(names)
-
-
-async def _write_on_side(
-    cluster: SimCluster, rng: Random, side: list[str], base: ImportResult
-) -> dict[str, list[str]]:
-    """Write each name from some nodes, and return the digests that must survive, by name."""
-    written: dict[str, list[str]] = {}
-    for cid in NAMES:
-        options = {"if_digest": base.digest} if cid == "counter" else {"replace": True}
-        for machine in rng.sample(side, min(len(side), 2)):
-            content = rng.randbytes(FILE_BYTES)
-            with suppress(*((Conflict, QuorumLost) if cid == "counter" else ())):
-                result = await cluster.import_content(
-                    machine, cid, 0, tag="", content=content, **options
-                )
-                # A confirmed write has knowingly replaced those before it.
-                is_provisional = PROVISIONAL_WRITE_WARNING in result.warnings
-                written[cid] = [*(written.get(cid, ()) if is_provisional else ()), result.digest]
-    return written
-
-
-async def _check_writes_survive(cluster: SimCluster, writes: list[dict[str, list[str]]]) -> None:
-    listing = await cluster.run_on_node("n0", lambda node: node.list_cluster_tasks())
-    stored = {(task.cid, task.digest) for task in listing.tasks if task.copies}
-    for written in writes:
-        for cid, digests in written.items():
-            if any((cid, digest) not in stored for digest in digests):
-                cluster.report_violation(f"an acknowledged write of {cid!r} was lost")
-
-
-def _check_recovered(cluster: SimCluster, *, may_change_epoch: bool) -> None:
-    nodes = [cluster.node(name).services for name in cluster.running_names()]
-    if len({node.records.ring for node in nodes}) > 1:
-        cluster.report_violation("several rings remain after the partition")
-    if not may_change_epoch and any(node.records.epoch_counter > 1 for node in nodes):
-        cluster.report_violation("the epoch changed although no member was forgotten")
-    if any(item.is_provisional for node in nodes for item in node.store.index.iter_current()):
-        cluster.report_violation("a write is still provisional after the partition")

@@ -37,7 +37,7 @@ QUICK_SCENARIOS = {
     "owner-death-during-export", "owner-hangs-under-load", "parent-death", "tree",
     # Consistency
     "delete-dead-holder", "import-cut-off", "old-view", "partition-forget", "partition-writes",
-    "rival-imports",
+    "rival-imports", "cluster-faults",
     # Names and versions
     "replace-kill", "replace-storm", "shared-blob", "sweep-storm",
     # Membership

@@ -1,0 +1,70 @@
+"""Write to a cluster that has lost its quorum, and check the outcome once it has recovered."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
+
+from gossipcache.errors import Conflict, QuorumLost
+from gossipcache.model.results import ImportResult
+from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
+from sim.cluster.cluster import SimCluster
+
+NAMES = ("model", "dataset", "counter")
+FILE_BYTES = 500
+
+
+async def write_on_side(
+    cluster: SimCluster, rng: Random, side: list[str], base: ImportResult
+) -> dict[str, list[str]]:
+    """Write each name from some nodes, and return the digests that must survive, by name."""
+    written: dict[str, list[str]] = {}
+    for cid in NAMES:
+        options = {"if_digest": base.digest} if cid == "counter" else {"replace": True}
+        for machine in rng.sample(side, min(len(side), 2)):
+            content = rng.randbytes(FILE_BYTES)
+            with suppress(*((Conflict, QuorumLost) if cid == "counter" else ())):
+                result = await cluster.import_content(
+                    machine, cid, 0, tag="", content=content, **options
+                )
+                # A confirmed write has knowingly replaced those before it.
+                is_provisional = PROVISIONAL_WRITE_WARNING in result.warnings
+                written[cid] = [*(written.get(cid, ()) if is_provisional else ()), result.digest]
+    return written
+
+
+async def check_writes_survive(
+    cluster: SimCluster, machine: str, writes: list[dict[str, list[str]]]
+) -> None:
+    """Check that each write is listed with a copy, under its name or as a conflict copy."""
+    listing = await cluster.run_on_node(machine, lambda node: node.list_cluster_tasks())
+    stored = {(task.cid, task.digest) for task in listing.tasks if task.copies}
+    for written in writes:
+        for cid, digests in written.items():
+            if any((cid, digest) not in stored for digest in digests):
+                cluster.report_violation(f"an acknowledged write of {cid!r} was lost")
+
+
+def find_unrecovered(cluster: SimCluster, machines: list[str]) -> str | None:
+    """Return how the cluster of `machines` has yet to recover, or None if it has."""
+    nodes = [cluster.node(name).services for name in machines]
+    if len({node.records.ring for node in nodes if node.membership.me.is_scheduler}) != 1:
+        return "there is not exactly one ring"
+    if any(node.records.is_degraded or not node.records.is_stable for node in nodes):
+        return "records are degraded or being transferred"
+    if any(item.is_provisional for node in nodes for item in node.store.index.iter_current()):
+        return "a write is still provisional"
+    for index in (node.store.index for node in nodes):
+        if any(
+            item.is_pending for key in index.list_task_ids() for item in index.get_references(key)
+        ):
+            return "the outcome of a write is still unknown"
+    return None
+
+
+def check_recovered(cluster: SimCluster, machines: list[str], *, may_change_epoch: bool) -> None:
+    if problem := find_unrecovered(cluster, machines):
+        cluster.report_violation(f"the cluster has not recovered: {problem}")
+    counters = [cluster.node(name).services.records.epoch_counter for name in machines]
+    if not may_change_epoch and max(counters) > 1:
+        cluster.report_violation("the epoch changed although no member was forgotten")
