@@ -188,6 +188,14 @@ class Network:
             machine.run("ip", "route", "add", "default", "via", _ROUTER_V6, "src", address)
             machine.address = address
 
+    def link(self, first: Machine, second: Machine, device: str, prefix: str) -> None:
+        """Join two machines by a private network, at the addresses `PREFIX.1` and `PREFIX.2`."""
+        peer = ("peer", "name", device, "netns", str(second.holder_pid))
+        first.run("ip", "link", "add", "name", device, "type", "veth", *peer)
+        for number, machine in enumerate((first, second), 1):
+            machine.run("ip", "address", "add", f"{prefix}.{number}/24", "dev", device)
+            machine.run("ip", "link", "set", device, "up")
+
     def limit_bandwidth(self, machine: Machine, bytes_per_s: int) -> None:
         """Limit a machine's bandwidth to `bytes_per_s` in each direction."""
         bucket = f"root tbf rate {8 * bytes_per_s}bit burst {_BURST_BYTES}b latency 100ms".split()

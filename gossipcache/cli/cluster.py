@@ -649,8 +649,8 @@ def _lock_home_for_enrollment(options: GlobalOptions) -> Home:
 
 
 def _is_connected_to_cluster(home: Home, running: RunningNode, seeds: list[str]) -> bool:
-    """Check whether the node sees other members, or is the only member listed in `seeds`."""
-    is_only_member = seeds == [parse_ready_line(running.ready)["listen"]]
+    """Check whether the node sees other members, or is the scheduler that sent `seeds`."""
+    is_only_member = seeds[:1] == [parse_ready_line(running.ready)["listen"]]
     return (
         is_only_member or _count_alive_members(ControlClient(home).call("GET", "/v1/members")) > 1
     )

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -217,6 +218,7 @@ def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
     """
     local_id = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["id"]
     view = client.call("GET", "/v1/members", timeout_s=CHECK_TIMEOUT_S)
+    own = {text for m in view["members"] if m["id"] == local_id for text in m["addresses"]}
     for problem in view["problems"]:
         yield DoctorFinding("cluster", False, problem["message"], problem["hint"])
     for member in view["members"]:
@@ -226,7 +228,10 @@ def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
         alive = member["state"] == "alive"
         hint = f"check that it is running, and allow UDP to and from {member['address']}"
         yield DoctorFinding(f"member {label}", alive, member["state"], "" if alive else hint)
-        yield _run_check(f"tcp {label}", partial(_check_tcp_connection, member["address"]))
+        # An address that we share with the member, such as that of docker0, leads back to us.
+        alternates = [text for text in member["addresses"][1:] if text not in own]
+        check = partial(_check_tcp_connection, member["address"], *alternates)
+        yield _run_check(f"tcp {label}", check)
 
 
 def _check_inbound_connectivity(client: ControlClient) -> Iterator[DoctorFinding]:
@@ -292,11 +297,14 @@ def _build_reachability_finding(
     return DoctorFinding(name, not failure, failure or success_detail, hint if failure else "")
 
 
-def _check_tcp_connection(text: str) -> str:
+def _check_tcp_connection(text: str, *alternates: str) -> str:
     address = parse_address(text)
     try:
         socket.create_connection((address.host, address.port), CHECK_TIMEOUT_S).close()
     except OSError as error:
+        for alternate in alternates:
+            with suppress(GossipcacheError):
+                return f"{_check_tcp_connection(alternate)} at {alternate}"
         raise GossipcacheError(
             f"cannot connect: {error.strerror or error}", f"allow TCP connections to {text}"
         ) from error

@@ -125,7 +125,7 @@ class NodeConfig:
     automatically opens no port unless `listen` or `join` is set."""
     join: tuple[Address, ...] = ()
     advertise: Address | None = None
-    """The address at which other nodes reach this one, if it differs from `listen`."""
+    """The address or host name at which other nodes reach this one, for example behind NAT."""
     roles: frozenset[Role] = ALL_ROLES
     zone: str = ""
     """The node's rack, site or availability zone. Nodes prefer to download within their zone."""

@@ -112,6 +112,10 @@ def _encode_name_part(text: str, label: str, limit_bytes: int) -> bytes:
 
 
 DNS_PREFIX = "dns:"
+MAX_MEMBER_ADDRESSES = 4
+MAX_HOST_CHARS = 127
+_HOST_NAME = r"([\w-]{1,63}\.)*[A-Za-z][\w-]{0,62}\.?"
+"""The last label starts with a letter, because getaddrinfo reads `0` or `127.1` as an address."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -149,6 +153,12 @@ def is_ip_address(host: str) -> bool:
     except ValueError:
         return False
     return "%" not in host
+
+
+def is_connectable_host(host: str) -> bool:
+    """Return whether `host` is a unicast IP address or a well-formed host name."""
+    is_name = len(host) <= MAX_HOST_CHARS and re.fullmatch(_HOST_NAME, host, re.ASCII)
+    return bool(is_name) or is_unicast(host)
 
 
 def is_unicast(host: str) -> bool:

@@ -506,6 +506,8 @@ class MemberInfo(Struct, frozen=True):
     """The id of the invite that the member joined with."""
     is_trusted: bool = False
     """Whether the member has the signing key, even if it currently acts as a peer."""
+    addresses: tuple[str, ...] = ()
+    """All the addresses that the member announces, starting with `address`."""
 
 
 class ClockOffset(Struct, frozen=True):

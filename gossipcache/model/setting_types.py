@@ -13,7 +13,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeGuard, Union, cast, get_args, get_origin
 
 from gossipcache.errors import UsageError
-from gossipcache.model.ids import Address, is_unicast, parse_address
+from gossipcache.model.ids import Address, is_connectable_host, parse_address
 from gossipcache.model.units import (
     parse_duration,
     parse_rate,
@@ -107,9 +107,10 @@ def _parse_address(value: object) -> Address:
 
 def _parse_unicast_address(value: object) -> Address:
     address = _parse_address(value)
-    if not is_unicast(address.host):
+    if not is_connectable_host(address.host):
         raise UsageError(
-            f"other nodes cannot connect to {address.host!r}", "use this machine's IP address"
+            f"other nodes cannot connect to {address.host!r}",
+            "use this machine's IP address or host name",
         )
     return address
 

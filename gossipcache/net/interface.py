@@ -190,6 +190,9 @@ class RpcTransport(Protocol):
         node is down.
         """
 
+    def get_remote_host(self, node: NodeId) -> str | None:
+        """Return the IP address at the other end of our connection with `node`, if there is one."""
+
     async def notify(self, node: NodeId, message: Message) -> None:
         """Send a one-way message to `node`. Raises `NodeUnreachable`."""
 

@@ -1,14 +1,14 @@
 """Manage a node's connections: dial on demand, accept, reuse and evict.
 
-A node behind a firewall is reached by a *reverse dial*: we ask one of the schedulers that it stays
-connected to, and the scheduler tells the node to dial us.
+A dial races all the addresses of a node. A node behind a firewall is reached by a *reverse dial*:
+we ask one of the schedulers that it stays connected to, and the scheduler tells it to dial us.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -46,6 +46,7 @@ from gossipcache.net.rpc import HandlerRegistry, RpcConnection
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import (
     RUN_ID_BYTES,
+    ConnectionPurpose,
     ReverseDialNotification,
     ReverseDialRequest,
     ReverseDialResponse,
@@ -67,7 +68,9 @@ MAX_CHANNELS_PER_NODE = 128
 MAX_PENDING_HANDSHAKES = 128
 MAX_PENDING_HANDSHAKES_PER_HOST = 64
 REVERSE_DIAL_DELAY_S = 0.5
-"""How long a direct dial runs alone before we also request a reverse dial."""
+"""How long the direct dials run alone before we also request a reverse dial."""
+ALTERNATE_DIAL_TIMEOUT_S = 1.0
+"""How long to wait for a node's other addresses after its first one has refused us."""
 REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
 FIREWALL_STATUS_TTL_S = 60.0
 """How long to skip direct dials for a node's piece channels after a reverse dial succeeds."""
@@ -90,8 +93,8 @@ class _PendingDial:
 class NodeResolver(Protocol):
     """The part of the membership service that the connection manager needs."""
 
-    def resolve(self, node_id: NodeId, /) -> Address | None:
-        """Return the node's address, or None if it is unknown."""
+    def list_addresses(self, node_id: NodeId, /) -> tuple[Address, ...]:
+        """Return the node's known addresses, in the order in which to try them."""
 
     def lease_schedulers(self, node_id: NodeId, /) -> Sequence[NodeId]:
         """Return the schedulers that the node stays connected to, which can relay a dial."""
@@ -139,7 +142,7 @@ class ConnectionManager:
         self._nursery: trio.Nursery | None = None
         self._rpc_by_node: dict[NodeId, list[RpcConnection]] = {}
         self._rpc_by_address: dict[Address, RpcConnection] = {}
-        self._pending_dials: dict[tuple[NodeId | None, Address], _PendingDial] = {}
+        self._pending_dials: dict[tuple[NodeId | None, tuple[Address, ...]], _PendingDial] = {}
         self._channel_counts: dict[NodeId, int] = {}
         self._pending_handshakes = HandshakeLimiter()
         self._connections: dict[trio.CancelScope, NodeConnection] = {}
@@ -222,15 +225,20 @@ class ConnectionManager:
             rpc.is_responsive for rpc in connections
         )
 
+    def get_remote_host(self, node: NodeId) -> str | None:
+        rpc = self._find_open_connection(node)
+        return None if rpc is None else rpc.peer.remote.host
+
     async def notify(self, node: NodeId, message: Message) -> None:
         await (await self._connect_to_node(node)).notify(message)
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
-        address = self._resolve_address(node)
+        addresses = self._require_addresses(node)
         if self._firewalled_until.get(node, 0.0) > trio.current_time():
             return await self._open_reverse_channel(node)
-        dial = partial(self._require_nursery().start, self._run_outbound_channel, node, address)
-        return await self._dial_with_fallback(node, dial, partial(self._open_reverse_channel, node))
+        dial = partial(self._require_nursery().start, self._run_outbound_channel, "pieces", node)
+        reverse_dial = partial(self._open_reverse_channel, node)
+        return await self._race_dials(node, addresses, dial, reverse_dial)
 
     # Revocation and eviction
 
@@ -259,11 +267,11 @@ class ConnectionManager:
         """
         self._close_stale_connections(lambda connection: connection.local.host == host)
 
-    def on_peer_address_changed(self, node: NodeId, host: str) -> None:
-        """Close connections to `node` that use an address other than its new `host`."""
+    def on_peer_address_changed(self, node: NodeId, hosts: Collection[str]) -> None:
+        """Close connections to `node` that use an address other than its new `hosts`."""
         self._close_stale_connections(
             lambda connection: (
-                connection.peer.node_id == node and connection.peer.remote.host != host
+                connection.peer.node_id == node and connection.peer.remote.host not in hosts
             )
         )
 
@@ -303,15 +311,14 @@ class ConnectionManager:
             raise NodeUnreachable("networking is not running on this node")
         return self._nursery
 
-    def _resolve_address(self, node: NodeId) -> Address:
-        address = self.members.resolve(node)
-        if address is None:
+    def _require_addresses(self, node: NodeId) -> tuple[Address, ...]:
+        if not (addresses := self.members.list_addresses(node)):
             raise NodeUnreachable(f"cannot connect to node {node.hex()}: address unknown")
-        return address
+        return addresses
 
     async def _connect_to_node(self, node: NodeId) -> RpcConnection:
         return self._find_open_connection(node) or await self._dial_or_join_pending(
-            self._resolve_address(node), node
+            self._require_addresses(node), node
         )
 
     def _find_open_connection(self, node: NodeId) -> RpcConnection | None:
@@ -321,49 +328,91 @@ class ConnectionManager:
     async def _connect_to_address(self, address: Address) -> RpcConnection:
         rpc = self._rpc_by_address.get(address)
         if rpc is None or not rpc.is_open:
-            rpc = await self._dial_or_join_pending(address, None)
+            rpc = await self._dial_or_join_pending((address,), None)
         return rpc
 
     async def _dial_or_join_pending(
-        self, address: Address, expected_node: NodeId | None
+        self, addresses: tuple[Address, ...], expected_node: NodeId | None
     ) -> RpcConnection:
         """Dial the node, or wait for a dial that is already in progress.
 
         Cancelling the caller does not cancel the dial.
         """
         nursery = self._require_nursery()
-        dial = self._pending_dials.get((expected_node, address))
+        dial = self._pending_dials.get((expected_node, addresses))
         if dial is None:
-            dial = self._pending_dials[expected_node, address] = _PendingDial()
-            nursery.start_soon(self._run_pending_dial, dial, address, expected_node)
+            dial = self._pending_dials[expected_node, addresses] = _PendingDial()
+            nursery.start_soon(self._run_pending_dial, dial, addresses, expected_node)
         await dial.done.wait()
         if isinstance(dial.outcome, GossipcacheError):
             raise dial.outcome
         return dial.outcome
 
     async def _run_pending_dial(
-        self, dial: _PendingDial, address: Address, expected_node: NodeId | None
+        self, dial: _PendingDial, addresses: tuple[Address, ...], expected_node: NodeId | None
     ) -> None:
-        start = partial(
-            self._require_nursery().start, self._run_outbound_rpc, address, expected_node
-        )
+        start = partial(self._require_nursery().start, self._run_outbound_rpc, expected_node)
         try:
             if expected_node is None:
-                dial.outcome = await start(trio.Event())
+                dial.outcome = await start(addresses[0], trio.Event())
             else:
                 reverse_dial = partial(self._reverse_dial, expected_node)
-                dial.outcome = await self._dial_with_fallback(expected_node, start, reverse_dial)
+                dial.outcome = await self._race_dials(expected_node, addresses, start, reverse_dial)
         except GossipcacheError as error:
             dial.outcome = error
         except Exception as error:
-            log_failure(self._metrics, f"connecting to {address}", error)
+            log_failure(self._metrics, f"connecting to {addresses[0]}", error)
         finally:
-            del self._pending_dials[expected_node, address]
+            del self._pending_dials[expected_node, addresses]
             dial.done.set()
 
-    async def _connect_tcp(
-        self, address: Address, expected_node: NodeId | None, tcp_done: trio.Event
-    ) -> ByteStream:
+    async def _race_dials(
+        self,
+        node: NodeId,
+        addresses: Sequence[Address],
+        dial: Callable[[Address, trio.Event], Awaitable[T]],
+        reverse_dial: Callable[[], Awaitable[T]] | None = None,
+    ) -> T:
+        """Dial `addresses` with staggered starts (RFC 8305), and return the first result.
+
+        `dial` includes the handshake, because a private address such as that of `docker0` may lead
+        to another node. `reverse_dial` starts last, if the node appears to be firewalled. If all
+        attempts fail, raises the error for the first address.
+        """
+        results: list[T] = []
+        failures: dict[Address, GossipcacheError] = {}
+
+        async def try_dial(address: Address, tcp_done: trio.Event, failed: trio.Event) -> None:
+            try:
+                results.append(await dial(address, tcp_done))
+                nursery.cancel_scope.cancel()
+            except GossipcacheError as error:
+                failures[address] = error
+                failed.set()
+
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                tcp_done, failed = trio.Event(), trio.Event()
+                nursery.start_soon(try_dial, address, tcp_done, failed)
+                with trio.move_on_after(REVERSE_DIAL_DELAY_S / len(addresses)):
+                    await tcp_done.wait()
+                if tcp_done.is_set():
+                    await failed.wait()
+            failure = failures.get(addresses[0])
+            if failure is not None and _is_refusal(failure):
+                nursery.cancel_scope.deadline = trio.current_time() + ALTERNATE_DIAL_TIMEOUT_S
+            elif reverse_dial is not None and (failure is None or is_firewall_error(failure)):
+                with suppress(GossipcacheError):
+                    results.append(await reverse_dial())
+                    self._firewalled_until[node] = trio.current_time() + FIREWALL_STATUS_TTL_S
+                    nursery.cancel_scope.cancel()
+        if results:
+            return results[0]
+        if _is_refusal(failure := failures[addresses[0]]):
+            self.members.on_connection_refused(node)
+        raise failure
+
+    async def _connect_tcp(self, address: Address, tcp_done: trio.Event) -> ByteStream:
         """Open a TCP connection, and set `tcp_done` when the attempt succeeds or fails."""
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT_S):
@@ -371,9 +420,6 @@ class ConnectionManager:
         except trio.TooSlowError as error:
             raise NodeUnreachable(f"cannot connect to {address}: timed out") from error
         except OSError as error:
-            refused = isinstance(error, ConnectionRefusedError | ConnectionResetError)
-            if refused and expected_node is not None:
-                self.members.on_connection_refused(expected_node)
             raise NodeUnreachable(
                 f"cannot connect to {address}: {error.strerror or error}"
             ) from error
@@ -382,8 +428,8 @@ class ConnectionManager:
 
     async def _run_outbound_rpc(
         self,
-        address: Address,
         expected_node: NodeId | None,
+        address: Address,
         tcp_done: trio.Event,
         task_status: trio.TaskStatus[RpcConnection] = trio.TASK_STATUS_IGNORED,
     ) -> None:
@@ -403,7 +449,7 @@ class ConnectionManager:
                 if self._rpc_by_address.get(address) is rpc:
                     del self._rpc_by_address[address]
 
-        stream = await self._connect_tcp(address, expected_node, tcp_done)
+        stream = await self._connect_tcp(address, tcp_done)
         try:
             await run_connection(
                 stream,
@@ -419,6 +465,7 @@ class ConnectionManager:
 
     async def _run_outbound_channel(
         self,
+        purpose: ConnectionPurpose,
         node: NodeId,
         address: Address,
         tcp_done: trio.Event,
@@ -434,14 +481,14 @@ class ConnectionManager:
                 task_status.started(channel)
                 await channel.wait_closed()
 
-        stream = await self._connect_tcp(address, node, tcp_done)
+        stream = await self._connect_tcp(address, tcp_done)
         try:
             await run_connection(
                 stream,
                 "dialler",
                 self._handshake_params,
                 serve_connection,
-                purpose="pieces",
+                purpose=purpose,
                 expected_node=node,
             )
         except Exception as error:
@@ -450,45 +497,6 @@ class ConnectionManager:
             self._log_connection_error(error)
 
     # Reverse dials, for nodes behind a firewall
-
-    async def _dial_with_fallback(
-        self,
-        node: NodeId,
-        dial: Callable[[trio.Event], Awaitable[T]],
-        reverse_dial: Callable[[], Awaitable[T]],
-    ) -> T:
-        """Run `dial`, and race it against `reverse_dial` if the node appears to be firewalled.
-
-        Returns the first successful result. If both fail, raises the error from `dial`.
-        """
-        results: list[T] = []
-        failure: GossipcacheError | None = None
-        tcp_done, dial_finished = trio.Event(), trio.Event()
-
-        async def try_dial() -> None:
-            nonlocal failure
-            try:
-                results.append(await dial(tcp_done))
-                nursery.cancel_scope.cancel()
-            except GossipcacheError as error:
-                failure = error
-            dial_finished.set()
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(try_dial)
-            with trio.move_on_after(REVERSE_DIAL_DELAY_S):
-                await tcp_done.wait()
-            if tcp_done.is_set():
-                await dial_finished.wait()
-            if failure is None or is_firewall_error(failure):
-                with suppress(GossipcacheError):
-                    results.append(await reverse_dial())
-                    self._firewalled_until[node] = trio.current_time() + FIREWALL_STATUS_TTL_S
-                    nursery.cancel_scope.cancel()
-        if results:
-            return results[0]
-        assert failure is not None
-        raise failure
 
     async def _reverse_dial(self, node: NodeId) -> RpcConnection:
         """Ask a scheduler to have `node` dial us, and return the resulting connection."""
@@ -510,7 +518,7 @@ class ConnectionManager:
             with trio.move_on_after(REVERSE_DIAL_REQUEST_TIMEOUT_S), suppress(GossipcacheError):
                 # Avoid `_connect_to_node`, which could recurse into another reverse dial.
                 rpc = self._find_open_connection(scheduler)
-                rpc = rpc or await self._connect_to_address(self._resolve_address(scheduler))
+                rpc = rpc or await self._connect_to_address(self._require_addresses(scheduler)[0])
                 await rpc.request(ReverseDialRequest(node=node), ReverseDialResponse)
                 return
         raise NodeUnreachable(f"cannot connect to {node.hex()}: no scheduler can reach it")
@@ -518,17 +526,14 @@ class ConnectionManager:
     async def _relay_dial_request(
         self, peer: Peer, message: ReverseDialRequest
     ) -> ReverseDialResponse:
-        address, rpc = (
-            self.members.resolve(peer.node_id),
-            self._find_open_connection(NodeId(message.node)),
-        )
-        if address is None or rpc is None:
+        addresses = self.members.list_addresses(peer.node_id)
+        rpc = self._find_open_connection(NodeId(message.node))
+        if not addresses or rpc is None:
             raise NodeUnreachable("target node is not connected to this scheduler")
         self._check_dial_limit(peer.node_id)
         self._dial_limiter.charge(peer.node_id, 1, trio.current_time())
-        await rpc.notify(
-            ReverseDialNotification(node=peer.node_id, host=address.host, port=address.port)
-        )
+        hosts, port = tuple(address.host for address in addresses), addresses[0].port
+        await rpc.notify(ReverseDialNotification(node=peer.node_id, hosts=hosts, port=port))
         return ReverseDialResponse()
 
     @contextmanager
@@ -553,8 +558,8 @@ class ConnectionManager:
     ) -> None:
         if "scheduler" not in peer.roles:
             raise NotPermitted("only a scheduler can relay a reverse dial request")
-        node = NodeId(message.node)
-        await self._dial_or_join_pending(Address(message.host, message.port), node)
+        addresses = tuple(Address(host, message.port) for host in message.hosts)
+        await self._dial_or_join_pending(addresses, NodeId(message.node))
 
     async def _open_reverse_channel(self, node: NodeId) -> WebSocketPieceChannel:
         """Ask `node` to open a piece channel to us, and wait for it."""
@@ -586,28 +591,22 @@ class ConnectionManager:
         self, peer: Peer, _message: ReverseUploadNotification
     ) -> None:
         work = partial(
-            self._serve_reverse_channel, peer.node_id, self._resolve_address(peer.node_id)
+            self._serve_reverse_channel, peer.node_id, self._require_addresses(peer.node_id)
         )
         self._require_nursery().start_soon(
             run_and_log_errors, self._metrics, "reverse upload", work
         )
 
-    async def _serve_reverse_channel(self, node: NodeId, address: Address) -> None:
-        async def serve_connection(connection: NodeConnection) -> None:
-            with self._track_connection(connection):
-                await self._serve_channel(WebSocketPieceChannel(connection))
-
+    async def _serve_reverse_channel(self, node: NodeId, addresses: Sequence[Address]) -> None:
+        run = partial(self._run_outbound_channel, "upload", node)
         try:
             with self._reserve_channel_slot(node), self._limit_failed_dials(node):
-                stream = await self._connect_tcp(address, node, trio.Event())
-                await run_connection(
-                    stream,
-                    "dialler",
-                    self._handshake_params,
-                    serve_connection,
-                    purpose="upload",
-                    expected_node=node,
-                )
+                dial = partial(self._require_nursery().start, run)
+                channel = await self._race_dials(node, addresses, dial)
+                try:
+                    await self._serve_channel(channel)
+                finally:
+                    await channel.aclose()
         except GossipcacheError as error:
             self._log_connection_error(error)
 
@@ -722,9 +721,11 @@ class ConnectionManager:
 
 def is_firewall_error(error: GossipcacheError) -> bool:
     """Return whether a dial timed out or was unroutable, as opposed to being refused."""
-    cause = error.__cause__
-    is_refusal = isinstance(cause, ConnectionRefusedError | ConnectionResetError)
-    return isinstance(cause, trio.TooSlowError | OSError) and not is_refusal
+    return isinstance(error.__cause__, trio.TooSlowError | OSError) and not _is_refusal(error)
+
+
+def _is_refusal(error: GossipcacheError) -> bool:
+    return isinstance(error.__cause__, ConnectionRefusedError | ConnectionResetError)
 
 
 @dataclass(eq=False, slots=True)
@@ -820,6 +821,9 @@ class LoopbackTransport:
 
     def is_reachable(self, node: NodeId) -> bool:
         return node == self._local_peer.node_id or self._transport.is_reachable(node)
+
+    def get_remote_host(self, node: NodeId) -> str | None:
+        return self._transport.get_remote_host(node)
 
     async def notify(self, node: NodeId, message: Message) -> None:
         if node == self._local_peer.node_id:

@@ -143,7 +143,6 @@ class Node:
         self._reachable_until = 0.0
         """The Trio time until which imports skip the reachability check."""
         self.node_id = identity.node_id
-        self._port: BoundPort | None = None
         self.port = 0
         """The listening port, or 0 before `run` and on a standalone node."""
 
@@ -169,11 +168,10 @@ class Node:
         try:
             if self._config.listen is not None:
                 port = await self._env.network.bind(self._config.listen)
-                self._port = port
                 self.port = port.address.port
             self._running = self._build_services(store)
             self._started_at = trio.current_time()
-            await self._running.run(port, self.address, task_status)
+            await self._running.run(port, task_status)
         finally:
             self._running = None
             with trio.CancelScope(shield=True):
@@ -188,11 +186,12 @@ class Node:
 
     @property
     def address(self) -> Address | None:
-        """The address that this node advertises to other nodes.
+        """The primary address that this node advertises to other nodes.
 
-        This is None until `run` is called, and always None on a standalone node.
+        This is None unless the node is running, and always None on a standalone node.
         """
-        return None if self._port is None else self._config.advertise or self._port.address
+        running = self._running
+        return None if running is None else running.services.membership.resolve(self.node_id)
 
     async def leave(self) -> None:
         """Notify the other members that this node is leaving. Do nothing if it is not running."""
@@ -387,6 +386,7 @@ class Node:
                 reachable=member.state == "alive",
                 invite=member.invite.hex(),
                 is_trusted=self.services.policy.trust.is_trusted(member.node_id),
+                addresses=tuple(map(str, member.addresses)),
             )
             for member in self.services.membership.members()
         )

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import islice
 
 import trio
 
 from gossipcache.auth import credentials as credentials_file
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import TrustStore, load_trust_store
+from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.service import MembershipService, keepalive_loop
 from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
 from gossipcache.dht.records.client import INITIAL_SYNC_TIMEOUT_S, RecordClient
@@ -19,7 +21,7 @@ from gossipcache.dht.records.server import RecordDependencies
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, BlobId, NodeId
+from gossipcache.model.ids import MAX_MEMBER_ADDRESSES, Address, BlobId, NodeId
 from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
@@ -86,6 +88,7 @@ STARTUP_MIGRATION_WAIT_S = 5.0
 """How long startup waits for local tasks to be republished in a newly joined cluster."""
 ADDRESS_POLL_INTERVAL_S = 2.0
 """How often to check whether this machine's address has changed."""
+MAX_ROUTE_LOOKUPS = 16
 DUPLICATE_KEY_POLL_INTERVAL_S = 1.0
 """How often to retry joining while another running member is using this node's key."""
 
@@ -266,7 +269,7 @@ class NodeServices:
         self._register_handlers()
         self._replication_queue = ReplicationQueue(self.services)
         self.subscriptions = SubscriptionManager(self.services)
-        self._last_live_members: dict[NodeId, Address] = {}
+        self._last_live_members: dict[NodeId, Member] = {}
         """The live members as of the last iteration of `_watch_membership`."""
 
     def _register_handlers(self) -> None:
@@ -290,12 +293,7 @@ class NodeServices:
         )
         self._membership.register_datagram_handler(RecoveryDatagram, self._policy.handle_update)
 
-    async def run(
-        self,
-        port: BoundPort | None,
-        address: Address | None,
-        task_status: trio.TaskStatus[None],
-    ) -> None:
+    async def run(self, port: BoundPort | None, task_status: trio.TaskStatus[None]) -> None:
         """Start all services and background loops, and run them until cancelled.
 
         Calls `task_status.started()` when the node is ready to accept commands.
@@ -305,12 +303,12 @@ class NodeServices:
             partial(services.store.index.forget_foreign_deletions, services.cluster.cluster_id)
         )
         async with trio.open_nursery() as nursery:
-            await self.start_networking(nursery, port, address)
+            await self.start_networking(nursery, port)
             await nursery.start(services.announcer.run)
             await nursery.start(services.downloads.run)
             await nursery.start(services.background.run)
             metrics = services.metrics
-            self._last_live_members = self._get_live_member_addresses()
+            self._last_live_members = self._get_live_members()
             nursery.start_soon(supervise, metrics, "membership watcher", self._watch_membership)
             nursery.start_soon(self._serve_roles)
             if self._membership.joined.is_set():
@@ -348,9 +346,7 @@ class NodeServices:
             nursery.start_soon(self._policy.run)
             task_status.started()
 
-    async def start_networking(
-        self, nursery: trio.Nursery, port: BoundPort | None, address: Address | None
-    ) -> None:
+    async def start_networking(self, nursery: trio.Nursery, port: BoundPort | None) -> None:
         """Start the connection manager and the membership protocol in `nursery`."""
         services = self.services
         await nursery.start(self._pool.serve, port)
@@ -359,13 +355,19 @@ class NodeServices:
         # Joining a real cluster changes the cluster ID, and with it the record journal.
         is_loopback = not services.cluster.requires_admission
         self._is_first_join = is_loopback and bool(self._config.join) and not last_members
-        await nursery.start(self._membership.run, datagrams, address, last_members)
+        address: Address | None = None
+        alternates: tuple[str, ...] = ()
+        if port is not None:
+            saved = (address for member in last_members[:1] for address in member.addresses[:1])
+            remote_hosts = [address.host for address in (*self._config.join[:1], *saved)]
+            address, alternates = self._choose_addresses(port, remote_hosts, port.address.host)
+        await nursery.start(self._membership.run, datagrams, address, last_members, alternates)
         if port is not None:
             loop = partial(self._member_snapshot.save_loop, self._membership)
             metrics = services.metrics
             nursery.start_soon(supervise, metrics, "member snapshot loop", loop)
             if self._config.advertise is None:
-                watch = partial(self._watch_address, port)
+                watch = partial(self._watch_addresses, port)
                 nursery.start_soon(supervise, metrics, "address watcher", watch)
 
     # Callbacks that connect the services
@@ -383,7 +385,7 @@ class NodeServices:
         return self._membership.joined.is_set() and not is_missing
 
     def _list_other_live_members(self) -> list[NodeId]:
-        return [node for node in self._get_live_member_addresses() if node != self.services.node_id]
+        return [node for node in self._get_live_members() if node != self.services.node_id]
 
     def _on_policy_changed(self) -> None:
         self._membership.reauthorize_members()
@@ -397,34 +399,54 @@ class NodeServices:
             self._membership.update_admission(credentials.admission)
         self._credentials_changed.notify()
 
-    async def _watch_address(self, port: BoundPort) -> None:
-        """Notify the other members when this machine's address changes."""
+    def _choose_addresses(
+        self, port: BoundPort, remote_hosts: Iterable[str], current: str
+    ) -> tuple[Address, tuple[str, ...]]:
+        """Return the primary address and the alternate hosts to announce."""
+        if self._config.advertise is not None:
+            return self._config.advertise, ()
+        host, *alternates = port.list_hosts(remote_hosts, current)[:MAX_MEMBER_ADDRESSES]
+        return Address(host, port.address.port), tuple(alternates)
+
+    async def _watch_addresses(self, port: BoundPort) -> None:
+        """Notify the other members when this machine's addresses change."""
         while True:
             await trio.sleep(ADDRESS_POLL_INTERVAL_S)
-            old, new = self._membership.resolve(self.services.node_id), port.address
-            if old is not None and old != new:
-                _log.warning("address changed from %s to %s", old.host, new.host)
-                self._pool.on_local_address_lost(old.host)
-                self._membership.update_address(new)
+            old = [address.host for address in self._membership.me.addresses]
+            nodes = [
+                node for node in self._membership.schedulers() if node != self.services.node_id
+            ]
+            nodes = nodes or self._list_other_live_members()
+            remote_hosts = filter(None, map(self._pool.get_remote_host, nodes))
+            address, alternates = self._choose_addresses(
+                port, islice(remote_hosts, MAX_ROUTE_LOOKUPS), old[0]
+            )
+            if (new := [address.host, *alternates]) != old:
+                _log.warning("addresses changed from %s to %s", ", ".join(old), ", ".join(new))
+                for host in old:
+                    if host not in new:
+                        self._pool.on_local_address_lost(host)
+                self._membership.update_address(address, alternates)
 
     async def _watch_membership(self) -> None:
         """Notify the other services of ring changes and of members that fail or move."""
         while True:
             seen = self._membership.version
             before = self._last_live_members
-            self._last_live_members = self._get_live_member_addresses()
+            self._last_live_members = self._get_live_members()
             self._records.on_members_changed()
             self.services.announcer.on_ring_change()
-            for node, address in before.items():
-                if node not in self._last_live_members:
+            for node, old in before.items():
+                if (new := self._last_live_members.get(node)) is None:
                     self._scheduler.on_member_down(node)
-                elif self._last_live_members[node].host != address.host:
-                    self._pool.on_peer_address_changed(node, self._last_live_members[node].host)
+                elif new is not old:
+                    hosts = [address.host for address in new.addresses]
+                    if old.address.host not in hosts:
+                        self._pool.on_peer_address_changed(node, hosts)
             await self._membership.wait_for_change(seen)
 
-    def _get_live_member_addresses(self) -> dict[NodeId, Address]:
-        members = self._membership.members()
-        return {member.node_id: member.address for member in members if member.is_live}
+    def _get_live_members(self) -> dict[NodeId, Member]:
+        return {member.node_id: member for member in self._membership.members() if member.is_live}
 
     async def _serve_roles(self) -> None:
         """Act as a scheduler or as a peer, and switch whenever the credentials say so."""

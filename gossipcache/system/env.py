@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
@@ -90,9 +90,14 @@ class BoundPort(Protocol):
 
     datagrams: DatagramSocket
 
-    @property
-    def address(self) -> Address:
-        """The address to advertise to other nodes. It changes if the host's address does."""
+    address: Address
+    """The bound address, with a wildcard replaced by one of this machine's addresses."""
+
+    def list_hosts(self, remote_hosts: Iterable[str], current: str) -> list[str]:
+        """Return the IP addresses at which other machines may reach this port, best first.
+
+        The best are those that have a route to `remote_hosts`. `current` wins a tie.
+        """
 
     async def accept(self) -> ByteStream:
         """Wait for an inbound connection."""

@@ -8,12 +8,13 @@ import ipaddress
 import math
 import operator
 import os
+import re
 import socket
 import struct
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TypeVar
 
 import trio
@@ -45,9 +46,14 @@ MAX_UNSENT_BYTES = 4 << 20
 """TCP_NOTSENT_LOWAT for file transfers. The kernel queues page references, not copies."""
 CONNECT_FALLBACK_DELAY_S = 1.0
 """How long to try one of a hostname's addresses before moving on to the next."""
+MAX_DNS_THREADS = 16
+"""Separate from Trio's default limit, so that a member's slow name server cannot block file I/O."""
+_dns_limiter = trio.lowlevel.RunVar[trio.CapacityLimiter]("dns_limiter")
 
 _DEFAULT_RECEIVE_BYTES = 64 << 10
 _SIOCGIFADDR = 0x8915
+_CONTAINER_INTERFACE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|kube-|lx[cd]br|virbr")
+"""Matched by name, because a bridge such as `br0` can also be a machine's main interface."""
 _LISTEN_BACKLOG = 1024
 _MAX_BIND_ATTEMPTS = 64
 _ACCEPT_RETRY_DELAY_S = 0.1
@@ -279,20 +285,26 @@ class TrioPort:
             sockaddr_to_address(listener.getsockname()),
             int(listener.family),
         )
-        self._address = advertised_address(self._bound, self._family)
+        self.address = advertised_address(self._bound, self._family)
 
-    @property
-    def address(self) -> Address:
-        """The address to advertise to other nodes.
+    def list_hosts(self, remote_hosts: Iterable[str], current: str) -> list[str]:
+        if not ipaddress.ip_address(self._bound.host).is_unspecified:
+            return [self._bound.host]
+        family = self._family
+        routed = [_find_source_ip(family, host) for host in remote_hosts if is_ip_address(host)]
+        if family == socket.AF_INET6:
+            interfaces = {host: name for name, host in _iter_global_ipv6_addresses()}
+        else:
+            interfaces = {str(host): name for name, host in iter_interface_addresses()}
 
-        It changes only if the host loses that address. A new interface, such as a VPN, has no
-        effect.
-        """
-        if self._address != self._bound and not _is_local_address(self._address.host, self._family):
-            address = advertised_address(self._bound, self._family)
-            if not address.is_loopback:
-                self._address = address
-        return self._address
+        def rank(host: str) -> tuple[bool, bool, bool]:
+            is_internal = bool(_CONTAINER_INTERFACE.match(interfaces.get(host, "")))
+            is_internal |= ipaddress.ip_address(host).is_link_local
+            return is_internal, host not in routed, host != current
+
+        found = dict.fromkeys((find_external_ip(family), *interfaces, *routed))
+        hosts = [host for host in found if host and not ipaddress.ip_address(host).is_loopback]
+        return sorted(hosts, key=rank) or [current]
 
     async def accept(self) -> TcpStream:
         """Wait for an inbound connection. Raises `ClosedResourceError` after `aclose`."""
@@ -460,7 +472,13 @@ async def resolve_host(address: Address) -> list[tuple[int, str]]:
     try:
         if "\0" in address.host:  # getaddrinfo would silently truncate the name.
             raise ValueError
-        results = await trio.socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+        lookup = partial(socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM)
+        if is_ip_address(address.host):
+            await trio.lowlevel.checkpoint()
+            results = lookup(flags=socket.AI_NUMERICHOST)
+        else:
+            _dns_limiter.set(limiter := _dns_limiter.get(trio.CapacityLimiter(MAX_DNS_THREADS)))
+            results = await trio.to_thread.run_sync(lookup, abandon_on_cancel=True, limiter=limiter)
     except ValueError as error:
         raise OSError(errno.EINVAL, f"invalid hostname: {address.host!r}") from error
     return [(int(family), str(sockaddr[0])) for family, _, _, _, sockaddr in results]
@@ -474,16 +492,14 @@ def advertised_address(address: Address, family: int) -> Address:
     return Address(host, address.port)
 
 
-def _is_local_address(host: str, family: int) -> bool:
-    """Return whether `host` is a non-loopback address of this machine."""
-    if ipaddress.ip_address(host).is_loopback:
-        return False
+def _find_source_ip(family: int, remote_host: str) -> str | None:
+    """Return the source address of the route to `remote_host`, or None if there is no route."""
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
-            probe.bind((host, 0))
+            probe.connect((remote_host, 9))  # Connecting a UDP socket sends no packets.
         except OSError:
-            return False
-    return True
+            return None
+        return str(probe.getsockname()[0])
 
 
 def find_external_ip(family: int) -> str | None:
@@ -492,24 +508,20 @@ def find_external_ip(family: int) -> str | None:
     Prefers the source address of the default route, then the first interface with an address.
     """
     remote_host = "2001:db8::1" if family == socket.AF_INET6 else "192.0.2.1"  # RFC 5737, RFC 3849
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect((remote_host, 9))  # Connecting a UDP socket sends no packets.
-            return str(probe.getsockname()[0])
-        except OSError:
-            pass
+    if (source := _find_source_ip(family, remote_host)) is not None:
+        return source
     if family == socket.AF_INET6:
-        return next(_iter_global_ipv6_addresses(), None)
+        return next((host for _, host in _iter_global_ipv6_addresses()), None)
     return next((str(host) for _, host in iter_interface_addresses() if not host.is_loopback), None)
 
 
-def _iter_global_ipv6_addresses() -> Iterator[str]:
-    """Yield this machine's global-scope IPv6 addresses."""
+def _iter_global_ipv6_addresses() -> Iterator[tuple[str, str]]:
+    """Yield this machine's global-scope IPv6 addresses, each after the name of its interface."""
     with suppress(OSError), open("/proc/net/if_inet6", encoding="ascii") as table:
         for line in table:
-            digits, _, _, scope, *_ = line.split()
+            digits, _, _, scope, _, name = line.split()
             if scope == "00":
-                yield str(ipaddress.IPv6Address(int(digits, 16)))
+                yield name, str(ipaddress.IPv6Address(int(digits, 16)))
 
 
 def iter_interface_addresses() -> Iterator[tuple[str, ipaddress.IPv4Address]]:

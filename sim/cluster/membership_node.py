@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import trio
 
-from gossipcache.model.ids import Address
 from gossipcache.node.wiring import NodeServices
 from gossipcache.system.env import BoundPort
 
@@ -12,12 +11,10 @@ from gossipcache.system.env import BoundPort
 class MembershipOnlyServices(NodeServices):
     """Node services reduced to networking and membership."""
 
-    async def run(
-        self, port: BoundPort | None, address: Address | None, task_status: trio.TaskStatus[None]
-    ) -> None:
+    async def run(self, port: BoundPort | None, task_status: trio.TaskStatus[None]) -> None:
         """Run until cancelled. Schedulers join the ring immediately after joining the cluster."""
         async with trio.open_nursery() as nursery:
-            await self.start_networking(nursery, port, address)
+            await self.start_networking(nursery, port)
             task_status.started()
             await self._membership.join_attempted.wait()
             self._membership.mark_active()

@@ -85,7 +85,7 @@ MEMBERSHIP_MUTANTS = (
         old="        self._store_member(member)\n        if rebroadcast:\n"
         "            self.queue.add_record(node, member.record)",
         new="        from dataclasses import replace\n"
-        "        self._store_member(replace(member, address=current.address))\n"
+        "        self._store_member(replace(member, addresses=current.addresses))\n"
         "        if rebroadcast:\n"
         "            self.queue.add_record(node, member.record)",
         scenarios=("moved-node",),

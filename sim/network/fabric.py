@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import trio
@@ -396,6 +396,10 @@ class SimPort:
         self._offered, self._accepted = trio.open_memory_channel[SimStream](_LISTEN_BACKLOG)
         self.inbox = SimDatagramSocket(host, address)
         self.datagrams: DatagramSocket = self.inbox
+
+    def list_hosts(self, remote_hosts: Iterable[str], current: str) -> list[str]:
+        """Return the host's only address."""
+        return [self.address.host]
 
     @property
     def has_backlog_space(self) -> bool:

@@ -152,6 +152,9 @@ class FakeTransport:
     def is_reachable(self, node: NodeId) -> bool:
         return False
 
+    def get_remote_host(self, node: NodeId) -> str | None:
+        return None
+
     async def notify(self, node: NodeId, message: Message) -> None:
         target = await self._connect(node)
         with suppress(GossipcacheError):  # Notifications do not report handler errors.

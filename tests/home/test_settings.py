@@ -212,7 +212,7 @@ def test_non_loopback_address_requires_cluster(text: str) -> None:
     check_network_settings(load(text, advertise="10.0.0.1:7101"), in_cluster=True)
 
 
-@pytest.mark.parametrize("host", ["node.example.com", "0.0.0.0", "224.0.0.1"])
+@pytest.mark.parametrize("host", ["node example", "0.0.0.0", "224.0.0.1"])
 def test_advertise_requires_unicast_ip_address(host: str) -> None:
     with pytest.raises(UsageError) as caught:
         load(f'advertise = "{host}:7101"')

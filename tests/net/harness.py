@@ -48,7 +48,7 @@ class RpcNode:
     identity: Identity
     pool: ConnectionManager
     metrics: Metrics
-    addresses: dict[NodeId, Address]
+    addresses: dict[NodeId, tuple[Address, ...]]
     address: Address | None = None
     schedulers: tuple[NodeId, ...] = ()
     refused: list[NodeId] = field(default_factory=list)
@@ -60,8 +60,8 @@ class RpcNode:
     def node_id(self) -> NodeId:
         return self.identity.node_id
 
-    def resolve(self, node_id: NodeId) -> Address | None:
-        return self.addresses.get(node_id)
+    def list_addresses(self, node_id: NodeId) -> tuple[Address, ...]:
+        return self.addresses.get(node_id, ())
 
     def lease_schedulers(self, _node_id: NodeId) -> tuple[NodeId, ...]:
         return self.schedulers
@@ -71,7 +71,7 @@ class RpcNode:
 
     def add_peer(self, other: RpcNode) -> None:
         assert other.address is not None
-        self.addresses[other.node_id] = other.address
+        self.addresses[other.node_id] = (other.address,)
 
     async def echo(self, other: RpcNode, text: str = "hi", timeout_s: float = 5.0) -> str:
         request = EchoRequest(text=text)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import trio
 from trio.testing import MemoryReceiveStream, MemorySendStream, memory_stream_pair
 
@@ -61,6 +63,9 @@ class MemoryPort:
     def __init__(self, address: Address) -> None:
         self.address = address
         self.inbound, self._accepted = trio.open_memory_channel[ByteStream](100)
+
+    def list_hosts(self, remote_hosts: Iterable[str], current: str) -> list[str]:
+        return [self.address.host]
 
     async def accept(self) -> ByteStream:
         return await self._accepted.receive()

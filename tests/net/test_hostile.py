@@ -354,7 +354,7 @@ async def test_failed_redials_are_rate_limited(
 
     node = make_node(1, env=make_env(RefusingNetwork()))
     async with run_nodes(node):
-        node.addresses[MEMBER.node_id] = Address("192.0.2.1", 1)
+        node.addresses[MEMBER.node_id] = (Address("192.0.2.1", 1),)
         for _ in range(20):
             async with open_member_websocket(node):
                 pass

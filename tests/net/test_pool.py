@@ -233,15 +233,15 @@ async def test_address_change_replaces_stale_connections() -> None:
     one, two = make_node(1), make_node(2)
     losses = (
         partial(one.pool.on_local_address_lost, "127.0.0.1"),
-        partial(one.pool.on_peer_address_changed, two.node_id, "::1"),
+        partial(one.pool.on_peer_address_changed, two.node_id, ["::1"]),
     )
     async with run_nodes(one, two):
         for lose in losses:
             await one.echo(two)
             opened = one.metrics.value("connections_opened")
             # Neither call matches a connection: the first names us, the second changes nothing.
-            one.pool.on_peer_address_changed(one.node_id, "10.0.0.9")
-            one.pool.on_peer_address_changed(two.node_id, LOCALHOST.host)
+            one.pool.on_peer_address_changed(one.node_id, ["10.0.0.9"])
+            one.pool.on_peer_address_changed(two.node_id, ["::1", LOCALHOST.host])
             assert await one.echo(two, "same") == "SAME"
             assert one.metrics.value("connections_opened") == opened
             lose()

@@ -129,7 +129,7 @@ async def test_reverse_dial_is_repeated_after_disconnect(topology: FirewallTopol
         await topology.firewalled.echo(topology.scheduler)
         for text in ("first", "second"):
             assert await topology.client.echo(topology.firewalled, text) == text.upper()
-            topology.client.pool.on_peer_address_changed(topology.firewalled.node_id, "192.0.2.1")
+            topology.client.pool.on_peer_address_changed(topology.firewalled.node_id, ["192.0.2.1"])
             await trio.testing.wait_all_tasks_blocked(0.01)
 
 
@@ -227,12 +227,59 @@ async def test_new_address_is_dialled_while_old_dial_is_pending(
     async with topology.run(), trio.open_nursery() as nursery:
         dead_address = Address("192.0.2.1", 1)
         topology.network.blackholed.add(dead_address)
-        topology.client.addresses[topology.scheduler.node_id] = dead_address
+        topology.client.addresses[topology.scheduler.node_id] = (dead_address,)
         nursery.start_soon(topology.client.echo, topology.scheduler)
         await trio.testing.wait_all_tasks_blocked(0.01)
         topology.client.add_peer(topology.scheduler)
         assert await topology.client.echo(topology.scheduler, timeout_s=2.0) == "HI"
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("first", ["blackholed", "refused", "own", "other node"])
+async def test_dial_uses_alternate_address_when_first_is_wrong(
+    autojump_clock: object, first: str
+) -> None:
+    topology = FirewallTopology(None, MemoryNetwork())
+    client, target = topology.client, topology.scheduler
+    async with topology.run():
+        topology.network.rejected.clear()
+        topology.network.blackholed.add(Address("192.0.2.1", 1))
+        wrong = {
+            "blackholed": Address("192.0.2.1", 1),
+            "refused": Address("192.0.2.2", 1),
+            "own": client.address,
+            "other node": topology.firewalled.address,
+        }[first]
+        assert wrong is not None
+        client.addresses[target.node_id] = (wrong, *client.addresses[target.node_id])
+        assert await client.echo(target, timeout_s=0.5) == "HI"
+        assert not client.refused
+
+
+async def test_dial_reports_refusal_promptly_when_alternate_address_hangs(
+    autojump_clock: object,
+) -> None:
+    topology = FirewallTopology(None, MemoryNetwork())
+    client, target = topology.client, topology.scheduler
+    async with topology.run():
+        topology.network.blackholed.add(Address("192.0.2.1", 1))
+        client.addresses[target.node_id] = (Address("192.0.2.2", 1), Address("192.0.2.1", 1))
+        with pytest.raises(NodeUnreachable):
+            await client.echo(target, timeout_s=2.0)
+        assert client.refused == [target.node_id]
+
+
+async def test_reverse_dial_starts_early_when_alternate_address_is_our_own(
+    autojump_clock: object,
+) -> None:
+    topology = FirewallTopology(None, MemoryNetwork())
+    client, target = topology.client, topology.firewalled
+    async with topology.run():
+        assert client.address is not None
+        topology.network.blackholed.add(Address("192.0.2.1", 1))
+        client.addresses[target.node_id] = (Address("192.0.2.1", 1), client.address)
+        await target.echo(topology.scheduler)
+        assert await client.echo(target, timeout_s=1.0) == "HI"
 
 
 async def test_direct_dial_error_is_raised_when_reverse_dial_fails(
@@ -257,7 +304,7 @@ async def test_reverse_dial_notification_requires_scheduler_role(
         target, dialler = topology.scheduler, topology.firewalled
         assert target.address is not None
         notification = ReverseDialNotification(
-            node=target.node_id, host=target.address.host, port=target.address.port
+            node=target.node_id, hosts=(target.address.host,), port=target.address.port
         )
         peer = Peer(topology.client.node_id, b"", frozenset({"peer"}), target.address)
         with pytest.raises(NotPermitted, match="only a scheduler"):
@@ -311,6 +358,6 @@ async def test_unsolicited_reverse_channel_is_closed() -> None:
     async with run_nodes(one, two):
         assert one.address is not None
         with trio.fail_after(TEST_TIMEOUT_S):
-            await two.pool._serve_reverse_channel(one.node_id, one.address)
+            await two.pool._serve_reverse_channel(one.node_id, [one.address])
             while not one.metrics.value("connection_errors", error="protocol"):
                 await trio.testing.wait_all_tasks_blocked(0.001)

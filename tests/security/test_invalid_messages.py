@@ -26,7 +26,7 @@ from tests.security.attacker import connect_as, join, member_record
 from tests.security.conftest import Target
 
 TASK = derive_task_id("precious", "")
-HOSTS = ["", "\0", "127.0.0.1\0", "..", "x" * 45, "é" * 20, "nonexistent.invalid", "fe80::1%lo"]
+HOSTS = ["", "\0", "127.0.0.1\0", "..", "x" * 64, "é" * 20, "127.1", "fe80::1%lo"]
 
 
 def make_identity(number: int) -> Identity:

@@ -54,7 +54,7 @@ async def intercept(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterat
     seen = bytearray()
     port = await TrioNetwork().bind(LOCALHOST)
     assert target.address is not None
-    address, victim.addresses[target.node_id] = target.address, port.address
+    address, victim.addresses[target.node_id] = target.address, (port.address,)
 
     async def pass_on(source: ByteStream, sink: ByteStream) -> None:
         try:

@@ -8,7 +8,7 @@ import socket
 import struct
 import threading
 from collections.abc import Sequence
-from contextlib import closing, nullcontext
+from contextlib import aclosing, closing, nullcontext
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -338,32 +338,35 @@ def test_advertised_address_uses_interface_without_default_route(
     )
 
 
-async def test_advertised_address_changes_only_when_old_one_is_lost(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(
+    ("remote_hosts", "current", "expected"),
+    [
+        ([], "127.0.0.1", ["10.0.2.15", "10.8.0.2", "192.0.2.7", "172.17.0.1"]),
+        ([], "10.8.0.2", ["10.8.0.2", "10.0.2.15", "192.0.2.7", "172.17.0.1"]),
+        ([], "172.17.0.1", ["10.0.2.15", "10.8.0.2", "192.0.2.7", "172.17.0.1"]),
+        (["192.0.2.9"], "10.8.0.2", ["192.0.2.7", "10.8.0.2", "10.0.2.15", "172.17.0.1"]),
+    ],
+)
+async def test_list_hosts_ranks_routed_host_first_and_container_bridge_last(
+    monkeypatch: pytest.MonkeyPatch, remote_hosts: list[str], current: str, expected: list[str]
 ) -> None:
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: external_ip)
-    external_ip: str | None = "192.0.2.7"
-    port = await TrioNetwork().bind(Address("0.0.0.0", 0))
-    external_ip = "192.0.2.8"
-    with monkeypatch.context() as patch:
-        patch.setattr(socket.socket, "bind", lambda _socket, _address: None)
-        assert port.address.host == "192.0.2.7", "a new route, such as a VPN, should be ignored"
-    assert port.address.host == "192.0.2.8"
-    external_ip = None
-    assert port.address.host == "192.0.2.8", "the address should survive a network outage"
-    await port.aclose()
+    interfaces = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "tun0": "10.8.0.2"}
+    interfaces |= {"eth0": "10.0.2.15", "br0": "192.0.2.7"}
+    found = [(name, IPv4Address(host)) for name, host in interfaces.items()]
+    monkeypatch.setattr(sockets, "iter_interface_addresses", lambda: found)
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: "10.0.2.15")
+    monkeypatch.setattr(sockets, "_find_source_ip", lambda _family, _host: "192.0.2.7")
+    async with aclosing(await TrioNetwork().bind(Address("0.0.0.0", 0))) as port:
+        assert port.list_hosts(remote_hosts, current) == expected
 
 
-async def test_advertised_address_leaves_loopback_when_network_appears(
+async def test_list_hosts_keeps_current_host_when_network_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: external_ip)
-    external_ip: str | None = None
-    port = await TrioNetwork().bind(Address("0.0.0.0", 0))
-    assert port.address.host == "127.0.0.1"
-    external_ip = "192.0.2.7"
-    assert port.address.host == "192.0.2.7"
-    await port.aclose()
+    monkeypatch.setattr(sockets, "iter_interface_addresses", list)
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: None)
+    async with aclosing(await TrioNetwork().bind(Address("0.0.0.0", 0))) as port:
+        assert port.list_hosts([], "192.0.2.7") == ["192.0.2.7"]
 
 
 @pytest.mark.parametrize(

@@ -92,10 +92,10 @@ class AntiEntropy:
             saved for node, saved in self._saved_members.items() if self._table.get(node) is None
         )
 
-    def get_saved_address(self, node: NodeId) -> Address | None:
-        """Return the address saved for `node` by the previous run, if any."""
+    def get_saved_addresses(self, node: NodeId) -> tuple[Address, ...]:
+        """Return the addresses saved for `node` by the previous run."""
         member = self._saved_members.get(node)
-        return None if member is None else member.address
+        return () if member is None else member.addresses
 
     @property
     def needs_push_pull(self) -> bool:
@@ -164,7 +164,8 @@ class AntiEntropy:
         self._has_tried_seeds = True
         missing = [seed for seed in self._seeds if is_isolated or not self._is_seed_live(seed)]
         if is_isolated and self._is_authenticated:
-            missing += [member.address for member in self._table.sample_schedulers(1)]
+            for member in self._table.sample_schedulers(1):
+                missing += member.addresses
         if missing and not is_alone:
             missing = [self._rng.choice(missing)]
         for seed in missing:
@@ -182,14 +183,16 @@ class AntiEntropy:
         targets = [
             saved
             for saved in self._saved_members.values()
-            if saved.address != self._table.me.address
+            if saved.addresses != self._table.me.addresses
         ]
         if targets and not is_alone:
             probability = _RECONNECT_FANOUT * len(targets) / self._table.live_count
             targets = [self._rng.choice(targets)] if self._rng.random() < probability else []
         for member in targets:
             if self._is_authenticated:
-                self._emit(StartJoin(member.address))
+                for address in member.addresses:
+                    if address not in self._table.me.addresses:
+                        self._emit(StartJoin(address))
             else:
                 self._emit(StartPushPull(member.node_id))
 

@@ -215,10 +215,13 @@ class DatagramWriter:
         if recipient is not None and recipient.state in ("suspect", "dead"):
             records += (recipient.record,)
             accusations = self._get_accusations(recipient.node_id)[:2]
+        available_bytes = self._gossip_capacity_bytes - ACCUSATION_BYTES * len(accusations)
+        available_bytes -= sum(max_encoded_size(record) for record in records)
+        while available_bytes < 0:
+            available_bytes += max_encoded_size(records[0])
+            records = records[1:]
         # Transmissions are limited, so don't waste them on non-members.
         if recipient is not None and self._queue.count:
-            available_bytes = self._gossip_capacity_bytes - ACCUSATION_BYTES * len(accusations)
-            available_bytes -= sum(max_encoded_size(record) for record in records)
             broadcasts = self._queue.take_updates(
                 available_bytes, retransmit_limit(self._table.live_count)
             )

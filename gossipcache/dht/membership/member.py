@@ -9,7 +9,7 @@ from heapq import nsmallest
 from typing import TypeVar
 
 from gossipcache.errors import IntegrityError, NotPermitted
-from gossipcache.model.ids import Address, NodeId, is_unicast
+from gossipcache.model.ids import Address, NodeId, is_connectable_host
 from gossipcache.model.setting_types import MAX_NAME_BYTES
 from gossipcache.protocol.codec import (
     MAX_PROTOCOL_VERSION,
@@ -46,7 +46,7 @@ INCARNATION_EPOCH_S = 1_704_067_200
 """Boot epochs count seconds from 2024-01-01, so that 31 bits last until 2092."""
 MAX_INCARNATION = 2**63 - 1
 MAX_SAVED_MEMBERS = 32
-MAX_MEMBER_RECORD_BYTES = 384
+MAX_MEMBER_RECORD_BYTES = 504
 """The payload limit for a member record, chosen so that two records fit in one datagram."""
 
 
@@ -71,7 +71,7 @@ class Member:
     node_id: NodeId
     public_key: bytes
     name: str
-    address: Address
+    addresses: tuple[Address, ...]
     roles: frozenset[str]
     """The subset of `claimed_roles` that the node is authorized for."""
     incarnation: int
@@ -89,6 +89,11 @@ class Member:
     digest_term: int
     """A 128-bit hash of the ID and incarnation. The table digest is the sum of these."""
     state: MemberState = "alive"
+
+    @property
+    def address(self) -> Address:
+        """The member's primary address."""
+        return self.addresses[0]
 
     @property
     def is_scheduler(self) -> bool:
@@ -120,7 +125,7 @@ class SavedMember:
     """A member as persisted in the snapshot, for rejoining after a restart."""
 
     node_id: NodeId
-    address: Address
+    addresses: tuple[Address, ...]
     was_alive: bool
     """Whether the member was alive when saved. After a restart, we wait only for such members."""
 
@@ -132,10 +137,12 @@ class MemberProfile:
     cluster_id: bytes
     name: str
     address: Address
-    """The advertised address. The port is 0 if the node does not listen on the network."""
+    """The primary address. The port is 0 if the node does not listen on the network."""
     roles: frozenset[str]
     admission: bytes = b""
     zone: str = ""
+    alternate_hosts: tuple[str, ...] = ()
+    """The other hosts at which the node listens on the same port."""
 
     def sign_record(self, identity: Identity, incarnation: int, phase: MemberPhase) -> Member:
         """Sign a record for this node and return the resulting member."""
@@ -144,7 +151,7 @@ class MemberProfile:
             incarnation=incarnation,
             phase=phase,
             name=self.name.encode()[:MAX_NAME_BYTES].decode(errors="ignore"),
-            host=self.address.host,
+            hosts=(self.address.host, *self.alternate_hosts),
             port=self.address.port,
             roles=tuple(role for role in ("peer", "scheduler") if role in self.roles),
             protocol_min=MIN_PROTOCOL_VERSION,
@@ -172,7 +179,7 @@ def select_members_to_save(
 
     others = (member for member in members if member.node_id != me and member.address.port)
     known = [
-        SavedMember(member.node_id, member.address, member.is_live)
+        SavedMember(member.node_id, member.addresses, member.is_live)
         for member in nsmallest(MAX_SAVED_MEMBERS, others, key=rank)
     ]
     return (*known, *unseen_saved_members)[:MAX_SAVED_MEMBERS]
@@ -224,8 +231,8 @@ class GossipVerifier:
         payload = decode(signed.payload, MemberRecord, MAX_MEMBER_RECORD_BYTES)
         if payload.cluster_id != self.cluster_id:
             raise IntegrityError("member record belongs to another cluster")
-        if not payload.port or not is_unicast(payload.host):
-            raise IntegrityError("invalid member record: address must be a unicast IP and port")
+        if not payload.port or not all(map(is_connectable_host, payload.hosts)):
+            raise IntegrityError("invalid member record: expected a unicast address and a port")
         if not (payload.name + payload.zone).isprintable():
             raise IntegrityError("invalid member record: name or zone is not printable")
         return _build_member(signed, payload)
@@ -278,9 +285,9 @@ def _encode_accusation(
 
 
 def parse_unverified_address(record: Signed) -> Address:
-    """Return the address in a member record without verifying its signature."""
+    """Return the primary address in a member record without verifying its signature."""
     payload = decode(record.payload, MemberRecord, MAX_MEMBER_RECORD_BYTES)
-    return Address(payload.host, payload.port)
+    return Address(payload.hosts[0], payload.port)
 
 
 def _build_member(signed: Signed, payload: MemberRecord) -> Member:
@@ -289,7 +296,7 @@ def _build_member(signed: Signed, payload: MemberRecord) -> Member:
         node_id=signed.signer,
         public_key=signed.key,
         name=payload.name,
-        address=Address(payload.host, payload.port),
+        addresses=tuple(Address(host, payload.port) for host in payload.hosts),
         roles=frozenset(payload.roles),
         claimed_roles=frozenset(payload.roles),
         incarnation=payload.incarnation,

@@ -113,11 +113,13 @@ class PushPull:
         self._core = core
         self._seeds = seeds
         # Operators often give every node the same seed list, so it may include us.
-        self._join_targets = {seed: seed for seed in seeds if seed != core.me.address}
+        self._join_targets = {seed: seed for seed in seeds if seed not in core.me.addresses}
         for saved in saved_members:
-            if saved.was_alive:
-                target = saved.address if self._trust.cluster.requires_admission else saved.node_id
-                self._join_targets.setdefault(target, saved.address)
+            for address in saved.addresses if saved.was_alive else ():
+                if not self._trust.cluster.requires_admission:
+                    self._join_targets.setdefault(saved.node_id, address)
+                elif address not in core.me.addresses:
+                    self._join_targets[address] = address
         self._grace_deadline = trio.current_time() + JOIN_GRACE_PERIOD_S
         if not self._join_targets:
             self.mark_joined()
@@ -148,7 +150,7 @@ class PushPull:
             message = f"cannot resolve {seed}: {error.strerror or error}"
             self._record_join_failure(seed, NodeUnreachable(message))
             return
-        others = [address for address in addresses if address != core.me.address]
+        others = [address for address in addresses if address not in core.me.addresses]
         for address in others:
             member = core.table.get_by_address(address)
             if member is None or not member.is_live:
@@ -365,7 +367,7 @@ class PushPull:
             return
         try:
             claimed = parse_unverified_address(record)
-            if claimed == member.address:
+            if claimed in member.addresses:
                 return
             other, opened = await self._rpc.request_address(
                 member.address,

@@ -43,7 +43,7 @@ from gossipcache.errors import (
     ProtocolError,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, NodeId, derive_node_id
+from gossipcache.model.ids import Address, NodeId, derive_node_id, is_ip_address
 from gossipcache.model.results import JoinFailure
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport, TransportSecurity
@@ -230,6 +230,7 @@ class MembershipService:
         datagrams: DatagramSocket | None,
         advertise: Address | None,
         saved_members: tuple[SavedMember, ...] = (),
+        alternate_hosts: tuple[str, ...] = (),
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
@@ -241,6 +242,7 @@ class MembershipService:
             datagrams: The UDP socket, or None for a standalone node.
             advertise: The address at which other nodes reach this one.
             saved_members: Members from the previous run, contacted in addition to the seeds.
+            alternate_hosts: The other hosts at which this node listens on the same port.
         """
         profile = MemberProfile(
             self._trust.cluster.cluster_id,
@@ -249,6 +251,7 @@ class MembershipService:
             self._roles,
             self._admission,
             self._config.zone,
+            alternate_hosts,
         )
         seeds = self._config.join if datagrams is not None else ()
         core = self._core = SwimCore(
@@ -334,10 +337,11 @@ class MembershipService:
         self._is_ring_stale = True
         self._notify_changed()
 
-    def update_address(self, address: Address) -> None:
-        """Announce this node's new address to the cluster."""
+    def update_address(self, address: Address, alternate_hosts: tuple[str, ...] = ()) -> None:
+        """Announce this node's new addresses to the cluster."""
         if self._core is not None:
-            self._apply_effects(self._core.update_address(address, trio.current_time()))
+            now = trio.current_time()
+            self._apply_effects(self._core.update_address(address, now, alternate_hosts))
 
     async def leave(self) -> None:
         """Announce a graceful leave, and wait up to `LEAVE_TIMEOUT_S` for it to propagate."""
@@ -427,12 +431,22 @@ class MembershipService:
             self._is_ring_stale = False
         return self._ring
 
-    def resolve(self, node_id: NodeId) -> Address | None:
-        """Return a member's address from its signed record, falling back to the snapshot."""
+    def list_addresses(self, node_id: NodeId) -> tuple[Address, ...]:
+        """Return a member's addresses from its signed record, falling back to the snapshot.
+
+        An address that we are connected to comes first.
+        """
         member = self.get_member(node_id)
         if member is None:
-            return None if self._core is None else self._core.get_saved_address(node_id)
-        return None if member.address.port == 0 else member.address
+            return () if self._core is None else self._core.get_saved_addresses(node_id)
+        if member.address.port == 0:
+            return ()
+        host = self._rpc.get_remote_host(node_id)
+        return tuple(sorted(member.addresses, key=lambda address: address.host != host))
+
+    def resolve(self, node_id: NodeId) -> Address | None:
+        """Return the address at which a member is most likely to be reachable from here."""
+        return next(iter(self.list_addresses(node_id)), None)
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
         """Return the current problems, such as failed joins, duplicate keys and isolation."""
@@ -484,7 +498,7 @@ class MembershipService:
         for effect in effects:
             match effect:
                 case SendDatagram(address, message, key):
-                    self._transport.send(address, message, key)
+                    self._transport.send(self._route_datagram(address, key), message, key)
                 case MemberChanged(member):
                     self._on_member_changed(member)
                 case MemberReaped(node):
@@ -500,6 +514,22 @@ class MembershipService:
                     self._start_background_task(self._renew_lease, node)
         if self._core is not None:
             self._reschedule_timer(_get_next_deadline(self._core))
+
+    def _route_datagram(self, address: Address, key: PublicKey | None) -> Address:
+        """Replace a member's primary address with the one that its connection uses.
+
+        Datagrams can neither race addresses nor wait for DNS. If there is no connection yet, a
+        failed probe falls back to TCP and so opens one.
+        """
+        member = None if key is None else self.get_member(derive_node_id(key))
+        if member is None or address != member.address:
+            return address
+        host = self._rpc.get_remote_host(member.node_id)
+        if host is None or host == address.host:
+            return address
+        connected = Address(host, address.port)
+        is_announced = connected in member.addresses or not is_ip_address(address.host)
+        return connected if is_announced else address
 
     def _start_background_task(
         self, async_fn: Callable[..., Awaitable[None]], *args: object
@@ -555,9 +585,11 @@ class MembershipService:
 
     def send_datagram(self, node: NodeId, message: Message) -> None:
         """Send `message` to a member over UDP, or drop it if the address is unknown."""
-        address, member = self.resolve(node), self.get_member(node)
-        if address is not None:
-            self._transport.send(address, message, None if member is None else member.public_key)
+        if (member := self.get_member(node)) is not None:
+            key = member.public_key
+            self._transport.send(self._route_datagram(member.address, key), message, key)
+        elif (address := self.resolve(node)) is not None:
+            self._transport.send(address, message)
 
     def register_datagram_handler(
         self, message_type: type[M], handler: Callable[[M], None]
@@ -613,8 +645,8 @@ async def keepalive_loop(rpc: RpcTransport, membership: MembershipService, me: N
     when the set of schedulers or our own address changes.
     """
 
-    def get_endpoints() -> tuple[Address | None, list[NodeId]]:
-        return membership.resolve(me), membership.lease_schedulers(me)
+    def get_endpoints() -> tuple[tuple[Address, ...], list[NodeId]]:
+        return membership.list_addresses(me), membership.lease_schedulers(me)
 
     async def ping(node: NodeId) -> None:
         with suppress(GossipcacheError):

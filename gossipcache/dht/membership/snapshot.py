@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 from pathlib import PurePath
-from typing import Protocol
+from typing import Any, Protocol
 
 import trio
 
@@ -102,7 +102,7 @@ class MemberSnapshot:
             "members": [
                 {
                     "id": member.node_id.hex(),
-                    "address": str(member.address),
+                    "addresses": [str(address) for address in member.addresses],
                     "was_alive": member.was_alive,
                 }
                 for member in members
@@ -113,9 +113,9 @@ class MemberSnapshot:
         )
 
 
-def _parse_member(fields: dict[str, object]) -> SavedMember:
+def _parse_member(fields: dict[str, Any]) -> SavedMember:
     node_id = bytes.fromhex(str(fields["id"]))
     if len(node_id) != NODE_ID_BYTES:
         raise ValueError(f"invalid node ID length: {len(node_id)}")
-    address = parse_address(str(fields["address"]))
-    return SavedMember(NodeId(node_id), address, bool(fields["was_alive"]))
+    addresses = tuple(parse_address(str(address)) for address in fields["addresses"])
+    return SavedMember(NodeId(node_id), addresses, bool(fields["was_alive"]))

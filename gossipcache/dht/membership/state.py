@@ -307,9 +307,9 @@ class MembershipState:
         self._profile = replace(self._profile, admission=admission)
         self.set_phase(self.me.phase)
 
-    def update_address(self, address: Address) -> None:
-        """Publish a new record with a changed address."""
-        self._profile = replace(self._profile, address=address)
+    def update_address(self, address: Address, alternate_hosts: tuple[str, ...]) -> None:
+        """Publish a new record with changed addresses."""
+        self._profile = replace(self._profile, address=address, alternate_hosts=alternate_hosts)
         self.set_phase(self.me.phase)
 
     def update_roles(self, roles: frozenset[str]) -> None:

@@ -342,9 +342,9 @@ class SwimCore:
         """The members saved by the previous run that we have not heard from yet."""
         return self._anti_entropy.unseen_saved_members
 
-    def get_saved_address(self, node: NodeId) -> Address | None:
-        """Return the address saved for `node` by the previous run, if any."""
-        return self._anti_entropy.get_saved_address(node)
+    def get_saved_addresses(self, node: NodeId) -> tuple[Address, ...]:
+        """Return the addresses saved for `node` by the previous run."""
+        return self._anti_entropy.get_saved_addresses(node)
 
     def record_seed_node(self, address: Address, node: NodeId) -> None:
         """Remember the node ID at a seed address, so that the seed is skipped while it is alive."""
@@ -383,9 +383,11 @@ class SwimCore:
             self._start_probe(member.node_id, now)
         return self._drain_effects(now)
 
-    def update_address(self, address: Address, now: float) -> list[SwimEffect]:
-        """Announce this node's new address."""
-        self.state.update_address(address)
+    def update_address(
+        self, address: Address, now: float, alternate_hosts: tuple[str, ...] = ()
+    ) -> list[SwimEffect]:
+        """Announce this node's new addresses."""
+        self.state.update_address(address, alternate_hosts)
         self._timers.set("gossip-tick", now)
         return self._drain_effects(now)
 

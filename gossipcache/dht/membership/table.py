@@ -89,19 +89,20 @@ class MemberTable:
             insort(self._sorted_ids, node)
         elif old.is_live:
             self._digest -= old.digest_term
-        if old is not None and old.address != member.address:
+        if old is not None and old.addresses != member.addresses:
             self._unindex_address(old)
         self._members[node] = member
         self._short_digest = None
         if member.is_live:
             self._digest += member.digest_term
             # A mere state change must not reclaim an address that a newer member has taken over.
-            is_same = old is not None and (old.address, old.digest_term) == (
-                member.address,
+            is_same = old is not None and (old.addresses, old.digest_term) == (
+                member.addresses,
                 member.digest_term,
             )
-            if not is_same or member.address not in self._by_address:
-                self._by_address[member.address] = node
+            for address in member.addresses:
+                if not is_same or address not in self._by_address:
+                    self._by_address[address] = node
         if node == self._own_id:
             self.me = member
             self.topology_version += 1
@@ -120,7 +121,9 @@ class MemberTable:
         self._live_schedulers = sorted([*self._live_schedulers, *schedulers])
         self.live_peers = sorted([*self.live_peers, *(others.keys() - schedulers)])
         self.topology_version += 1
-        self._by_address.update((member.address, node) for node, member in others.items())
+        self._by_address.update(
+            (address, node) for node, member in others.items() for address in member.addresses
+        )
         self._probe_order += schedulers
         self._rng.shuffle(self._probe_order)
         self._digest += sum(member.digest_term for member in others.values())
@@ -218,5 +221,6 @@ class MemberTable:
         return self._dead_schedulers if member.is_dead and member.is_scheduler else None
 
     def _unindex_address(self, member: Member) -> None:
-        if self._by_address.get(member.address) == member.node_id:
-            del self._by_address[member.address]
+        for address in member.addresses:
+            if self._by_address.get(address) == member.node_id:
+                del self._by_address[address]

@@ -141,14 +141,17 @@ def _check_confinable(role: Role | None, prefixes: Sequence[str]) -> None:
 def seed_addresses(services: NodeContext) -> list[Address]:
     """Return the addresses that new nodes can use to join the cluster.
 
-    This node's address comes first if it is trusted, followed by those of the live schedulers.
+    This node's address comes first, followed by those of the other live schedulers, and then by
+    this node's alternate addresses. A peer omits its own.
     """
     membership = services.membership
     others = [membership.get_member(node) for node in services.other_alive_members()]
     schedulers = [member.node_id for member in others if member and member.is_scheduler]
-    own = [services.node_id] if services.policy.trust.is_trusted(services.node_id) else []
-    addresses = [membership.resolve(node) for node in (*own, *schedulers)]
-    return [address for address in addresses if address is not None][:MAX_TOKEN_ADDRESSES]
+    addresses = [address for node in schedulers if (address := membership.resolve(node))]
+    if not services.policy.trust.is_trusted(services.node_id):
+        return addresses[:MAX_TOKEN_ADDRESSES]
+    primary, *alternates = membership.me.addresses
+    return [primary, *addresses[: MAX_TOKEN_ADDRESSES - 1], *alternates]
 
 
 def resolve_node_id(services: NodeContext, name: str) -> NodeId:

@@ -13,6 +13,7 @@ from msgspec import Meta, field
 
 from gossipcache.protocol.codec import CompactRecord, Message
 from gossipcache.protocol.manifest import ClusterIdBytes, Count, NodeIdBytes
+from gossipcache.protocol.messages.rpc import MemberHosts
 from gossipcache.protocol.policy import EncodedAdmission
 from gossipcache.protocol.signing import Signature, Signed
 
@@ -34,15 +35,16 @@ class MemberRecord(CompactRecord, frozen=True):
     """A node's signed description of itself.
 
     `incarnation` versions the record, with the boot epoch in the upper 31 bits and a counter in the
-    lower 32. `host` is an IP address, never a host name. `name` and `zone` must be printable, and
-    `zone` is empty if none is configured. `admission` proves that a scheduler admitted the node.
+    lower 32. `hosts` are unicast IP addresses or host names, in the order in which to try them.
+    `name` and `zone` must be printable, and `zone` is empty if none is configured. `admission`
+    proves that a scheduler admitted the node.
     """
 
     cluster_id: ClusterIdBytes
     incarnation: Count
     phase: MemberPhase
     name: Annotated[str, Meta(max_length=64)]
-    host: Annotated[str, Meta(max_length=45)]
+    hosts: MemberHosts
     port: Annotated[int, Meta(ge=0, le=65535)]
     roles: Annotated[tuple[Literal["peer", "scheduler"], ...], Meta(max_length=2)]
     protocol_min: Annotated[int, Meta(ge=1, le=2**16)]

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
+from gossipcache.model.ids import MAX_HOST_CHARS, MAX_MEMBER_ADDRESSES
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import NodeIdBytes
 
@@ -29,6 +30,10 @@ serves pieces, because its firewall blocks inbound connections."""
 RefusalCode = Literal["version", "not_permitted", "protocol", "busy"]
 CallId = Annotated[int, Meta(ge=1, le=MAX_CALL_ID)]
 RpcBody = dict[str, Any]
+MemberHosts = Annotated[
+    tuple[Annotated[str, Meta(max_length=MAX_HOST_CHARS)], ...],
+    Meta(min_length=1, max_length=MAX_MEMBER_ADDRESSES),
+]
 
 
 class Hello(Message, frozen=True, kw_only=True, tag="hello"):
@@ -102,10 +107,10 @@ class ReverseDialResponse(Message, frozen=True, kw_only=True, tag="dial_asked"):
 
 
 class ReverseDialNotification(Message, frozen=True, kw_only=True, tag="dial_node"):
-    """A scheduler's instruction to connect to `node` at the IP address `host` and `port`."""
+    """A scheduler's instruction to connect to `node` at `port` on any of its `hosts`."""
 
     node: NodeIdBytes
-    host: Annotated[str, Meta(max_length=45)]
+    hosts: MemberHosts
     port: Annotated[int, Meta(ge=1, le=65535)]
 
 

@@ -75,7 +75,9 @@ def forge_accuser(accuser: SimMachine, accusation: Accusation) -> Accusation:
 def forge_address(victim: Member) -> Signed:
     """Return a newer record of `victim` with a different address and the old signature."""
     payload = decode(victim.record.payload, MemberRecord)
-    payload = msgspec.structs.replace(payload, incarnation=payload.incarnation + 1, host="10.7.7.7")
+    payload = msgspec.structs.replace(
+        payload, incarnation=payload.incarnation + 1, hosts=("10.7.7.7",)
+    )
     return Signed(encode(payload), victim.record.key, victim.record.signature)
 
 

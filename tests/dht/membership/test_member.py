@@ -78,8 +78,9 @@ def test_verify_record_rejects_wrong_domain_cluster_or_address() -> None:
     "host",
     [
         "",
-        "a.example.com",
-        "localhost",
+        "0",
+        "127.1",
+        "dns:a.example.com",
         "..",
         "\0",
         "10.0.0.1\0",
@@ -89,8 +90,10 @@ def test_verify_record_rejects_wrong_domain_cluster_or_address() -> None:
         "ff02::1",
     ],
 )
-def test_verify_record_requires_unicast_ip_address(host: str) -> None:
-    named = MemberProfile(CLUSTER_ID, "n", Address(host, 1), frozenset())
+def test_verify_record_requires_unicast_address_or_host_name(host: str) -> None:
+    named = MemberProfile(
+        CLUSTER_ID, "n", Address("a.example", 1), frozenset(), alternate_hosts=(host,)
+    )
     with pytest.raises(IntegrityError, match="unicast"):
         VERIFIER.verify_record(named.sign_record(identity(1), 1, "active").record)
 
@@ -125,6 +128,7 @@ def test_largest_record_fits_payload_limit() -> None:
         frozenset(("peer", "scheduler")),
         bytes(MAX_ADMISSION_BYTES),
         "ü" * (MAX_ZONE_BYTES // 2),
+        ("2001:db8:1111:2222:3333:4444:5555:6666",) * 3,
     )
     member = longest.sign_record(identity(1), MAX_INCARNATION, "joining")
     assert len(member.record.payload) <= MAX_MEMBER_RECORD_BYTES

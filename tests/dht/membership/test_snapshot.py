@@ -31,7 +31,7 @@ def make_member(number: int, *, roles: tuple[str, ...] = ("scheduler",)) -> Memb
 
 
 def make_saved_member(number: int, *, was_alive: bool = True) -> SavedMember:
-    return SavedMember(node_id(number), address(number), was_alive)
+    return SavedMember(node_id(number), (address(number),), was_alive)
 
 
 class StubMembership:
@@ -127,7 +127,7 @@ async def test_snapshot_of_another_cluster_is_overwritten(
 
 SHORT_ID = (
     b'{"version": 1, "cluster": "%s", "members": '
-    b'[{"id": "00", "address": "10.0.0.1:1", "was_alive": true}]}' % CLUSTER_ID.hex().encode()
+    b'[{"id": "00", "addresses": ["10.0.0.1:1"], "was_alive": true}]}' % CLUSTER_ID.hex().encode()
 )
 
 
@@ -201,7 +201,7 @@ async def test_loopback_node_ignores_other_node_at_saved_address(
     network = FakeNetwork()
     outsider, node = Node(network, 2, cluster=None), Node(network, 1, cluster=None)
     await nursery.start(outsider.run)
-    reused = SavedMember(node_id(5), address(2), was_alive=True)
+    reused = SavedMember(node_id(5), (address(2),), was_alive=True)
     await nursery.start(node.run, (reused,))
     await trio.sleep(60)
     assert (outsider.count_live(), node.count_live()) == (1, 1), "two clusters became one"

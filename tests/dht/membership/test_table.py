@@ -64,12 +64,12 @@ def test_get_successor_skips_dead_members() -> None:
 def test_get_by_address_returns_latest_claimant() -> None:
     first, second = MEMBERS[1:3]
     members_table = make_table_with_puts([first, second])
-    follower = replace(second, address=first.address)
+    follower = replace(second, addresses=first.addresses)
     members_table.put(follower)
     assert members_table.get_by_address(second.address) is None
     members_table.put(first.with_state("suspect"))
     assert members_table.get_by_address(first.address) == follower
-    members_table.put(replace(first, address=make_profile(99).address))
+    members_table.put(replace(first, addresses=(make_profile(99).address,)))
     assert members_table.get_by_address(first.address) == follower
     members_table.put(follower.with_state("dead"))
     members_table.remove(follower.node_id)

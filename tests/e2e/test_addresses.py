@@ -1,0 +1,89 @@
+"""End-to-end tests for machines with several networks, host names, NAT and firewalls."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bench.netns import Machine, create_network
+from tests.e2e.cluster import random_file, wait_until
+
+pytestmark = [pytest.mark.soak, pytest.mark.usefixtures("forked_commands")]
+
+
+def run_json(machine: Machine, *arguments: str, exit_code: int = 0) -> Any:
+    return json.loads(machine.gossipcache(*arguments, "--json", exit_code=exit_code).stdout)
+
+
+def add_interface(machine: Machine, device: str, address: str) -> None:
+    """Add an interface that leads to no other machine."""
+    machine.run("ip", "link", "add", device, "up", "type", "bridge")
+    machine.run("ip", "address", "add", address, "dev", device)
+
+
+def list_addresses(viewer: Machine, machine: Machine) -> list[str]:
+    members = run_json(viewer, "members")["members"]
+    return [text for m in members if m["name"] == machine.name for text in m["addresses"]]
+
+
+def check_transfer(source: Machine, target: Machine, name: str, size: int = 3_000_000) -> None:
+    file = random_file(source.directory / name, size)
+    source.gossipcache("import", "-i", name, file)
+    target.gossipcache("export", name, name, "--timeout", "20s")
+    assert (target.directory / name).read_bytes() == file.read_bytes()
+
+
+def test_cluster_works_without_flags_when_default_route_is_wrong(tmp_path: Path) -> None:
+    with create_network(tmp_path, 2) as network:
+        one, two = network.machines
+        network.partition(one, two)
+        for number, machine in enumerate(network.machines, 1):
+            add_interface(machine, "docker0", "172.17.0.1/16")
+            add_interface(machine, "tun0", f"10.8.{number}.1/24")
+        network.link(one, two, "eth1", "192.168.56")
+        two.gossipcache("join", run_json(one, "cluster", "init")["code"])
+        check_transfer(two, one, "first")
+        check_transfer(one, two, "second")
+        hosts = ("192.168.56.1", one.address, "10.8.1.1", "172.17.0.1")
+        expected = [f"{host}:7101" for host in hosts]
+        wait_until(lambda: list_addresses(two, one) == expected, "the working address is first")
+        one.gossipcache("doctor")
+
+
+def test_peers_reach_scheduler_when_each_shares_another_network_with_it(tmp_path: Path) -> None:
+    with create_network(tmp_path, 3) as network:
+        scheduler, *peers = network.machines
+        for number, peer in enumerate(peers, 1):
+            network.partition(scheduler, peer)
+            network.link(scheduler, peer, f"eth{number}", f"192.168.{number}")
+        scheduler.gossipcache("cluster", "init")
+        for peer in peers:
+            peer.gossipcache("join", run_json(scheduler, "cluster", "invite")["code"])
+        for peer in peers:
+            peer.gossipcache("node", "restart")
+            check_transfer(scheduler, peer, f"for-{peer.name}")
+        check_transfer(peers[0], peers[1], "between-peers")
+        for machine in network.machines:
+            machine.gossipcache("doctor")  # This also checks UDP.
+
+
+def test_node_with_docker0_recovers_when_its_address_returns(tmp_path: Path) -> None:
+    with create_network(tmp_path, 2) as network:
+        server, laptop = network.machines
+        for machine in network.machines:
+            add_interface(machine, "docker0", "172.17.0.1/16")
+        laptop.gossipcache("join", run_json(server, "cluster", "init")["code"])
+        laptop.run("ip", "-4", "address", "flush", "dev", "eth0")
+        wait_until(lambda: list_addresses(laptop, laptop) == ["172.17.0.1:7101"], "it is noticed")
+        time.sleep(3)
+        laptop.run("ip", "address", "add", f"{laptop.address}/32", "dev", "eth0")
+        laptop.run("ip", "route", "add", "10.77.0.254", "dev", "eth0")
+        laptop.run("ip", "route", "add", "default", "via", "10.77.0.254")
+        expected = [f"{laptop.address}:7101", "172.17.0.1:7101"]
+        wait_until(lambda: list_addresses(laptop, laptop) == expected, "it is announced again")
+        server.gossipcache("members", "--expect", "2", "--timeout", "20s")
+        check_transfer(laptop, server, "file")
