@@ -92,9 +92,11 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
                 root, schedulers = _fetch_root_certificate(address, invite)
                 addresses += [other for other in schedulers if other not in addresses]
                 credentials, members = _enroll_at_address(address, root, invite, identity)
-                return credentials, list(members or map(str, invite.addresses))
             except (OSError, ProtocolError, ClusterMismatch, Busy, NodeUnreachable) as error:
                 failures[address] = error  # Only a verified scheduler's rejection is final.
+            else:
+                home.write_invite_hosts(credentials.cluster_id, invite.addresses)
+                return credentials, list(members or map(str, invite.addresses))
         is_busy = any(isinstance(error, Busy) for error in failures.values())
         if not is_busy or time.monotonic() > deadline:
             break

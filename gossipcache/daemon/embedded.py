@@ -90,8 +90,12 @@ async def running_node(
             (home.path / format_journal_name(LOOPBACK_CLUSTER.cluster_id)).unlink(missing_ok=True)
         if settings.origin("listen") in ("file", "default"):
             config = replace(config, listen=await _reuse_previous_port(home, config.listen))
-        if credentials is not None and not config.join:
-            config = replace(config, join=tuple(map(parse_address, home.read_seed_addresses())))
+        if credentials is not None:
+            if settings["forget_members"]:
+                home.write_invite_hosts(credentials.cluster_id, ())
+            seeds = config.join or map(parse_address, home.read_seed_addresses())
+            hosts = map(parse_address, home.read_invite_hosts(credentials.cluster_id))
+            config = replace(config, join=tuple(dict.fromkeys((*seeds, *hosts))))
     node = Node(create_real_env(), config, identity, credentials)
     async with trio.open_nursery() as nursery:
         try:

@@ -13,7 +13,7 @@ import os
 import re
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields
 from functools import cache
@@ -42,6 +42,7 @@ from gossipcache.home.host import (
     identify_process,
     is_on_network_file_system,
 )
+from gossipcache.model.ids import DNS_PREFIX, Address, is_ip_address
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 HOME_VERSION = 1
@@ -108,6 +109,7 @@ class Home:
         """The members known in the last run; see `gossipcache.dht.membership.snapshot`."""
         self._port_path = self.path / "node.port"
         self._seeds_path = self.path / "node.seeds"
+        self._invite_hosts_path = self.path / "node.invite-hosts"
         self._config_lock_path = self.path / "config.lock"
         self._hosts_path = self.path / "node.hosts"
         self._version_path = self.path / "version"
@@ -316,6 +318,16 @@ class Home:
     def write_seed_addresses(self, seeds: list[str]) -> None:
         """Save the member addresses received during enrollment."""
         write_private_file(self._seeds_path, json.dumps({"seeds": seeds}).encode())
+
+    def read_invite_hosts(self, cluster_id: bytes) -> list[str]:
+        """Return the host names in the invite for this cluster, as `dns:` seeds."""
+        seeds: list[str] = _read_json_object(self._invite_hosts_path).get(cluster_id.hex(), [])
+        return seeds
+
+    def write_invite_hosts(self, cluster_id: bytes, addresses: Iterable[Address]) -> None:
+        """Save the host names among an invite's addresses, which outlive any member's address."""
+        seeds = [f"{DNS_PREFIX}{item}" for item in addresses if not is_ip_address(item.host)]
+        write_private_file(self._invite_hosts_path, json.dumps({cluster_id.hex(): seeds}).encode())
 
     def has_saved_members(self) -> bool:
         """Return whether the previous run saved any member addresses to reconnect to."""

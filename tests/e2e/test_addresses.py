@@ -87,3 +87,25 @@ def test_node_with_docker0_recovers_when_its_address_returns(tmp_path: Path) -> 
         wait_until(lambda: list_addresses(laptop, laptop) == expected, "it is announced again")
         server.gossipcache("members", "--expect", "2", "--timeout", "20s")
         check_transfer(laptop, server, "file")
+
+
+@pytest.mark.parametrize("restart", [True, False], ids=["restarted", "running"])
+def test_peer_finds_moved_scheduler_by_name_in_invite(tmp_path: Path, restart: bool) -> None:
+    with create_network(tmp_path, 2) as network:
+        scheduler, peer = network.machines
+        hosts = tmp_path / "hosts"
+        hosts.write_text(f"{scheduler.address} cache\n")
+        peer.run("mount", "--bind", hosts, "/etc/hosts")
+        scheduler.gossipcache("cluster", "init")
+        invite = run_json(scheduler, "cluster", "invite", "--address", "cache:7101")
+        peer.gossipcache("join", invite["code"])
+        scheduler.gossipcache("node", "stop")
+        if restart:
+            peer.gossipcache("node", "stop")
+        network.change_address(scheduler, "10.77.0.11")
+        network.change_address(peer, "10.77.0.12")
+        hosts.write_text("".join(f"10.77.0.{number} cache\n" for number in (10, 12, 11)))
+        for machine in network.machines:
+            machine.gossipcache("node", "start")
+        scheduler.gossipcache("members", "--expect", "2", "--timeout", "30s")
+        check_transfer(scheduler, peer, "file")

@@ -162,12 +162,19 @@ class AntiEntropy:
         if self._has_tried_seeds:
             self._rejoin_saved_members(now, is_alone=is_alone)
         self._has_tried_seeds = True
-        missing = [seed for seed in self._seeds if is_isolated or not self._is_seed_live(seed)]
+        missing = [
+            seed
+            for seed in self._seeds
+            if not seed.is_dns and (is_isolated or not self._is_seed_live(seed))
+        ]
         if is_isolated and self._is_authenticated:
             for member in self._table.sample_schedulers(1):
                 missing += member.addresses
         if missing and not is_alone:
             missing = [self._rng.choice(missing)]
+        # Peers are many, so they query DNS only while they have no scheduler.
+        if self._table.me.is_scheduler or is_isolated or self._table.live_count == 1:
+            missing += [seed for seed in self._seeds if seed.is_dns]
         for seed in missing:
             self._emit(StartJoin(seed))
 

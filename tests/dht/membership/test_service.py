@@ -269,6 +269,23 @@ async def test_nodes_discover_each_other_through_dns_seed(
     await wait_until(lambda: [node.count_live() for node in nodes] == [3, 3, 3])
 
 
+async def test_peer_resolves_dns_seed_again_only_when_schedulers_are_lost(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    network = FakeNetwork()
+    network.dns_addresses = [address(0)]
+    peer = Node(network, 2, join=(Address("dns:gossipcache", 7101),), roles=PEER)
+    old, new = Node(network, 0), Node(network, 1)
+    for node in (old, new, peer):
+        await nursery.start(node.run)
+    await wait_until(peer.service.joined.is_set)
+    network.dns_addresses = [address(8), address(9), address(1)]
+    await trio.sleep(60)
+    assert new.count_live() == 1
+    old.scope.cancel()
+    await wait_until(lambda: peer.service.is_alive(node_id(1)), limit_s=20)
+
+
 async def test_dns_seed_discovers_new_node_at_dead_members_address(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
