@@ -196,6 +196,25 @@ class Network:
             machine.run("ip", "address", "add", f"{prefix}.{number}/24", "dev", device)
             machine.run("ip", "link", "set", device, "up")
 
+    def publish_port(self, host: Machine, container: Machine, port: int, target_port: int) -> None:
+        """Move `container` behind NAT on `host`, and forward `port` to it as `docker -p` does."""
+        if shutil.which("nft") is None:
+            raise NamespacesUnavailable("NAT requires the 'nft' command")
+        container.run("ip", "link", "del", "eth0")
+        self.link(host, container, "docker0", "172.17.0")
+        container.address = "172.17.0.2"
+        container.run("ip", "route", "add", "default", "via", "172.17.0.1")
+        host.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+        forward = f"th dport {port} dnat to {container.address}:{target_port}"
+        for command in (
+            "add table nat",
+            "add chain nat inbound { type nat hook prerouting priority -100; }",
+            "add chain nat outbound { type nat hook postrouting priority 100; }",
+            f"add rule nat inbound iif eth0 meta l4proto {{ tcp, udp }} {forward}",
+            "add rule nat outbound oif eth0 masquerade",
+        ):
+            host.run("nft", command)
+
     def limit_bandwidth(self, machine: Machine, bytes_per_s: int) -> None:
         """Limit a machine's bandwidth to `bytes_per_s` in each direction."""
         bucket = f"root tbf rate {8 * bytes_per_s}bit burst {_BURST_BYTES}b latency 100ms".split()

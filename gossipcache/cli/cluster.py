@@ -88,6 +88,11 @@ listen_option = click.option(
     metavar="HOST:PORT",
     help="Address to listen on (default: as configured, or port 7101 on all interfaces).",
 )
+advertise_option = click.option(
+    "--advertise",
+    metavar="HOST:PORT",
+    help="Address or host name that other nodes connect to, such as a container's published port.",
+)
 
 
 @click.command("members", epilog=format_examples("members --expect 3 --timeout 30s"))
@@ -143,6 +148,7 @@ def cluster_group() -> None:
 
 @cluster_group.command("init", epilog=format_examples("cluster init --listen 10.0.0.1:7101"))
 @listen_option
+@advertise_option
 @click.option(
     "--recovery-file",
     metavar="PATH",
@@ -150,7 +156,9 @@ def cluster_group() -> None:
 )
 @global_options
 @pass_options
-def init_command(options: GlobalOptions, listen: str | None, recovery_file: str | None) -> None:
+def init_command(
+    options: GlobalOptions, listen: str | None, advertise: str | None, recovery_file: str | None
+) -> None:
     """Create a cluster with this node as its first member.
 
     Starts the node and prints the command that other machines run to join. Files that are already
@@ -176,7 +184,7 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
     )
     write_private_file(recovery, root_seed.hex().encode() + b"\n")
     try:
-        ready = _restart_as_member(options, credentials, [], listen)
+        ready = _restart_as_member(options, credentials, [], listen, advertise)
     except (GossipcacheError, OSError):
         if not home.credentials_path.exists():
             recovery.unlink()
@@ -566,9 +574,12 @@ def set_settings_command(options: GlobalOptions, changes: tuple[str, ...]) -> No
 @click.command("join", epilog=format_examples("join gc1-..."))
 @click.argument("code", metavar="[TOKEN]", required=False)
 @listen_option
+@advertise_option
 @global_options
 @pass_options
-def join_command(options: GlobalOptions, code: str | None, listen: str | None) -> None:
+def join_command(
+    options: GlobalOptions, code: str | None, listen: str | None, advertise: str | None
+) -> None:
     """Join a cluster using an invite token.
 
     TOKEN is the output of 'gossipcache cluster init' or 'gossipcache cluster invite', a file that
@@ -606,7 +617,7 @@ def join_command(options: GlobalOptions, code: str | None, listen: str | None) -
     new_credentials = None if credentials is current_credentials else credentials
     running = (
         home.read_running_node()
-        if new_credentials is None and listen is None and home.is_locked()
+        if new_credentials is None and not (listen or advertise) and home.is_locked()
         else None
     )
     if running is not None and _is_connected_to_cluster(home, running, seeds):
@@ -614,7 +625,7 @@ def join_command(options: GlobalOptions, code: str | None, listen: str | None) -
         ready = parse_ready_line(running.ready)
         result = ControlClient(home).call("GET", "/v1/members")
     else:
-        ready = _restart_as_member(options, new_credentials, seeds, listen)
+        ready = _restart_as_member(options, new_credentials, seeds, listen, advertise)
         result = _wait_for_other_members(ControlClient(home))
     count = _count_alive_members(result)
     options.print_result(
@@ -680,7 +691,11 @@ def _wait_for_other_members(client: ControlClient) -> dict[str, Any]:
 
 
 def _restart_as_member(
-    options: GlobalOptions, credentials: Credentials | None, seeds: list[str], listen: str | None
+    options: GlobalOptions,
+    credentials: Credentials | None,
+    seeds: list[str],
+    listen: str | None,
+    advertise: str | None,
 ) -> dict[str, str]:
     """Restart the node as a cluster member, and return the fields of its ready line.
 
@@ -692,17 +707,22 @@ def _restart_as_member(
         seeds: Addresses of members to join.
         listen: The address to listen on. If neither this nor the configuration sets one, use
             `DEFAULT_PORT`, or any free port if that is taken.
+        advertise: The address to announce instead of this machine's own.
     """
     home, current_credentials = options.home, options.home.read_credentials()
     default_address: Address | None = None
-    settings = read_settings(home, {})
+    settings = read_settings(home, {"advertise": advertise})
     if listen is None and settings.origin("listen") == "default":
         default_address = Address(
             _choose_listen_host([parse_address(seed) for seed in seeds]), DEFAULT_PORT
         )
         listen = str(default_address)
     changes: dict[str, object] = {} if listen is None else {"listen": listen}
-    flags: dict[str, object] = {"join": seeds}
+    flags: dict[str, object] = {"join": seeds, "advertise": advertise}
+    if advertise is not None:
+        changes["advertise"] = advertise
+    if settings["advertise"] is not None:
+        default_address = None  # The advertised port is forwarded to this one, so we cannot move.
     if current_credentials is None and settings.origin("join") == "file":
         # Saved loopback seeds predate the credentials, so they are not members of this cluster.
         remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]

@@ -74,7 +74,7 @@ def _add_setting_options(command: F) -> F:
         click.option("--forget-members", is_flag=True, hidden=True,
                      help="Discard the remembered members and any saved --join address."),
         click.option("--advertise", metavar="HOST:PORT",
-                     help="Address that other nodes connect to, if different from --listen."),
+                     help="Address or host name that other nodes connect to, if not --listen."),
         click.option("--role", "roles", multiple=True, type=click.Choice(("peer", "scheduler")),
                      hidden=True, help="Role of this node (default: both). Can be repeated."),
         click.option("--zone", metavar="ZONE",

@@ -109,3 +109,24 @@ def test_peer_finds_moved_scheduler_by_name_in_invite(tmp_path: Path, restart: b
             machine.gossipcache("node", "start")
         scheduler.gossipcache("members", "--expect", "2", "--timeout", "30s")
         check_transfer(scheduler, peer, "file")
+
+
+def test_containers_form_cluster_when_they_advertise_published_ports(tmp_path: Path) -> None:
+    with create_network(tmp_path, 4) as network:
+        one, two, first_host, second_host = network.machines
+        hosts = tmp_path / "hosts"
+        hosts.write_text(f"{second_host.address} second-host\n")
+        one.run("mount", "--bind", hosts, "/etc/hosts")
+        network.publish_port(first_host, one, 8101, 7101)
+        network.publish_port(second_host, two, 8102, 7101)
+        created = one.gossipcache("cluster", "init", "--advertise", f"{first_host.address}:8101")
+        joined = two.gossipcache(
+            "join", created.stdout.split()[-1], "--advertise", "second-host:8102"
+        )
+        assert created.stderr == joined.stderr == ""
+        two.gossipcache("node", "restart")
+        assert list_addresses(one, two) == ["second-host:8102"]
+        check_transfer(one, two, "first")
+        check_transfer(two, one, "second")
+        for machine in (one, two):
+            machine.gossipcache("doctor")
