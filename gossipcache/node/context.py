@@ -100,6 +100,8 @@ class NodeContext:
     """The Trio time until which commands do not evict merely to maintain `min_free`."""
     running_copies: dict[trio.CancelScope, Reference] = field(default_factory=dict)
     """The downloads that other nodes have requested, which eviction may cancel."""
+    unreachable_until: dict[NodeId, float] = field(default_factory=dict)
+    """The holders whose blobs are relayed without waiting for another dial to time out."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
     """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
     recent_manifests: dict[tuple[TaskId, str], SignedManifest] = field(default_factory=dict)

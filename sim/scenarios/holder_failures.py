@@ -6,7 +6,7 @@ import trio
 
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
-from sim.faults import Kill, Pause, Restart
+from sim.faults import Kill, PartialPartition, Pause, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.export_faults import busiest_parent, export_with_fault
 
@@ -33,6 +33,22 @@ async def wiped_holder(ctx: ScenarioContext) -> None:
     if holders != ["n0"]:
         cluster.report_violation(f"expected holders ['n0'], got {holders}")
     final_checks.check_download_sources(cluster, await cluster.export("n1", CID), ("n0",))
+
+
+@scenario("unreachable-holder")
+async def unreachable_holder(ctx: ScenarioContext) -> None:
+    """Cut the link to the only holder; exports must get its files through a third node."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    for cid in ("first", "second"):
+        await cluster.import_content("n0", cid, FILE_BYTES)
+    await ctx.faults.inject(PartialPartition(one="n0", other="n1", for_s=300.0))
+    for cid, limit_s in (("first", 20.0), ("second", 10.0)):
+        started_at = trio.current_time()
+        await cluster.export("n1", cid)
+        elapsed_s = cluster.metrics[f"{cid} export s"] = trio.current_time() - started_at
+        if elapsed_s > limit_s:
+            cluster.report_violation(f"the {cid} export took {elapsed_s:.1f} s")
 
 
 @scenario("two-parents")

@@ -130,3 +130,21 @@ def test_containers_form_cluster_when_they_advertise_published_ports(tmp_path: P
         check_transfer(two, one, "second")
         for machine in (one, two):
             machine.gossipcache("doctor")
+
+
+def test_peers_exchange_files_when_both_are_behind_firewalls(tmp_path: Path) -> None:
+    with create_network(tmp_path, 3) as network:
+        scheduler, one, two = network.machines
+        scheduler.gossipcache("cluster", "init")
+        for peer in (one, two):
+            network.block_traffic(None, peer, port=7101)
+            peer.gossipcache("join", run_json(scheduler, "cluster", "invite")["code"])
+        check_transfer(one, two, "large", 20_000_000)
+        check_transfer(two, one, "small", 1000)
+        (one.directory / "tree").mkdir()
+        sizes = {"a": 1000, "b": 20_000_000, "c": 70_000_000}
+        files = [random_file(one.directory / "tree" / name, size) for name, size in sizes.items()]
+        one.gossipcache("import", "-i", "tree", "tree")
+        two.gossipcache("export", "tree", "tree")
+        for file in files:
+            assert (two.directory / "tree" / file.name).read_bytes() == file.read_bytes()

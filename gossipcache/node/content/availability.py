@@ -25,6 +25,7 @@ from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S
 from gossipcache.model.units import format_count, format_time
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.health_checks import measure_clock_skew
+from gossipcache.node.content.relay import request_relay_copy
 from gossipcache.node.context import NodeContext, format_task_name, matches_query, not_found_error
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
@@ -259,7 +260,8 @@ async def diagnose_stall(
 
     The download fails early if waiting is pointless: all copies are corrupt, their nodes have been
     offline for as long as a download waits, or no node has announced a copy for several seconds.
-    A blob that is no longer current fails as soon as it has no live holder.
+    A blob that is no longer current fails as soon as it has no live holder. If the holders are
+    alive but unreachable, another node is asked to relay the blob.
     """
     try:
         holders = await services.announcer.find_holders(
@@ -268,7 +270,10 @@ async def diagnose_stall(
     except (NodeUnreachable, TimedOut):
         holders = None
     online = () if holders is None else holders.online
+    relay_failure = await request_relay_copy(services, signed, online, faults)
     copies = await list_unavailable_copies(services, signed, online, faults)
+    if relay_failure:
+        copies.append(UnavailableCopy("no other node", f"can relay it: {relay_failure}"))
     if holders is None and not copies:
         copies = [UnavailableCopy("its schedulers", "did not report any copies")]
     error = make_unavailable_error(signed.manifest.cid, signed.manifest.tag, copies)
