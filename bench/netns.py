@@ -215,6 +215,12 @@ class Network:
         ):
             host.run("nft", command)
 
+    def drop_large_packets(self, machine: Machine, mtu_bytes: int) -> None:
+        """Drop packets to `machine` that exceed `mtu_bytes`, without sending an ICMP error."""
+        route = (machine.address, "dev", machine.name, "mtu", "lock", str(mtu_bytes))
+        self._run_on_router("ip", "route", "replace", *route)
+        self._run_on_router("ip", "rule", "add", "iif", "lo", "ipproto", "icmp", "blackhole")
+
     def limit_bandwidth(self, machine: Machine, bytes_per_s: int) -> None:
         """Limit a machine's bandwidth to `bytes_per_s` in each direction."""
         bucket = f"root tbf rate {8 * bytes_per_s}bit burst {_BURST_BYTES}b latency 100ms".split()

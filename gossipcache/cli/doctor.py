@@ -37,6 +37,7 @@ from gossipcache.model.units import format_size, format_time
 MIN_FREE_DISK_BYTES = 2**30
 CHECK_TIMEOUT_S = 3.0
 INBOUND_CHECK_TIMEOUT_S = 15.0
+PATH_CHECK_TIMEOUT_S = 15.0
 MAX_CLOCK_SKEW_S = 60.0
 """Warn well before the skew reaches the protocol's limit of 5 minutes."""
 MAX_LISTED_PASSING_CHECKS = 20
@@ -121,6 +122,8 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
         yield from _convert_errors_to_findings("reach", _check_inbound_connectivity(client))
         yield from _convert_errors_to_findings("clocks", _check_clocks(client))
         yield _run_check("round trip", lambda: _check_import_and_export(client))
+        # This comes last, because a lost message blocks its connection for the other checks.
+        yield from _convert_errors_to_findings("transfer", _check_paths(client))
 
 
 def _run_offline_checks(home: Home) -> Iterator[DoctorFinding]:
@@ -259,6 +262,23 @@ def _check_clocks(client: ControlClient) -> Iterator[DoctorFinding]:
         detail = f"{abs(view['skew_s']):.1f} s {side} this node (± {view['within_s']:.1f} s)"
         hint = "synchronize both clocks with NTP, or files will expire too early or too late"
         yield DoctorFinding(f"clock {view['name']}", ok, detail, "" if ok else hint)
+
+
+def _check_paths(client: ControlClient) -> Iterator[DoctorFinding]:
+    """Check that full-size packets reach other members, which a TCP connect does not prove."""
+    for view in client.call("GET", "/v1/paths", timeout_s=PATH_CHECK_TIMEOUT_S)["paths"]:
+        name, host = f"transfer {view['name']}", parse_address(view["address"]).host
+        if view["ok"]:
+            yield DoctorFinding(name, True, "large packets pass in both directions")
+            continue
+        yield DoctorFinding(
+            name,
+            False,
+            f"TCP connects to {host}, but large messages time out; unless that node is frozen, the"
+            " path is an MTU black hole",
+            f"find the largest SIZE for which 'ping -M do -s SIZE {host}' works, then run"
+            " 'ip link set DEVICE mtu SIZE' on this machine",
+        )
 
 
 def _diagnose_task(client: ControlClient, cid: str, tag: str) -> Iterator[DoctorFinding]:

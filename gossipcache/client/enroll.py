@@ -300,4 +300,6 @@ def _describe_failure(error: OSError | GossipcacheError) -> str:
         return "the node's certificate was not issued by this cluster"
     if isinstance(error, ssl.SSLError):
         return "not a gossipcache node"
+    if isinstance(error, TimeoutError) and "handshake" in str(error):
+        return "TCP connects, but TLS times out; if the node is healthy, lower this machine's MTU"
     return error.strerror or str(error)

@@ -189,6 +189,7 @@ ROUTES = (
              {**_TIMEOUT_PARSERS, "expect": IntRangeParser(1)}, role="user"),
     ApiRoute("GET", "/v1/clocks", handlers.measure_clock_offsets, role="user"),
     ApiRoute("GET", "/v1/reach", handlers.check_reachability, role="user"),
+    ApiRoute("GET", "/v1/paths", handlers.check_paths, role="user"),
     ApiRoute("GET", "/v1/ring", handlers.get_ring, OptionalTaskParams, _CURRENT_QUERY_PARSERS,
              role="user"),
     ApiRoute("GET", "/v1/transfers", handlers.list_transfers, role="user"),

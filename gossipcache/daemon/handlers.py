@@ -203,6 +203,10 @@ async def check_reachability(call: ApiCall, _params: NoParams) -> object:
     return {"reach": await call.node.check_reachability()}
 
 
+async def check_paths(call: ApiCall, _params: NoParams) -> object:
+    return {"paths": await call.node.check_paths()}
+
+
 async def get_ring(call: ApiCall, params: OptionalTaskParams) -> object:
     return call.node.describe_ring(params.task)
 

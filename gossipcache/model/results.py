@@ -568,6 +568,15 @@ class Reachability(Struct, frozen=True):
     """Whether the member can still download from this node through a reverse connection."""
 
 
+class PathCheck(Struct, frozen=True):
+    """Whether full-size packets pass between this node and a member that small ones reach."""
+
+    node: str
+    name: str
+    address: str
+    ok: bool
+
+
 class RingShare(Struct, frozen=True):
     """The fraction of the hash ring that a scheduler owns, from 0 to 1."""
 

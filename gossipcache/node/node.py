@@ -368,6 +368,7 @@ class Node:
     # Status
 
     measure_clock_offsets = _bind(health_checks.measure_clock_skews)
+    check_paths = _bind(health_checks.check_paths)
     check_reachability = _bind(health_checks.check_reachability)
 
     def members(self) -> tuple[MemberInfo, ...]:

@@ -32,6 +32,7 @@ from gossipcache.node.cluster.health_checks import (
     handle_clock_request,
     handle_dial_back_datagram,
     handle_dial_back_request,
+    handle_path_probe,
 )
 from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.cluster.recovery import handle_readmit_request
@@ -60,6 +61,7 @@ from gossipcache.protocol.messages.diagnostics import (
     ClockRequest,
     DialBackDatagram,
     DialBackRequest,
+    PathProbeRequest,
 )
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
@@ -280,6 +282,7 @@ class NodeServices:
         register(ForgetRequest, partial(handle_forget_request, services))
         register(ReadmitRequest, partial(handle_readmit_request, services))
         register(ClockRequest, partial(handle_clock_request, services))
+        register(PathProbeRequest, handle_path_probe)
         register(DialBackRequest, partial(handle_dial_back_request, services))
         register(
             InlineContentRequest, partial(handle_inline_request, services, scheduler.sample_holders)

@@ -25,6 +25,7 @@ USER_ROUTES = {
     "GET /v1/limits",
     "GET /v1/members",
     "GET /v1/reach",
+    "GET /v1/paths",
     "GET /v1/ring",
     "GET /v1/status",
     "GET /v1/tasks",

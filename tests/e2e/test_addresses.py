@@ -148,3 +148,30 @@ def test_peers_exchange_files_when_both_are_behind_firewalls(tmp_path: Path) -> 
         two.gossipcache("export", "tree", "tree")
         for file in files:
             assert (two.directory / "tree" / file.name).read_bytes() == file.read_bytes()
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["connected", "restarted"])
+def test_doctor_names_mtu_black_hole_until_mtu_is_lowered(tmp_path: Path, restart: bool) -> None:
+    with create_network(tmp_path, 2) as network:
+        one, two = network.machines
+        two.gossipcache("join", run_json(one, "cluster", "init")["code"])
+        assert "ok   transfer machine-1" in two.gossipcache("doctor").stdout
+        network.drop_large_packets(two, 1400)
+        if restart:
+            two.gossipcache("node", "restart")
+        checks = run_json(two, "doctor", exit_code=1)["checks"]
+        (finding,) = (check for check in checks if check["check"].startswith("transfer"))
+        assert "MTU black hole" in finding["detail"]
+        assert one.address in finding["hint"]
+        two.run("ip", "link", "set", "eth0", "mtu", "1372")
+        two.gossipcache("node", "restart")
+        two.gossipcache("members", "--expect", "2", "--timeout", "20s")
+        check_transfer(one, two, "file")
+
+
+def test_join_suggests_lower_mtu_when_large_packets_are_dropped(tmp_path: Path) -> None:
+    with create_network(tmp_path, 2) as network:
+        one, two = network.machines
+        network.drop_large_packets(two, 1400)
+        code = run_json(one, "cluster", "init")["code"]
+        assert "MTU" in two.gossipcache("join", code, exit_code=4).stderr

@@ -43,6 +43,7 @@ from gossipcache.model.results import (
     MemberInfo,
     NamedNode,
     NodeStatus,
+    PathCheck,
     ProbedNode,
     Progress,
     ProgressCallback,
@@ -414,6 +415,9 @@ class FakeNode(Node):
         self, timeout_s: float = 0.0, *, stop_on_success: bool = False
     ) -> tuple[Reachability, ...]:
         return self.reachability
+
+    async def check_paths(self) -> list[PathCheck]:
+        return []
 
     async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
         if self.skews_s is None:

@@ -1,4 +1,4 @@
-"""Measure clock skew against other members, and check that they can reach this node."""
+"""Measure clock skew against other members, and check the network paths to and from them."""
 
 from __future__ import annotations
 
@@ -6,20 +6,25 @@ from contextlib import suppress
 
 import trio
 
+from gossipcache.dht.membership.member import MAX_SAVED_MEMBERS, SavedMember
 from gossipcache.errors import Busy, GossipcacheError, TimedOut
-from gossipcache.model.ids import NodeId
-from gossipcache.model.results import ClockOffset, Reachability
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.model.results import ClockOffset, PathCheck, Reachability
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import is_firewall_error
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.diagnostics import (
     NONCE_BYTES,
+    PATH_PROBE_BYTES,
     ClockRequest,
     ClockResponse,
     DialBackDatagram,
     DialBackRequest,
     DialBackResponse,
+    PathProbeRequest,
+    PathProbeResponse,
 )
+from gossipcache.system.concurrency import map_concurrent
 
 CLOCK_REQUEST_TIMEOUT_S = 3.0
 REACHABILITY_TIMEOUT_S = 5.0
@@ -27,6 +32,8 @@ MAX_DIAL_BACK_PEERS = 3
 DIAL_BACK_DATAGRAM_TIMEOUT_S = 0.5
 DIAL_BACK_TIMEOUT_MARGIN_S = 1.0
 MAX_FAILURE_MESSAGE_CHARS = 500
+PATH_PROBE_TIMEOUT_S = 4.0
+"""Less than the handshake timeout, so that a stuck handshake also raises `TimedOut`."""
 
 
 async def handle_clock_request(
@@ -78,6 +85,50 @@ async def measure_clock_skew(
         skew_s=response.wall_time_ms / 1000 - (before_s + after_s) / 2,
         within_s=max(0.0, after_s - before_s) / 2,
     )
+
+
+async def handle_path_probe(_peer: Peer, message: PathProbeRequest) -> PathProbeResponse:
+    return PathProbeResponse(padding=message.padding)
+
+
+async def check_paths(services: NodeContext) -> list[PathCheck]:
+    """Look for MTU black holes (RFC 2923) on the paths to some members, schedulers first.
+
+    Members that small packets do not reach either are omitted. Those that appear to be offline are
+    checked too, because a black hole can break the TLS handshake.
+    """
+    membership = services.membership
+
+    async def echo(node: NodeId, size_bytes: int) -> None:
+        request = PathProbeRequest(padding=bytes(size_bytes))
+        await services.transport.request(node, request, PathProbeResponse, PATH_PROBE_TIMEOUT_S)
+
+    async def check(saved: SavedMember) -> PathCheck | None:
+        node, is_connected, ok = saved.node_id, False, False
+        try:
+            await echo(node, 0)
+            is_connected = True
+            await echo(node, PATH_PROBE_BYTES)
+            ok = True
+        except TimedOut:
+            pass
+        except GossipcacheError:
+            return None
+        address = membership.resolve(node) or saved.addresses[0]
+        if not (is_connected or await _accepts_tcp(services, address)):
+            return None
+        return PathCheck(node.hex(), services.get_member_name(node), str(address), ok)
+
+    members = [m for m in membership.take_snapshot() if not membership.is_forgotten(m.node_id)]
+    results = await map_concurrent(members, check, limit=MAX_SAVED_MEMBERS)
+    return [result for result in results if result is not None]
+
+
+async def _accepts_tcp(services: NodeContext, address: Address) -> bool:
+    with trio.move_on_after(PATH_PROBE_TIMEOUT_S), suppress(OSError):
+        await trio.aclose_forcefully(await services.env.network.dial(address))
+        return True
+    return False
 
 
 async def handle_dial_back_request(

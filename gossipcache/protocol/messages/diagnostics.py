@@ -15,6 +15,8 @@
                               <-       ClockResponse
     DialBackRequest           ->
                               <-       DialBackDatagram, DialBackResponse
+    PathProbeRequest          ->
+                              <-       PathProbeResponse
 
 Each scheduler lists only what it knows, and the requester merges the results. All responses are
 informational: they affect only what is shown to the user.
@@ -123,6 +125,24 @@ class ClockResponse(Message, frozen=True, kw_only=True, tag="clock_reading"):
 
     wall_time_ms: Annotated[int, Meta(ge=0, lt=2**53)]
     """Milliseconds since the Unix epoch."""
+
+
+PATH_PROBE_BYTES = 32 * 1024
+"""Enough for several full-size packets, even with jumbo frames."""
+
+Padding = Annotated[bytes, Meta(max_length=PATH_PROBE_BYTES)]
+
+
+class PathProbeRequest(Message, frozen=True, kw_only=True, tag="path_probe"):
+    """A request to echo `padding`, which tests that large packets pass in both directions."""
+
+    padding: Padding
+
+
+class PathProbeResponse(Message, frozen=True, kw_only=True, tag="path_probed"):
+    """The padding of the request."""
+
+    padding: Padding
 
 
 class DialBackRequest(Message, frozen=True, kw_only=True, tag="ask_call_back"):

@@ -12,7 +12,7 @@ from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, DialBackRequest, DialBackResponse
 from sim.cluster.client import SimNode
 from sim.faults.injection.injector import FaultInjector
-from sim.faults.network import DatagramsBlocked
+from sim.faults.network import DatagramsBlocked, Isolation, MtuBlackHole
 from tests.node.harness import SimCluster, make_import_request, run_in_cluster
 
 
@@ -44,6 +44,16 @@ def test_reachability_check_detects_blocked_udp(blocked: bool) -> None:
         assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]
 
     run_in_cluster(test)
+
+
+def test_path_check_reports_black_hole_but_omits_unreachable_member() -> None:
+    async def test(world: SimCluster) -> None:
+        await FaultInjector(world).inject(MtuBlackHole(node="n1", mtu_bytes=1400, for_s=100.0))
+        await FaultInjector(world).inject(Isolation(node="n2", for_s=100.0))
+        views = await world.run_on_node("n0", lambda node: node.check_paths())
+        assert {view.name: view.ok for view in views} == {"n1": False, "n3": True}
+
+    run_in_cluster(test, nodes=4)
 
 
 def test_import_warns_when_node_is_unreachable() -> None:
