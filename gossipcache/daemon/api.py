@@ -57,7 +57,7 @@ from gossipcache.daemon.params import (
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest, status_for_error
 from gossipcache.httpd.ndjson import encode_error_line, encode_line
-from gossipcache.node.audit import current_user
+from gossipcache.node.audit import Caller, current_caller
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.requests import (
@@ -284,7 +284,7 @@ class ControlApi:
         self.active_requests += 1
         self.request_received.set()
         if exchange.request.user is not None:
-            current_user.set(str(exchange.request.user))
+            current_caller.set(Caller(str(exchange.request.user)))
         try:
             with collect_warnings() as exchange.warnings:
                 await self._dispatch(exchange)

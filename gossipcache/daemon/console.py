@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl
 
 from gossipcache.daemon.api import ControlApi
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
-from gossipcache.gateway.auth import Permission, require_authenticated
+from gossipcache.gateway.auth import Permission, Token, current_token, require_authenticated
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest
 
@@ -58,7 +58,7 @@ class Console(Frontend):
             for file in files("gossipcache.daemon").joinpath("page").iterdir()
         }
 
-    async def authenticate(self, exchange: Exchange) -> Permission:
+    async def authenticate(self, exchange: Exchange) -> Token:
         """Authenticate API requests. Static files are public; downloads check their own token.
 
         Raises `NotPermitted` on a multi-user node without tokens, which cannot identify the caller.
@@ -69,8 +69,8 @@ class Console(Frontend):
                 "restart the node with --gateway-tokens FILE",
             )
         if self.access.tokens is None or exchange.request.path[1:2] == ("api",):
-            return await super().authenticate(exchange)
-        return "read"
+            return _require_unconfined(await super().authenticate(exchange))
+        return Token("read")
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
         """Return the permission that `request` needs. Downloads use POST but need only "read"."""
@@ -80,7 +80,7 @@ class Console(Frontend):
         request = exchange.request
         match request.path[1:]:
             case ("api", "permission"):
-                body = json.dumps({"permission": self.get_granted_permission(request)})
+                body = json.dumps({"permission": current_token.get().permission})
                 await exchange.respond(200, body.encode(), [JSON_HEADER])
             case ("api", first, *more) if (
                 first in ALLOWED_API_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
@@ -112,10 +112,8 @@ class Console(Frontend):
         except ValueError as error:
             raise UsageError("invalid download form") from error
         if self.access.tokens is not None:
-            token = fields.get("token", "")
-            await exchange.authenticate(
-                lambda: require_authenticated(self.access.get_token_permission(token))
-            )
+            token = self.access.find_token(fields.get("token", ""))
+            _require_unconfined(await exchange.authenticate(lambda: require_authenticated(token)))
         path = ("v1", "tasks", fields.get("cid", ""), "content")
         query: tuple[tuple[str, str], ...] = (("tag", fields.get("tag", "")),)
         if "path" in fields:
@@ -130,3 +128,13 @@ class Console(Frontend):
             await self._api.handle(exchange)
         finally:
             exchange.request = request  # The gateway routes errors by the original path.
+
+
+def _require_unconfined(token: Token) -> Token:
+    # The control API shows the whole cluster, and does not go through `ObjectStore`.
+    if token.prefix:
+        raise NotPermitted(
+            f"cannot use the console: the token is confined to the prefix {token.prefix!r}",
+            "use a token without a prefix",
+        )
+    return token

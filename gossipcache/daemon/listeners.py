@@ -7,7 +7,6 @@ import os
 import resource
 import socket
 import ssl
-import stat
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,20 +17,16 @@ from types import MappingProxyType
 import trio
 
 from gossipcache.daemon.api import ControlApi
+from gossipcache.daemon.token_file import TokenFile, check_token_length
 from gossipcache.errors import NotFound, NotPermitted, UsageError
-from gossipcache.gateway.auth import (
-    Permission,
-    check_token_length,
-    has_credentials,
-    parse_token_file,
-)
+from gossipcache.gateway.auth import has_credentials
 from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.httpd.server import HttpServer
 from gossipcache.model.config import GatewayConfig
 from gossipcache.model.ids import Address
-from gossipcache.node.audit import current_user
+from gossipcache.node.audit import Caller, current_caller
 from gossipcache.node.node import Node
 
 LISTEN_BACKLOG = 1024
@@ -182,7 +177,7 @@ class ControlServer:
                 await exchange.authenticate(
                     partial(guard.check, request), has_credentials=has_credentials(request)
                 )
-            current_user.set("http")
+            current_caller.set(Caller("http", client=exchange.client_host))
             await self.api.handle(exchange)
 
         server = HttpServer(handle, self.api.send_error)
@@ -253,37 +248,17 @@ async def serve_gateway(
     from gossipcache.gateway.server import Gateway
 
     assert config.listen is not None
-    current_user.set("gateway")
-    tokens = None if config.tokens is None else _load_gateway_tokens(config.tokens)
+    load_tokens = None if config.tokens is None else TokenFile(config.tokens).load
     tls = load_tls_context(config.cert, config.key)
     listener, address = await _listen_tcp(config.listen, "--gateway")
     console = {"ui": partial(Console, api, is_multi_user)}
     user = GATEWAY_USER if is_multi_user else None
-    gateway = Gateway(node, address, tokens, config.copies, console, user)
+    gateway = Gateway(node, address, load_tokens, config.copies, console, user)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
         server = HttpServer(gateway.handle_request, gateway.send_error, tls=tls)
         await nursery.start(partial(server.serve, listener, is_unix_socket=False))
         task_status.started(address)
-
-
-def _load_gateway_tokens(path: str) -> tuple[tuple[Permission, str], ...]:
-    try:
-        with open(path) as file:
-            mode, text = os.fstat(file.fileno()).st_mode, file.read()
-    except (OSError, UnicodeDecodeError) as error:
-        cause = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise UsageError(
-            f"cannot read the tokens in {path}: {cause}",
-            "create the file with one token per line, in the form 'write TOKEN'",
-        ) from error
-    # The group may have access, because Kubernetes shares a secret with a pod through its fsGroup.
-    if mode & (stat.S_IROTH | stat.S_IWOTH):
-        raise UsageError(
-            f"token file {path} is accessible by all users (mode {stat.S_IMODE(mode):o})",
-            f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440",
-        )
-    return parse_token_file(text, path)
 
 
 def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None:

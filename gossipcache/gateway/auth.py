@@ -10,9 +10,12 @@ from __future__ import annotations
 import hmac
 from binascii import a2b_base64
 from collections.abc import Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from math import inf
 from typing import Literal, get_args
 
-from gossipcache.errors import NotPermitted, Unauthenticated, UsageError
+from gossipcache.errors import NotPermitted, Unauthenticated
 from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
@@ -20,39 +23,26 @@ from gossipcache.model.ids import Address
 Permission = Literal["read", "write", "admin"]
 """Each permission includes the preceding ones. `admin` allows changes to the node itself."""
 PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
-MIN_TOKEN_LENGTH = 16
 
 
-def check_token_length(token: str, source: str) -> None:
-    """Raise `UsageError` if `token` is too short to be secure. `source` names its origin."""
-    if len(token) < MIN_TOKEN_LENGTH:
-        raise UsageError(
-            f"the token in {source} is too short (minimum {MIN_TOKEN_LENGTH} characters)",
-            "replace it with the output of `openssl rand -hex 24`",
-        )
+@dataclass(frozen=True, slots=True)
+class Token:
+    """What a gateway client may do."""
+
+    permission: Permission
+    secret: str = field(default="", repr=False)
+    label: str = ""
+    """Identifies the token in the audit log."""
+    prefix: str = ""
+    """Confines the token to the names that start with it. `ObjectStore` enforces this."""
+    expires_at: float = inf
 
 
-def parse_token_file(text: str, name: str) -> tuple[tuple[Permission, str], ...]:
-    """Parse a token file, whose lines have the form `write TOKEN`.
+ANONYMOUS = Token("write")
+"""The rights of every client of a gateway that has no token file."""
 
-    Raises `UsageError` if the file is invalid.
-    """
-    tokens: list[tuple[Permission, str]] = []
-    for number, line in enumerate(text.splitlines(), 1):
-        words = line.split()
-        if not words or words[0].startswith("#"):
-            continue
-        permission = next((item for item in PERMISSIONS if item == words[0]), None)
-        if permission is None or len(words) != 2 or not words[1].isascii():
-            raise UsageError(
-                f"invalid line {number} in {name}: expected a permission and a token",
-                "use `read TOKEN`, `write TOKEN` or `admin TOKEN`",
-            )
-        check_token_length(words[1], f"line {number} of {name}")
-        tokens.append((permission, words[1]))
-    if not tokens:
-        raise UsageError(f"no tokens found in {name}", "add a line of the form `write TOKEN`")
-    return tuple(tokens)
+current_token: ContextVar[Token] = ContextVar("token", default=ANONYMOUS)
+"""The token of the request that is being handled."""
 
 
 class AccessPolicy:
@@ -61,7 +51,7 @@ class AccessPolicy:
     `tokens` is None if the gateway does not require authentication.
     """
 
-    def __init__(self, tokens: Sequence[tuple[Permission, str]] | None, address: Address) -> None:
+    def __init__(self, tokens: Sequence[Token] | None, address: Address) -> None:
         self.tokens = tokens
         """Public because S3 signatures and upload URLs use the tokens as secret keys."""
         self._address = address
@@ -73,26 +63,24 @@ class AccessPolicy:
             check_host(request, self._address)
         check_same_origin(request, allow_links=allow_links)
 
-    def get_request_permission(self, request: HttpRequest) -> Permission | None:
-        """Return the permission granted by the request's token, or None without a valid token."""
+    def find_request_token(self, request: HttpRequest) -> Token | None:
+        """Return the token in the request's Authorization header, or None unless it is valid."""
         if self.tokens is None:
-            return "write"
-        scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        token = token.strip()
+            return ANONYMOUS
+        scheme, _, secret = request.headers.get("authorization", "").partition(" ")
+        secret = secret.strip()
         if scheme.lower() == "basic":
-            token = _parse_basic_password(token)
+            secret = _parse_basic_password(secret)
         elif scheme.lower() != "bearer":
             return None
-        return self.get_token_permission(token)
+        return self.find_token(secret)
 
-    def get_token_permission(self, candidate: str) -> Permission | None:
-        """Return the permission that a token grants, comparing in constant time."""
-        found = [
-            permission
-            for permission, token in self.tokens or ()
-            if hmac.compare_digest(token.encode(), candidate.encode())
-        ]
-        return max(found, key=PERMISSIONS.index, default=None)
+    def find_token(self, secret: str) -> Token | None:
+        """Return the valid token with this secret, comparing in constant time."""
+        for token in self.tokens or ():
+            if hmac.compare_digest(token.secret.encode(), secret.encode()):
+                return token
+        return None
 
 
 def has_credentials(request: HttpRequest) -> bool:
@@ -105,11 +93,11 @@ def has_credentials(request: HttpRequest) -> bool:
     )
 
 
-def require_authenticated(granted: Permission | None) -> Permission:
-    """Return the granted permission, or raise `Unauthenticated` if there is no valid token."""
-    if granted is None:
-        raise Unauthenticated("missing or invalid token", "pass a token as the password")
-    return granted
+def require_authenticated(token: Token | None) -> Token:
+    """Return `token`, or raise `Unauthenticated` if it is None."""
+    if token is None:
+        raise Unauthenticated("missing, invalid or expired token", "pass a token as the password")
+    return token
 
 
 def check_permission(granted: Permission, needed: Permission) -> None:

@@ -2,7 +2,8 @@
 
 To add a protocol, subclass `Frontend` and register its path prefix in `server.FRONTENDS`. The
 server checks the request's origin and token and then calls `handle_request`. A `GossipcacheError`
-is passed to `send_error`, which formats it for the protocol's clients.
+is passed to `send_error`, which formats it for the protocol's clients. Access names only through
+`self.objects`, which confines the request to its token's prefix.
 
     class NotesFrontend(Frontend):
         async def handle_request(self, exchange: Exchange) -> None:
@@ -27,6 +28,7 @@ from gossipcache.errors import GossipcacheError, Unauthenticated
 from gossipcache.gateway.auth import (
     AccessPolicy,
     Permission,
+    Token,
     has_credentials,
     require_authenticated,
 )
@@ -69,15 +71,15 @@ class Frontend(ABC):
         """Return the permission that the request needs. By default, this depends on its method."""
         return "read" if request.method in READ_METHODS else "write"
 
-    def get_granted_permission(self, request: HttpRequest) -> Permission | None:
-        """Return the permission that the request's credentials grant, if any."""
-        return self.access.get_request_permission(request)
+    def find_token(self, request: HttpRequest) -> Token | None:
+        """Return the token that the request's credentials prove, if any."""
+        return self.access.find_request_token(request)
 
-    async def authenticate(self, exchange: Exchange) -> Permission:
-        """Return the granted permission, or raise `Unauthenticated`."""
+    async def authenticate(self, exchange: Exchange) -> Token:
+        """Return the request's token, or raise `Unauthenticated`."""
         request = exchange.request
         return await exchange.authenticate(
-            lambda: require_authenticated(self.get_granted_permission(request)),
+            lambda: require_authenticated(self.find_token(request)),
             has_credentials=has_credentials(request),
         )
 

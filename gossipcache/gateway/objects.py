@@ -2,17 +2,21 @@
 
 An object is an ordinary task, so whatever one interface stores, all others can read. Its content
 type, ETag and user headers are the metadata of its manifest.
+
+This is also where a token is confined to its prefix. Content that is named by its digest is shared
+between all prefixes, so a confined token can create and read it, but cannot list or delete it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.errors import (
     Busy,
@@ -22,15 +26,17 @@ from gossipcache.errors import (
     PreconditionFailed,
     TaskNotFound,
 )
+from gossipcache.gateway.auth import current_token
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
-from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id
-from gossipcache.model.results import ClusterTask, ImportResult
+from gossipcache.model.ids import AUXILIARY_PREFIX, INTERNAL_PREFIX, MAX_CID_BYTES, derive_task_id
+from gossipcache.model.results import ClusterTask, ClusterTasks, ImportResult
 from gossipcache.node.commands.read import TaskReader
+from gossipcache.node.commands.sweep import sweep as sweep_members
 from gossipcache.node.content.indexes import renew_member
 from gossipcache.node.node import Node
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     CopyRequest,
@@ -50,6 +56,10 @@ CACHE_TTL_S = 30 * 86_400.0
 """The TTL of content with the retention "cache"."""
 HOLDER_PROBE_DELAY_S = 3.0
 """How long a read waits for its first byte before we check that any holder is reachable."""
+BUCKET_MARKER_PREFIX = f"{INTERNAL_PREFIX}s3/buckets/"
+"""An empty task with this prefix records an S3 bucket that was created explicitly."""
+UPLOAD_PREFIX = f"{AUXILIARY_PREFIX}s3-uploads/"
+"""Followed by the path of an S3 multipart upload. The tag is the upload id."""
 _ETAG_PATTERN = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 
 B = TypeVar("B", bound=Buffer)
@@ -57,6 +67,8 @@ B = TypeVar("B", bound=Buffer)
 
 class ObjectStore:
     """The node's commands, with the gateway's defaults and its user.
+
+    Every method raises `NotPermitted` for a name outside the prefix of `current_token`.
 
     Args:
         node: The node that runs the gateway.
@@ -79,6 +91,7 @@ class ObjectStore:
 
         `finalize` amends the request once all content has been consumed.
         """
+        _check_name_or_digest(request.cid)
         request = request._replace(min_copies=self._copies, user=self._get_user(request.cid))
         if not isinstance(content, bytes):
             # The node batches concurrent imports only if it has their entire content.
@@ -115,11 +128,14 @@ class ObjectStore:
 
     async def copy(self, request: CopyRequest) -> ImportResult:
         """Copy or move a task. Raise `PreconditionFailed` if a condition is not met."""
+        check_name(request.cid)
+        (check_name if request.move else _check_name_or_digest)(request.source.cid)
         with _translate_conflict(request):
             return await self._node.copy(request._replace(user=self._get_user(request.cid)))
 
     async def delete(self, request: DeleteRequest, *, sweep: bool = True) -> bool:
         """Delete a task, and return whether it existed."""
+        check_name(request.task.cid)
         request = request._replace(user=self._get_user(request.task.cid))
         try:
             await self._node.delete(request, sweep=sweep)
@@ -127,16 +143,35 @@ class ObjectStore:
             return False
         return True
 
+    async def delete_member(self, digest: str) -> bool:
+        """Delete a member unless an index lists it, and return whether it was deleted."""
+        check_name(digest)
+        return bool(await sweep_members(self._node.services, only=digest))
+
     def _get_user(self, cid: str | None) -> int | None:
         # Internal tasks belong to all gateways, so that an upload can continue on another node.
         return None if cid is not None and cid.startswith(INTERNAL_PREFIX) else self._user
 
     async def find(self, query: TaskQuery) -> SignedManifest | None:
         """Return a task's manifest, or None if there is none. No content is fetched."""
+        _check_name_or_digest(query.cid)
         try:
             return await self._node.resolve(query)
         except TaskNotFound:
             return None
+
+    async def find_many(self, cids: Iterable[str]) -> list[SignedManifest]:
+        """Return the manifests of the untagged tasks that the token may see, in one round trip."""
+        task_ids = [
+            derive_task_id(cid, "")
+            for cid in cids
+            if 0 < len(cid.encode()) <= MAX_CID_BYTES and is_permitted(cid)
+        ]
+        records = await self._node.services.records.read_many(task_ids)
+        if len(records) < len(task_ids):
+            raise Busy("cannot look up the path: too few schedulers responded", "try again")
+        found = [record.manifest for task_id in task_ids if (record := records[task_id])]
+        return [signed for signed in found if signed]
 
     async def find_verified(self, digest: str) -> SignedManifest | None:
         """Return the manifest of a `sha256:` task if a client need not upload its content.
@@ -157,6 +192,7 @@ class ObjectStore:
         self, query: TaskQuery, path: str | None = None, *, prefetch: bool = True
     ) -> AsyncIterator[TaskReader]:
         """Open a task, or the file `path` in a directory without downloading its other files."""
+        _check_name_or_digest(query.cid)
         try:
             async with (
                 self._probe_holders(query) as probe,
@@ -234,6 +270,19 @@ class ObjectStore:
         except BaseExceptionGroup as group:
             raise unwrap_single_error(group) from None
 
+    async def list_available(
+        self, prefix: str, after: tuple[str, str] | None = None
+    ) -> ClusterTasks:
+        """Return a page of the tasks under `prefix` that the token may see, even if incomplete."""
+        head, name = _split_internal_name(prefix)
+        granted = current_token.get().prefix.removesuffix("/")
+        if granted.startswith(name):
+            prefix = head + granted
+        else:
+            check_name(prefix)
+        page = await self._node.list_cluster_tasks(prefix, after)
+        return replace(page, tasks=tuple(task for task in page.tasks if is_permitted(task.cid)))
+
     async def list_page(
         self, prefix: str, after: tuple[str, str] | None = None
     ) -> tuple[tuple[ClusterTask, ...], tuple[str, str] | None]:
@@ -241,7 +290,7 @@ class ObjectStore:
 
         Raises `Busy` if the page may be incomplete, because sync tools delete what is not listed.
         """
-        page = await self._node.list_cluster_tasks(prefix, after)
+        page = await self.list_available(prefix, after)
         if page.silent:
             raise Busy("cannot list all names: too few schedulers responded", "try again")
         return page.tasks, page.next
@@ -283,6 +332,39 @@ def format_etag(digest: str, stored_etag: str = "") -> str:
     if _ETAG_PATTERN.fullmatch(stored_etag):
         return f'"{stored_etag}"'
     return f'"{digest.rpartition(":")[2][:32]}-1"'
+
+
+def is_permitted(cid: str) -> bool:
+    """Return whether a name is within the prefix of `current_token`.
+
+    The prefix `a/` includes the name `a`, because that is the directory or repository itself.
+    """
+    prefix, (_, name) = current_token.get().prefix, _split_internal_name(cid)
+    # Clients cannot choose the other internal names, and reach them only through a public one.
+    if not prefix or name.startswith(INTERNAL_PREFIX):
+        return True
+    return f"{name}/".startswith(prefix) and not is_digest_cid(name)
+
+
+def check_name(cid: str) -> None:
+    """Raise `NotPermitted` if a name is outside the prefix of `current_token`."""
+    if not is_permitted(cid):
+        raise NotPermitted(
+            f"cannot access {_split_internal_name(cid)[1]!r}: the token is confined to the prefix"
+            f" {current_token.get().prefix!r}",
+            "use a name with that prefix, or another token",
+        )
+
+
+def _check_name_or_digest(cid: str | None) -> None:
+    if cid is not None and not is_digest_cid(cid):
+        check_name(cid)
+
+
+def _split_internal_name(cid: str) -> tuple[str, str]:
+    """Split a cid into an internal prefix, if any, and the name that decides who may access it."""
+    head = next(filter(cid.startswith, (BUCKET_MARKER_PREFIX, UPLOAD_PREFIX)), "")
+    return head, cid[len(head) :]
 
 
 def check_public_name(cid: str) -> None:

@@ -28,7 +28,12 @@ from gossipcache.errors import (
     Unauthenticated,
 )
 from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
-from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER
+from gossipcache.gateway.objects import (
+    DEFAULT_CONTENT_TYPE,
+    SANDBOX_HEADER,
+    check_name,
+    is_permitted,
+)
 from gossipcache.gateway.uploads import Upload, UploadManager
 from gossipcache.httpd.exchange import (
     JSON_HEADER,
@@ -39,7 +44,7 @@ from gossipcache.httpd.exchange import (
     status_for_error,
 )
 from gossipcache.model.ids import AUXILIARY_PREFIX
-from gossipcache.node.commands.sweep import protect_members, sweep
+from gossipcache.node.commands.sweep import protect_members
 from gossipcache.node.content.indexes import MissingMember, renew_member
 from gossipcache.protocol.index import Descriptor, Index, compute_sha256_cid
 from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
@@ -102,6 +107,7 @@ class RegistryFrontend(Frontend):
                     exchange, _parse_repository(request, parts), upload_id
                 )
             case (*parts, "blobs", digest) if parts:
+                _parse_repository(request, parts)
                 await self._handle_blob_request(exchange, digest)
             case (*parts, "referrers", digest) if parts and request.method == "GET":
                 await self._list_referrers(exchange, _parse_repository(request, parts), digest)
@@ -227,7 +233,7 @@ class RegistryFrontend(Frontend):
                     had_tags |= await self._delete_name(TaskQuery(task.cid, task.tag, task.digest))
             if (subject := _parse_manifest(data).subject) is not None:
                 cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
-                await self._delete_name(TaskQuery(cid, reference))
+                had_tags |= await self._delete_name(TaskQuery(cid, reference))
         await self._delete_blob_if_unused(
             exchange, reference, "MANIFEST_UNKNOWN", had_tags=had_tags
         )
@@ -247,7 +253,9 @@ class RegistryFrontend(Frontend):
         digest = _parse_digest(text)
         if await self.objects.find(TaskQuery(digest)) is None and not had_tags:
             raise RegistryError(404, unknown, f"no such blob: {digest}")
-        if not (await sweep(self.node.services, only=digest) or had_tags):
+        # A confined token deletes only its tags, because others may be pushing the same blob.
+        is_left_to_sweep = had_tags and not is_permitted(digest)
+        if not (is_left_to_sweep or await self.objects.delete_member(digest) or had_tags):
             message = "the blob is still in use by other images"
             raise RegistryError(405, "UNSUPPORTED", message, "delete those images first")
         await exchange.respond(202, b"", [])
@@ -315,7 +323,11 @@ class RegistryFrontend(Frontend):
             async with aclosing(exchange.iter_body()) as body:
                 await self.objects.put_member(body, _parse_digest(query["digest"]))
             await _respond_blob_created(exchange, repository, query["digest"])
-        elif "mount" in query and await self.objects.reuse_member(_parse_digest(query["mount"])):
+        elif (
+            "mount" in query
+            and is_permitted(CID_PREFIX + query.get("from", ""))
+            and await self.objects.reuse_member(_parse_digest(query["mount"]))
+        ):
             await _respond_blob_created(exchange, repository, query["mount"])
         else:
             await _respond_upload_status(exchange, repository, self._uploads.start(), 202)
@@ -390,7 +402,7 @@ async def _respond_upload_status(
 
 
 def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
-    """Validate and return the repository name in a request.
+    """Return the repository name in a request, if it is valid and the token may access it.
 
     containerd names the mirrored registry in the query (`?ns=docker.io`). We include it so that
     equal names in different registries do not collide.
@@ -401,7 +413,9 @@ def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
             400, "NAME_INVALID", f"invalid repository name: {name!r}", "use lowercase letters"
         )
     mirrored = request.query.get("ns", "")
-    return f"{mirrored}/{name}" if mirrored else name
+    repository = f"{mirrored}/{name}" if mirrored else name
+    check_name(CID_PREFIX + repository)  # Some endpoints use only digests.
+    return repository
 
 
 def _parse_digest(text: str) -> str:

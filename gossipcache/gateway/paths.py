@@ -14,7 +14,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from gossipcache.errors import (
-    Busy,
     Conflict,
     NotFound,
     NotPermitted,
@@ -27,7 +26,7 @@ from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, fo
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
-from gossipcache.model.ids import INTERNAL_PREFIX, MAX_CID_BYTES, derive_task_id
+from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ClusterTask, DirectoryFile
 from gossipcache.model.units import clamp_timestamp
 from gossipcache.node.commands.read import TaskReader
@@ -178,14 +177,8 @@ class PathResolver:
 
     async def _find_directories(self, cids: Iterable[str]) -> list[Manifest]:
         """Return the manifests of those `cids` that name a directory, in one round trip."""
-        task_ids = [
-            derive_task_id(cid, "") for cid in cids if 0 < len(cid.encode()) <= MAX_CID_BYTES
-        ]
-        records = await self._node.services.records.read_many(task_ids)
-        if len(records) < len(task_ids):
-            raise Busy("cannot look up the path: too few schedulers responded", "try again")
-        found = [record.manifest for task_id in task_ids if (record := records[task_id])]
-        return [signed.manifest for signed in found if signed and _is_directory(signed.manifest)]
+        found = await self._objects.find_many(cids)
+        return [signed.manifest for signed in found if _is_directory(signed.manifest)]
 
     async def evaluate_preconditions(self, headers: Mapping[str, str], path: str) -> WriteCondition:
         """Evaluate the conditional headers of a write, and return the condition that enforces them.
@@ -230,7 +223,7 @@ class PathResolver:
     async def has_entries(self, prefix: str) -> bool:
         """Return whether any path starts with `prefix`."""
         # A single task is proof, even if some schedulers did not respond.
-        page = await self._node.list_cluster_tasks(prefix)
+        page = await self._objects.list_available(prefix)
         if any(map(_is_listed, page.tasks)):
             return True
         async with aclosing(self.iter_entries(prefix, delimiter="/")) as entries:

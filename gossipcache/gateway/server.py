@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.gateway.auth import AccessPolicy, Permission, check_permission
+from gossipcache.gateway.auth import AccessPolicy, Token, check_permission, current_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.huggingface.api import HubFrontend
 from gossipcache.gateway.objects import ObjectStore
@@ -16,6 +16,7 @@ from gossipcache.gateway.s3.api import S3Frontend
 from gossipcache.gateway.webdav import WebDavFrontend
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
+from gossipcache.node.audit import Caller, current_caller
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.system.concurrency import BackgroundTasks
@@ -35,19 +36,20 @@ class Gateway:
     """The request handler for a node's gateway port.
 
     `extra_frontends` adds to `FRONTENDS`; the daemon uses it for the web console. `user` owns
-    everything that is written through the gateway.
+    everything that is written through the gateway. `load_tokens` is called for each request.
     """
 
     def __init__(
         self,
         node: Node,
         address: Address,
-        tokens: Sequence[tuple[Permission, str]] | None,
+        load_tokens: Callable[[], Awaitable[Sequence[Token]]] | None,
         copies: int,
         extra_frontends: Mapping[str, FrontendFactory],
         user: int | None = None,
     ) -> None:
-        self._access = AccessPolicy(tokens, address)
+        self._load_tokens = load_tokens
+        self._access = AccessPolicy(None if load_tokens is None else (), address)
         self._background = BackgroundTasks(node.metrics)
         objects = ObjectStore(node, copies, user)
         context = FrontendContext(node, self._access, objects, self._background)
@@ -70,9 +72,12 @@ class Gateway:
         request = exchange.request
         frontend = self._select_frontend(request)
         self._access.reject_cross_site_request(request, allow_links=frontend.allows_links)
-        check_permission(
-            await frontend.authenticate(exchange), frontend.get_required_permission(request)
-        )
+        if self._load_tokens is not None:
+            self._access.tokens = await self._load_tokens()
+        token = await frontend.authenticate(exchange)
+        check_permission(token.permission, frontend.get_required_permission(request))
+        current_token.set(token)
+        current_caller.set(Caller("gateway", token.label, exchange.client_host))
         with collect_warnings() as exchange.warnings:
             await frontend.handle_request(exchange)
 

@@ -100,6 +100,11 @@ class Exchange:
         self.warnings: Collection[str] = ()
         """The warnings to send as headers. They are read when the response starts."""
 
+    @property
+    def client_host(self) -> str:
+        """The IP address of a TCP client."""
+        return self._connection.host
+
     def take_fd(self) -> int | None:
         """Return the file descriptor sent with the request, if any. The caller must close it."""
         return self._fds.pop(0) if self._fds else None
@@ -121,7 +126,7 @@ class Exchange:
         except GossipcacheError:
             if has_credentials:
                 _log.warning(
-                    "authentication failed", extra={"fields": {"client": self._connection.host}}
+                    "authentication failed", extra={"fields": {"client": self.client_host}}
                 )
                 # Delay only this response: blocking the address would lock out its other clients.
                 await trio.sleep(AUTH_FAILURE_DELAY_S)

@@ -4,20 +4,33 @@ from __future__ import annotations
 
 import logging
 from contextvars import ContextVar
+from typing import NamedTuple
 
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import Manifest
 
 _log = logging.getLogger("gossipcache.audit")
 
-current_user: ContextVar[str] = ContextVar("caller", default="node")
-"""Who made the current request: a local uid, "http" (TCP API), "gateway", or "node" itself."""
+
+class Caller(NamedTuple):
+    """Who made a request."""
+
+    user: str
+    """A local uid, "http" (TCP API), "gateway", or "node" itself."""
+    label: str = ""
+    """The label of the gateway token."""
+    client: str = ""
+    """The IP address of an HTTP client."""
+
+
+_NODE_CALLER = Caller("node")
+current_caller: ContextVar[Caller] = ContextVar("caller", default=_NODE_CALLER)
 
 
 def log_event(services: NodeContext, event: str, **fields: object) -> None:
-    """Write an audit event attributed to `current_user`."""
-    actor = {"node": services.config.name, "user": current_user.get()}
-    _log.info(event, extra={"fields": {**actor, **fields}})
+    """Write an audit event attributed to `current_caller`."""
+    caller = {key: value for key, value in current_caller.get()._asdict().items() if value}
+    _log.info(event, extra={"fields": {"node": services.config.name, **caller, **fields}})
 
 
 def log_task_event(services: NodeContext, event: str, task: Manifest, **fields: object) -> None:

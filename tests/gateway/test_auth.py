@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
-from gossipcache.gateway.auth import AccessPolicy, parse_token_file
+from gossipcache.errors import GossipcacheError, NotPermitted
+from gossipcache.gateway.auth import AccessPolicy
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.testing import cluster
@@ -110,14 +110,6 @@ def test_unauthorized_upload_is_refused_before_body(token_gateway: GatewayClient
     connection.endheaders()
     assert connection.getresponse().status == 401
     connection.close()
-
-
-def test_token_file_is_parsed_and_validated() -> None:
-    text = f"# for CI\nwrite {WRITE_TOKEN}\n\n read\t{'c' * 16} \n"
-    assert parse_token_file(text, "tokens") == (("write", WRITE_TOKEN), ("read", "c" * 16))
-    for wrong in ("write", "own x", "write a b", "write ä", "", "# none", "read " + "c" * 15):
-        with pytest.raises(UsageError, match="tokens"):
-            parse_token_file(wrong, "tokens")
 
 
 def test_node_refuses_to_start_when_token_file_is_missing(tmp_path: Path) -> None:

@@ -41,10 +41,8 @@ async function loadPermission() {
     const { permission } = await call("GET", "permission");
     document.documentElement.dataset.permission = permission; // The stylesheet hides actions that this token does not permit.
   } catch (error) {
-    if (error.code === "token") {
-      token.forget();
-      Object.assign(error, { message: "invalid token", hint: "use a token from the --gateway-tokens file" });
-    }
+    if (error.code !== "away") token.forget();
+    if (error.code === "token") Object.assign(error, { message: "invalid token", hint: "use a token from the --gateway-tokens file" });
     throw error;
   }
   document.querySelector("#sign-out").hidden = !token.get();

@@ -31,7 +31,7 @@ from gossipcache.errors import (
     PreconditionFailed,
     UsageError,
 )
-from gossipcache.gateway.auth import Permission
+from gossipcache.gateway.auth import Permission, Token, current_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
 from gossipcache.gateway.huggingface.commits import (
     DEFAULT_OWNER,
@@ -49,7 +49,12 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.huggingface.mirror import HubMirror
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
-from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, expect_manifest
+from gossipcache.gateway.objects import (
+    DEFAULT_CONTENT_TYPE,
+    SANDBOX_HEADER,
+    check_name,
+    expect_manifest,
+)
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import (
     Exchange,
@@ -153,21 +158,21 @@ class HubFrontend(Frontend):
                 return "read"
         return super().get_required_permission(request)
 
-    def get_granted_permission(self, request: HttpRequest) -> Permission | None:
-        """Return the permission granted by the request's token or signed upload URL.
+    def find_token(self, request: HttpRequest) -> Token | None:
+        """Return the request's token, or the one that its upload URL was signed with.
 
         Signed URLs are needed because clients do not send their token with LFS uploads.
         """
         is_upload = request.method == "PUT" and request.path[0] == "lfs" and len(request.path) == 2
-        if not is_upload or self.access.tokens is None:
-            return super().get_granted_permission(request)
+        if not is_upload or (tokens := self.access.tokens) is None:
+            return super().find_token(request)
         until, signature = request.query.get("until", ""), request.query.get("signature", "")
         if (parse_uint(until) or 0) < self.get_cluster_time():
             return None
-        for permission, token in self.access.tokens:
-            expected = _sign_upload_url(token, request.path[-1], until)
+        for token in tokens:
+            expected = _sign_upload_url(token.secret, request.path[-1], until)
             if hmac.compare_digest(expected.encode(), signature.encode()):
-                return permission
+                return token
         return None
 
     async def handle_request(self, exchange: Exchange) -> None:
@@ -195,6 +200,7 @@ class HubFrontend(Frontend):
 
         `rest` contains the path segments that follow the action.
         """
+        check_name(repository.path)  # Some actions use only digests and mirrored revisions.
         revision, path = rest[0] if rest else MAIN_BRANCH, "/".join(rest[1:])
         match exchange.request.method, action:
             case "GET" | "HEAD", "resolve":
@@ -533,9 +539,9 @@ class HubFrontend(Frontend):
         link = f"{_get_base_url(request)}/lfs/{oid}"
         if self.access.tokens is None:
             return link
-        token = request.headers.get("authorization", "").partition(" ")[2].strip()
+        secret = current_token.get().secret
         until = str(int(self.get_cluster_time()) + UPLOAD_URL_LIFETIME_S)
-        return f"{link}?until={until}&signature={_sign_upload_url(token, oid, until)}"
+        return f"{link}?until={until}&signature={_sign_upload_url(secret, oid, until)}"
 
     async def _receive_commit(
         self, exchange: Exchange, repository: Repository, revision: str
@@ -864,8 +870,8 @@ def _iter_parent_directories(path: str) -> Iterator[str]:
     return accumulate(parts, "{}/{}".format)
 
 
-def _sign_upload_url(token: str, oid: str, until: str) -> str:
-    return hmac.new(token.encode(), f"PUT {oid} {until}".encode(), "sha256").hexdigest()
+def _sign_upload_url(secret: str, oid: str, until: str) -> str:
+    return hmac.new(secret.encode(), f"PUT {oid} {until}".encode(), "sha256").hexdigest()
 
 
 # Paths and bodies

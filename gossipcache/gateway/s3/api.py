@@ -25,8 +25,9 @@ from gossipcache.errors import (
     TaskNotFound,
     UsageError,
 )
-from gossipcache.gateway.auth import Permission
+from gossipcache.gateway.auth import Token, current_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX
 from gossipcache.gateway.paths import (
     PathInfo,
     PathResolver,
@@ -64,7 +65,7 @@ from gossipcache.gateway.s3.sigv4 import (
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, parse_uint, status_for_error
 from gossipcache.httpd.ranges import parse_range
-from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest
+from gossipcache.model.ids import is_hex_digest
 from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     CopyRequest,
@@ -84,8 +85,6 @@ MAX_CONCURRENT_DELETES = 32
 MAX_INLINE_HASH_BYTES = 64 * 1024
 """Hashing this much takes less time than switching to a worker thread."""
 KEEPALIVE_INTERVAL_S = 10.0
-BUCKET_MARKER_PREFIX = f"{INTERNAL_PREFIX}s3/buckets/"
-"""An empty task with this prefix records a bucket that was created explicitly."""
 EMPTY_TAGGING_XML = b"<Tagging><TagSet></TagSet></Tagging>"
 OWNER_XML = "<Owner><ID>gossipcache</ID><DisplayName>gossipcache</DisplayName></Owner>"
 _BUCKET_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
@@ -122,20 +121,20 @@ class S3Frontend(Frontend):
 
     # Signatures
 
-    def get_granted_permission(self, request: HttpRequest) -> Permission | None:
-        """Return the permission granted by the request's signature or token."""
+    def find_token(self, request: HttpRequest) -> Token | None:
+        """Return the token that the request was signed with, or that it contains."""
         signer = self._verify_signature(request)
-        return super().get_granted_permission(request) if signer is None else signer[0]
+        return super().find_token(request) if signer is None else signer[0]
 
     def _verify_signature(
         self, request: HttpRequest
-    ) -> tuple[Permission, str, SigV4Signature | SigV2Signature] | None:
-        """Verify the request's signature and return the permission, token and signature.
+    ) -> tuple[Token, SigV4Signature | SigV2Signature] | None:
+        """Verify the request's signature and return the token and the signature.
 
         Return None if the request is unsigned or no token is required. Raise `S3Error` if the
         signature is invalid.
         """
-        if self.access.tokens is None:
+        if (tokens := self.access.tokens) is None:
             return None
         try:
             signature = parse_sigv4(request) or parse_sigv2(request)
@@ -148,13 +147,13 @@ class S3Frontend(Frontend):
             hint = "check the client's clock"
             raise S3Error(403, "RequestTimeTooSkewed", "the signature has expired", hint)
         found = [
-            (permission, token, candidate)
+            (token, candidate)
             for candidate in (signature, parse_sigv4(move_endpoint_path_to_host(request)))
-            for permission, token in self.access.tokens
-            if candidate is not None and candidate.is_signed_by(token)
+            for token in tokens
+            if candidate is not None and candidate.is_signed_by(token.secret)
         ]
         if not found:
-            hint = "the secret key must be a token of this gateway"
+            hint = "the secret key must be a valid token of this gateway"
             raise S3Error(403, "SignatureDoesNotMatch", "the signature does not match", hint)
         return found[0]
 
@@ -179,7 +178,7 @@ class S3Frontend(Frontend):
                 await exchange.respond(200, b"", [])
             case "CreateBucket":
                 await self._read_verified_body(exchange, _get_headers(exchange))
-                if await self.objects.find(marker) is None:
+                if not _is_confined_to(bucket) and await self.objects.find(marker) is None:
                     await self.objects.put(ImportRequest(None, marker.cid), b"")
                 await exchange.respond(200, b"", [("location", f"/{bucket}")])
             case "DeleteBucket":
@@ -194,6 +193,8 @@ class S3Frontend(Frontend):
                 raise AssertionError(operation)
 
     async def _check_bucket_exists(self, bucket: str) -> None:
+        if _is_confined_to(bucket):
+            return
         marker = await self.objects.find(TaskQuery(BUCKET_MARKER_PREFIX + bucket))
         if marker is None and not await self._paths.has_entries(f"{bucket}/"):
             hint = f"create it with `aws s3 mb s3://{bucket}`, or upload an object to it"
@@ -563,9 +564,9 @@ class S3Frontend(Frontend):
         if payload_hash.startswith("STREAMING-AWS4") and (
             signer := self._verify_signature(request)
         ):
-            _, token, signature = signer
+            token, signature = signer
             if isinstance(signature, SigV4Signature):
-                return AwsChunkedDecoder(ChunkSignatureVerifier(signature, token))
+                return AwsChunkedDecoder(ChunkSignatureVerifier(signature, token.secret))
         # Clients that do not sign their requests omit x-amz-content-sha256.
         is_chunked = "aws-chunked" in headers.get("content-encoding", "") and not payload_hash
         return (
@@ -711,6 +712,11 @@ def _check_bucket_name(bucket: str) -> None:
     if not _BUCKET_NAME_PATTERN.fullmatch(bucket):
         hint = "use 3 to 63 lowercase letters, digits, dots and hyphens"
         raise S3Error(400, "InvalidBucketName", f"invalid bucket name: {bucket!r}", hint)
+
+
+def _is_confined_to(bucket: str) -> bool:
+    """Return whether the token's prefix is inside a bucket, which then counts as existing."""
+    return current_token.get().prefix.startswith(f"{bucket}/")
 
 
 def _parse_copy_source(headers: Mapping[str, str]) -> str:

@@ -14,7 +14,7 @@ from contextlib import aclosing, suppress
 import trio
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
-from gossipcache.gateway.objects import ObjectStore
+from gossipcache.gateway.objects import UPLOAD_PREFIX, ObjectStore
 from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
 from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.httpd.exchange import parse_uint
@@ -23,8 +23,6 @@ from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
 
-UPLOAD_PREFIX = f"{AUXILIARY_PREFIX}s3-uploads/"
-"""Followed by the object's path. The tag is the upload id."""
 PART_PREFIX = f"{AUXILIARY_PREFIX}s3-parts/"
 """Followed by the path and the upload id. The tag is the part number, padded so that it sorts."""
 UPLOAD_TTL_S = 86_400.0

@@ -15,7 +15,7 @@ from gossipcache.errors import GossipcacheError, IntegrityError, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
-from gossipcache.node.audit import current_user
+from gossipcache.node.audit import current_caller
 from gossipcache.node.content.eviction import retry_after_eviction
 from gossipcache.node.content.publish import (
     PUBLISH_TIMEOUT_S,
@@ -109,8 +109,8 @@ async def import_bytes(services: NodeContext, request: ImportRequest, data: byte
         requests, contents = zip(*items, strict=True)
         return await import_files(services, requests, contents)
 
-    # The audit log attributes a whole batch to one user.
-    key = ("import", current_user.get())
+    # The audit log attributes a whole batch to one caller.
+    key = ("import", current_caller.get())
     outcome = await services.batcher.submit(key, import_batch, (request, data))
     if isinstance(outcome, GossipcacheError):
         raise outcome

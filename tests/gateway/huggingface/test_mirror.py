@@ -111,6 +111,8 @@ class FakeOrigin:
 class Recorder:
     """A fake `Exchange` that records the response, even an aborted one."""
 
+    client_host = "127.0.0.1"
+
     request: HttpRequest
     request_body: bytes
     status: int = 0
