@@ -58,17 +58,35 @@ def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     promtool("check", "rules", made)
 
 
+def series(name: str, instance: str, values: str, labels: str = "") -> dict[str, str]:
+    named = f'{name}{{job="gossipcache",instance="{instance}"{labels}}}'
+    return {"series": named, "values": values}
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("nodes", "survivors", "count"), [(3, 3, 0), (3, 2, 1), (5, 0, 1), (5, 3, 0), (2, 2, 0)]
+)
+def test_scheduler_alert_fires_when_fewer_than_three_remain(
+    tmp_path: Path, nodes: int, survivors: int, count: int
+) -> None:
+    inputs, roles = [], ',roles="peer,scheduler"'
+    for number in range(nodes):
+        up, info = ("1x40", "1x40") if number < survivors else ("1x10 0x30", "1x10 stale")
+        inputs.append(series("up", str(number), up))
+        inputs.append(series("gossipcache_node_info", str(number), info, roles))
+    check_alerts(tmp_path, inputs, {"GossipcacheTooFewSchedulers": {"20m": 0, "30m": count}})
+
+
 @needs_promtool
 def test_alerts_fire_at_expected_times(tmp_path: Path) -> None:
-    def series(name: str, instance: str, values: str, labels: str = "") -> dict[str, str]:
-        named = f'{name}{{job="gossipcache",instance="{instance}"{labels}}}'
-        return {"series": named, "values": values}
-
     alive = ',state="alive"'
     inputs = [
         series("gossipcache_members", "a", "3x60", alive),
         series("gossipcache_members", "b", "3x20 2x40", alive),  # Loses one member.
         series("gossipcache_command_no_space_errors_total", "a", "0x40 1x20"),
+        series("gossipcache_records_degraded", "a", "0x10 1x2 0x10 1x10 0x28"),
+        series("gossipcache_records_degraded", "b", "0x60"),
         series("up", "a", "1x60"),
         series("up", "b", "1x50 0x10"),
     ]
@@ -76,7 +94,15 @@ def test_alerts_fire_at_expected_times(tmp_path: Path) -> None:
         "GossipcacheClusterSplit": {"15m": 0, "25m": 0, "35m": 1},
         "GossipcacheNoSpace": {"39m": 0, "45m": 1, "59m": 0},
         "GossipcacheNodeDown": {"50m": 0, "57m": 1},
+        "GossipcacheRecordsDegraded": {"13m": 0, "28m": 0, "32m": 1, "40m": 0},
     }
+    check_alerts(tmp_path, inputs, firing)
+
+
+def check_alerts(
+    tmp_path: Path, inputs: list[dict[str, str]], firing: dict[str, dict[str, int]]
+) -> None:
+    """Check how many instances of each alert are firing at the given times."""
     queries = [
         {
             "expr": f'count(ALERTS{{alertname="{alert}",alertstate="firing"}}) or vector(0)',

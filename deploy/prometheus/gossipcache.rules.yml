@@ -21,7 +21,7 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcacheclustersplit
 
       - alert: GossipcacheRecordsDegraded
-        expr: max(gossipcache_records_degraded) > 0
+        expr: max by (job) (gossipcache_records_degraded) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -29,9 +29,13 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcacherecordsdegraded
 
       - alert: GossipcacheTooFewSchedulers
+        # A node that is down has no node_info, and count() of nothing is not 0.
         expr: |
-          count(gossipcache_node_info{roles=~".*scheduler.*"}) < 3
-            and count(gossipcache_node_info) >= 3
+          (
+            count by (job) (gossipcache_node_info{roles=~".*scheduler.*"})
+              or 0 * count by (job) (up{job="gossipcache"})
+          ) < 3
+            and count by (job) (up{job="gossipcache"}) >= 3
         for: 15m
         labels: {severity: warning}
         annotations:
