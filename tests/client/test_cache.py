@@ -41,17 +41,6 @@ from tests.fakes.node import NODE_ID, FakeReader
 from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 
-@pytest.fixture
-def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(Home(tmp_path / "home")) as running:
-        yield running
-
-
-@pytest.fixture
-def cache(fake: FakeDaemon) -> Cache:
-    return Cache(fake.home.path)
-
-
 def test_methods_return_typed_results(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"content")
     seen: list[Progress] = []

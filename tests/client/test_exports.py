@@ -6,7 +6,6 @@ import errno
 import os
 import tarfile
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
 from gossipcache.client.exports import export
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotPermitted, UsageError
-from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
 from gossipcache.transfer.files.listing import (
     FileEntry,
@@ -26,16 +24,15 @@ from gossipcache.transfer.files.listing import (
     build_listing,
     encode_listing,
 )
-from tests.fakes.served import FakeDaemon, run_fake_daemon
+from tests.fakes.served import FakeDaemon
 
 CONTENT = b"0123456789" * 500
 
 
 @pytest.fixture
-def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(Home(tmp_path / "home")) as running:
-        running.node.tasks["x", ""] = CONTENT
-        yield running
+def fake(fake: FakeDaemon) -> FakeDaemon:
+    fake.node.tasks["x", ""] = CONTENT
+    return fake
 
 
 @pytest.fixture

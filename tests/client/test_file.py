@@ -6,10 +6,8 @@ import gc
 import io
 import zipfile
 from array import array
-from collections.abc import Iterator
 from contextlib import closing
 from itertools import repeat
-from pathlib import Path
 
 import pytest
 import trio
@@ -17,22 +15,10 @@ import trio
 from gossipcache import AsyncCache, Cache
 from gossipcache.client.file import WRITE_BUFFER_BYTES
 from gossipcache.errors import Interrupted, NoSpace, UsageError
-from gossipcache.home.directory import Home
 from gossipcache.requests import ImportRequest
-from tests.fakes.served import FakeDaemon, run_fake_daemon
+from tests.fakes.served import FakeDaemon
 
 LARGE = bytes(WRITE_BUFFER_BYTES)
-
-
-@pytest.fixture
-def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(Home(tmp_path / "home")) as running:
-        yield running
-
-
-@pytest.fixture
-def cache(fake: FakeDaemon) -> Cache:
-    return Cache(fake.home.path)
 
 
 def test_writer_streams_content_and_publishes_on_close(fake: FakeDaemon, cache: Cache) -> None:

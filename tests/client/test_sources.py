@@ -7,7 +7,6 @@ import os
 import socket
 import subprocess
 import threading
-from collections.abc import Iterator
 from pathlib import Path, PurePath
 
 import pytest
@@ -16,17 +15,10 @@ from gossipcache import Cache
 from gossipcache.client.arguments import Importable
 from gossipcache.client.sources import ImportSource
 from gossipcache.errors import NotPermitted, UsageError
-from gossipcache.home.directory import Home
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.transfer.files.mtimes import pack_mtimes
-from tests.fakes.served import FakeDaemon, run_fake_daemon
-
-
-@pytest.fixture
-def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(Home(tmp_path / "home")) as running:
-        yield running
+from tests.fakes.served import FakeDaemon
 
 
 def read_source(path: str | Path) -> bytes:
