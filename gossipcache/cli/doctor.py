@@ -25,7 +25,7 @@ from gossipcache.cli.options import (
     pass_options,
     tag_option,
 )
-from gossipcache.cli.output import insert_home_flag
+from gossipcache.cli.output import format_record_health, insert_home_flag
 from gossipcache.client.api import ControlClient, task_url_path
 from gossipcache.client.autostart import read_settings
 from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
@@ -118,6 +118,7 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
     yield node
     if node.ok:
         yield _run_check("limits", lambda: _check_resource_limits(client))
+        yield from _convert_errors_to_findings("cluster", _check_cluster(client))
         yield from _convert_errors_to_findings("members", _check_members(client))
         yield from _convert_errors_to_findings("reach", _check_inbound_connectivity(client))
         yield from _convert_errors_to_findings("clocks", _check_clocks(client))
@@ -213,6 +214,17 @@ def _check_resource_limits(client: ControlClient) -> str:
     return "resource limits are sufficient"
 
 
+def _check_cluster(client: ControlClient) -> Iterator[DoctorFinding]:
+    """Report the node's problems, and the state of the records according to the schedulers."""
+    query = {"schedulers_only": True}
+    overview = client.call("GET", "/v1/overview", query=query, timeout_s=CHECK_TIMEOUT_S)
+    for problem in overview["problems"]:
+        yield DoctorFinding("cluster", False, problem["message"], problem["hint"])
+    ok = overview["degraded"] is False
+    hint = "" if ok else "run 'gossipcache members' to check the schedulers"
+    yield DoctorFinding("records", ok, format_record_health(overview), hint)
+
+
 def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
     """Check each other member's SWIM state, and open a TCP connection to it.
 
@@ -222,8 +234,6 @@ def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
     local_id = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["id"]
     view = client.call("GET", "/v1/members", timeout_s=CHECK_TIMEOUT_S)
     own = {text for m in view["members"] if m["id"] == local_id for text in m["addresses"]}
-    for problem in view["problems"]:
-        yield DoctorFinding("cluster", False, problem["message"], problem["hint"])
     for member in view["members"]:
         if member["id"] == local_id or member["state"] == "left":
             continue

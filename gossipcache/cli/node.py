@@ -20,12 +20,13 @@ from gossipcache.cli.options import (
     pass_options,
     read_token_argument,
 )
-from gossipcache.cli.output import format_fields, format_task_name
+from gossipcache.cli.output import format_fields, format_record_health, format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
     HomeInUse,
     NodeUnreachable,
+    NotFound,
     QuorumLost,
     TimedOut,
     from_code,
@@ -401,6 +402,11 @@ def status_command(options: GlobalOptions) -> None:
 
         message = f"{error.message}{explain_system_node_access(client.home)}"
         raise NodeUnreachable(message, error.hint) from error
+    # Only the schedulers know the state of the records. A node of an older version has no overview.
+    with suppress(NotFound):
+        query = {"schedulers_only": True}
+        overview = client.call("GET", "/v1/overview", query=query, timeout_s=5.0)
+        status |= {key: overview[key] for key in ("degraded", "epoch", "problems")}
     status |= _describe_control_socket(client)
     checkouts = CheckoutCache(find_checkout_root(options.home))
     sizes = [checkout.size_bytes for checkout in checkouts.scan() if checkout.is_complete]
@@ -414,6 +420,8 @@ def status_command(options: GlobalOptions) -> None:
         else shutil.disk_usage(client.home.path).free,
     }
     options.print_result(status, lambda: _format_status(status))
+    for problem in status.get("problems", ()):
+        options.warn(problem["message"], problem["hint"])
 
 
 @node_group.command("logs", epilog=format_examples("node logs --follow"))
@@ -534,10 +542,8 @@ def _format_status(status: dict[str, Any]) -> list[str]:
         ("members", f"{status['members_alive']} alive"),
         ("cache", usage),
     ]
-    if status.get("degraded"):
-        fields.append(("records", "degraded, because schedulers are offline"))
-    if status.get("epoch", 0) > 1:
-        fields.append(("epoch", str(status["epoch"])))
+    if "problems" in status:
+        fields.append(("records", format_record_health(status)))
     if "quota_bytes" in status:  # A node that is still running an older version omits it.
         free_bytes = max(0, status["quota_bytes"] - used_bytes)
         quota = f"{format_size(status['quota_bytes'])}, {format_size(free_bytes)} free"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -175,3 +175,13 @@ class ProgressBar:
         )
         self._task_id = self._progress.add_task(self._phase, total=None, sources="")
         self._progress.start()
+
+
+def format_record_health(overview: Mapping[str, Any]) -> str:
+    """Format the `degraded` and `epoch` fields of a `ClusterOverview`."""
+    state = {
+        False: "all have a quorum",
+        True: "degraded, because schedulers are offline",
+        None: "unknown, because no scheduler responded",
+    }[overview["degraded"]]
+    return f"{state} (epoch {overview['epoch']})" if overview["epoch"] else state

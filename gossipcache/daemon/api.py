@@ -35,6 +35,7 @@ from gossipcache.daemon.params import (
     NextVersionParams,
     NoParams,
     OptionalTaskParams,
+    OverviewParams,
     PolicyParams,
     RecoverParams,
     ReservedField,
@@ -187,6 +188,7 @@ ROUTES = (
     # The cluster
     ApiRoute("GET", "/v1/members", handlers.list_members, MembersParams,
              {**_TIMEOUT_PARSERS, "expect": IntRangeParser(1)}, role="user"),
+    ApiRoute("GET", "/v1/overview", handlers.get_overview, OverviewParams, role="user"),
     ApiRoute("GET", "/v1/clocks", handlers.measure_clock_offsets, role="user"),
     ApiRoute("GET", "/v1/reach", handlers.check_reachability, role="user"),
     ApiRoute("GET", "/v1/paths", handlers.check_paths, role="user"),

@@ -21,7 +21,9 @@ from gossipcache.gateway.auth import Permission, Token, current_token, require_a
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest
 
-ALLOWED_API_PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
+ALLOWED_API_PATHS = frozenset(
+    ("changes", "members", "overview", "ring", "status", "tasks", "transfers")
+)
 """The control API paths under `/v1/` that the console exposes."""
 ALLOWED_TASK_PATHS = frozenset(((), ("files",), ("history",), ("pin",), ("push",), ("rollback",)))
 """The paths under `/v1/tasks/{cid}/` that the console exposes."""
@@ -45,7 +47,7 @@ _RESPONSE_HEADERS = [
 
 
 class Console(Frontend):
-    """The gateway front end for `/ui/`."""
+    """The gateway front end for `/ui/`, and for `/`, which redirects there."""
 
     allows_links = True
 
@@ -88,8 +90,8 @@ class Console(Frontend):
                 await self._forward_to_api(exchange, path=("v1", *request.path[2:]))
             case ("save",) if request.method == "POST":
                 await self._handle_download(exchange)
-            case () if not request.has_trailing_slash:
-                await exchange.respond(301, b"", [("location", "ui/")])
+            case () if request.path == ("",) or not request.has_trailing_slash:
+                await exchange.respond(302, b"", [("location", "ui/")])
             case () | (_,) if request.method in ("GET", "HEAD"):
                 await self._send_asset(exchange, request.path[-1])
             case _:

@@ -38,6 +38,7 @@ from gossipcache.daemon.params import (
     NextVersionParams,
     NoParams,
     OptionalTaskParams,
+    OverviewParams,
     PolicyParams,
     RecoverParams,
     ResolveParams,
@@ -193,6 +194,10 @@ async def list_members(call: ApiCall, params: MembersParams) -> object:
     else:
         members = await call.node.wait_for_members(params.expect, params.timeout_s)
     return {"members": members, "problems": call.node.list_problems()}
+
+
+async def get_overview(call: ApiCall, params: OverviewParams) -> object:
+    return await call.node.collect_overview(schedulers_only=params.schedulers_only)
 
 
 async def measure_clock_offsets(call: ApiCall, _params: NoParams) -> object:

@@ -112,6 +112,12 @@ class LookupParams(NamedTuple):
     task_ids: tuple[str, ...]
 
 
+class OverviewParams(NamedTuple):
+    """Parameters for the overview of the cluster."""
+
+    schedulers_only: bool = False
+
+
 class GcParams(NamedTuple):
     """Parameters for garbage collection."""
 

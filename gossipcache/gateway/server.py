@@ -27,7 +27,7 @@ FRONTENDS: dict[str, type[Frontend]] = {
     "s3": S3Frontend,
     "": HubFrontend,
 }
-"""Keyed by the first path segment; "" is the fallback."""
+"""Keyed by the first path segment; "" is the fallback. The path `/` goes to "ui"."""
 
 FrontendFactory = Callable[[FrontendContext], Frontend]
 
@@ -88,4 +88,4 @@ class Gateway:
         await self._select_frontend(exchange.request).send_error(exchange, error)
 
     def _select_frontend(self, request: HttpRequest) -> Frontend:
-        return self._frontends.get(request.path[0]) or self._frontends[""]
+        return self._frontends.get(request.path[0] or "ui") or self._frontends[""]

@@ -527,6 +527,48 @@ class JoinFailure(Struct, frozen=True):
     hint: str
 
 
+class MemberUsage(Struct, frozen=True):
+    """What a member reported about itself `age_s` ago. See `StatusResponse`."""
+
+    age_s: float
+    version: str
+    store_bytes: int
+    quota_bytes: int
+    disk_free_bytes: int | None
+    send_rates: tuple[int, ...]
+    receive_rates: tuple[int, ...]
+    conflicts: tuple[tuple[str, str], ...]
+    conflict_count: int
+
+
+class MemberOverview(Struct, frozen=True):
+    """One member in a `ClusterOverview`."""
+
+    id: str
+    name: str
+    zone: str
+    state: str
+    is_scheduler: bool
+    failure: str
+    """Why the latest request for its status failed, if it did."""
+    offline_s: float | None
+    """How long ago it was declared dead or left."""
+    usage: MemberUsage | None
+    """None if it has not responded yet."""
+
+
+class ClusterOverview(Struct, frozen=True):
+    """The health of the cluster and the status of its members."""
+
+    epoch: int
+    degraded: bool | None
+    """Whether some records have no quorum, or None if no scheduler has responded."""
+    problems: tuple[JoinFailure, ...]
+    members: tuple[MemberOverview, ...]
+    traffic_interval_s: int
+    """The time that each rate in `MemberUsage` covers."""
+
+
 class ProbedNode(Struct, frozen=True):
     """The result of probing a node for reachability."""
 

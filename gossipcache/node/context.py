@@ -41,6 +41,7 @@ from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.sweep_queue import SweepQueue
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import SchedulerClient
@@ -114,10 +115,10 @@ class NodeContext:
     """Limits how often other members can make this node send a reachability probe."""
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
     """Long polls for a new version that are in flight. The event is set when the poll ends."""
-    recent_conflicts: deque[tuple[float, str]] = field(
+    recent_conflicts: deque[tuple[float, TaskName]] = field(
         default_factory=lambda: deque(maxlen=MAX_RECORDED_CONFLICTS)
     )
-    """The Trio time and the display name of the latest conflict copies that this node made."""
+    """The Trio time and the name of the latest conflict copies that this node made."""
     failed_exports: dict[TaskId, FailedExport] = field(default_factory=dict)
     """The most recent export failure of each task, oldest first."""
     _publish_locks: WeakValueDictionary[TaskId, trio.Lock] = field(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +18,6 @@ from gossipcache.errors import (
     IntegrityError,
     NodeUnreachable,
     NoSpace,
-    QuorumLost,
     TimedOut,
     normalize_error,
 )
@@ -27,6 +25,7 @@ from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, TaskId, derive_task_id
 from gossipcache.model.results import (
     BatchItemResult,
+    ClusterOverview,
     DrainResult,
     ImportResult,
     JoinFailure,
@@ -42,7 +41,7 @@ from gossipcache.model.results import (
 from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
-from gossipcache.node.cluster import admin, health_checks
+from gossipcache.node.cluster import admin, health_checks, overview
 from gossipcache.node.cluster.forget import forget_members
 from gossipcache.node.cluster.recovery import recover_cluster
 from gossipcache.node.commands import drain, export, import_, push, read
@@ -56,6 +55,7 @@ from gossipcache.node.content import eviction, fetch, maintenance
 from gossipcache.node.context import (
     MAX_NAMES_IN_MESSAGE,
     NodeContext,
+    format_task_name,
     record_export_failure,
     run_with_progress,
 )
@@ -81,8 +81,6 @@ from gossipcache.transfer.store.recovery import open_store
 IMPORT_REACHABILITY_TIMEOUT_S = 1.0
 """How long an import waits for the check that other members can reach this node."""
 REACHABILITY_CACHE_TTL_S = 300.0
-CONFLICT_NOTICE_DURATION_S = 3600.0
-"""How long `members` and `doctor` report a conflict copy."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -397,17 +395,9 @@ class Node:
         services = self.services
         problems = list(services.membership.list_problems())
         if services.records.is_degraded and (offline := services.records.list_offline_members()):
-            names = [services.get_member_name(node) for node in offline]
-            problems.append(
-                JoinFailure(
-                    QuorumLost.code,
-                    "some records have no quorum, so reads may be stale and writes provisional:"
-                    f" schedulers offline: {', '.join(names)}",
-                    f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
-                )
-            )
-        since = trio.current_time() - CONFLICT_NOTICE_DURATION_S
-        if names := [name for at, name in services.recent_conflicts if at > since]:
+            problems.append(overview.describe_degraded_records(services, offline))
+        if conflicts := overview.list_recent_conflicts(services):
+            names = [format_task_name(name.cid, name.tag) for name in conflicts]
             listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
             message = (
                 f"writes were kept under another tag, because their names had changed: {listed}"
@@ -415,6 +405,13 @@ class Node:
             hint = "export or delete them; 'gossipcache ls --all' lists them"
             problems.append(JoinFailure("conflict", message, hint))
         return tuple(problems)
+
+    async def collect_overview(self, *, schedulers_only: bool = False) -> ClusterOverview:
+        """Return the cluster's health and the status of its members, within about a second."""
+        if self._running is None:
+            raise RuntimeError("node is not running")
+        poller = self._running.status_poller
+        return await poller.collect(self.list_problems(), schedulers_only=schedulers_only)
 
     async def wait_for_join(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for this node's attempt to join the cluster to finish."""
@@ -494,12 +491,8 @@ class Node:
         metrics.set("downloads", services.downloads.running_count)
         metrics.set("uploads", services.limits.slots.running_count)
         metrics.set("uploads_waiting", services.limits.slots.waiting_count)
-        try:
-            disk, home = services.env.disk, config.home
-            free_bytes: float = await services.env.workers.run(lambda: disk.free_bytes(home))
-        except OSError:
-            free_bytes = math.nan
-        metrics.set("disk_free_bytes", free_bytes)
+        free_bytes = await overview.measure_free_disk_bytes(services)
+        metrics.set("disk_free_bytes", math.nan if free_bytes is None else free_bytes)
         return metrics
 
     def status(self) -> NodeStatus:

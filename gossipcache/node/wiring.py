@@ -34,6 +34,7 @@ from gossipcache.node.cluster.health_checks import (
     handle_dial_back_request,
     handle_path_probe,
 )
+from gossipcache.node.cluster.overview import StatusPoller, handle_status_request
 from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.cluster.recovery import handle_readmit_request
 from gossipcache.node.cluster.standby import choose_roles, toggle_standby
@@ -62,6 +63,7 @@ from gossipcache.protocol.messages.diagnostics import (
     DialBackDatagram,
     DialBackRequest,
     PathProbeRequest,
+    StatusRequest,
 )
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
@@ -271,6 +273,7 @@ class NodeServices:
         self._register_handlers()
         self._replication_queue = ReplicationQueue(self.services)
         self.subscriptions = SubscriptionManager(self.services)
+        self.status_poller = StatusPoller(self.services)
         self._last_live_members: dict[NodeId, Member] = {}
         """The live members as of the last iteration of `_watch_membership`."""
 
@@ -283,6 +286,7 @@ class NodeServices:
         register(ReadmitRequest, partial(handle_readmit_request, services))
         register(ClockRequest, partial(handle_clock_request, services))
         register(PathProbeRequest, handle_path_probe)
+        register(StatusRequest, partial(handle_status_request, services))
         register(DialBackRequest, partial(handle_dial_back_request, services))
         register(
             InlineContentRequest, partial(handle_inline_request, services, scheduler.sample_holders)

@@ -7,8 +7,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from dataclasses import dataclass, field
 from typing import Literal
+
+import trio
 
 METRIC_PREFIX = "gossipcache_"
 HISTOGRAM_BOUNDS_S = (
@@ -27,6 +30,8 @@ HISTOGRAM_BOUNDS_S = (
     1000.0,
 )
 """The bucket upper bounds that all histograms use."""
+TRAFFIC_INTERVAL_S = 5
+TRAFFIC_INTERVALS = 60
 
 SeriesKey = tuple[str, ...]
 """A metric name followed by its label values."""
@@ -373,6 +378,31 @@ class Histogram:
     sum_s: float = 0.0
 
 
+class TrafficHistory:
+    """The bytes transferred in each recent interval. It needs no timer, so idling costs nothing."""
+
+    def __init__(self) -> None:
+        self._counts = deque([0], maxlen=TRAFFIC_INTERVALS + 1)
+        self._interval = 0
+
+    def add(self, size_bytes: int) -> None:
+        self._advance()
+        self._counts[0] += size_bytes
+
+    def list_rates(self) -> tuple[int, ...]:
+        """Return the bytes per second of each past interval, newest first, less trailing zeros."""
+        self._advance()
+        rates = [count // TRAFFIC_INTERVAL_S for count in self._counts][1:]
+        while rates and not rates[-1]:
+            rates.pop()
+        return tuple(rates)
+
+    def _advance(self) -> None:
+        interval = int(trio.current_time() // TRAFFIC_INTERVAL_S)
+        self._counts.extendleft([0] * min(interval - self._interval, TRAFFIC_INTERVALS + 1))
+        self._interval = interval
+
+
 class Metrics:
     """A node's metric values. Pass labels in the order in which `METRICS` declares them."""
 
@@ -380,6 +410,8 @@ class Metrics:
         self.counters: dict[SeriesKey, int] = {}
         self.gauges: dict[SeriesKey, float] = {}
         self.histograms: dict[SeriesKey, Histogram] = {}
+        self.sent, self.received = TrafficHistory(), TrafficHistory()
+        """The content that this node has exchanged with other nodes."""
 
     def count(self, name: str, amount: int = 1, /, **labels: str) -> None:
         """Increment a counter by `amount`."""

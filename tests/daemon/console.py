@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import random
+import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,7 +14,8 @@ import pytest
 from gossipcache.home.directory import parse_ready_line
 from gossipcache.testing import cluster
 from tests.browser import Page, open_browser
-from tests.e2e.cluster import Node, create_cluster, wait_until
+from tests.e2e.cluster import BackgroundCall, Node, create_cluster, wait_until
+from tests.e2e.test_overview import create_conflict
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write_token_file
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -72,7 +76,7 @@ def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
     address = parse_ready_line(running.ready)["gateway"]
     window.set_viewport(*WIDE)
     window.open("about:blank")
-    window.open(f"http://{address}/ui")
+    window.open(f"http://{address}/ui/#/tasks")
     window.wait_for_text("models/llama-8b")
     yield window
     assert not window.problems
@@ -106,6 +110,108 @@ def test_capture_documentation_screenshots(page: Page) -> None:
     page.click("Changes")
     page.wait_for_text("replaced")
     save_doc_image(page, "changes")
+
+
+def read_tile(title: str) -> str:
+    """Return a script that evaluates to the text of a tile of the overview."""
+    return f"document.querySelector('[data-key=\"{title}\"]').innerText"
+
+
+def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: Path) -> None:
+    with create_cluster(tmp_path) as cluster:
+
+        def start(name: str, *options: str) -> Node:
+            seed = next((node.address for node in cluster.nodes if node.is_running), None)
+            zone = ZONES.get(name, "oslo")
+            node = Node(
+                tmp_path,
+                name,
+                {"GOSSIPCACHE_STORE_QUOTA_BYTES": "400MiB", "GOSSIPCACHE_ZONE": zone},
+            )
+            cluster.nodes.append(node)
+            node.spawn(seed, *options)
+            node.await_ready()
+            return node
+
+        loser, *others = [start(name) for name in ("build-1", "build-2", "gpu-01")]
+        loser.expect_members(3)
+        create_conflict(cluster, loser, others, "runs/best")
+        viewer = start("gpu-02", "--role", "peer", "--gateway", "127.0.0.1:0")
+        peers = [viewer, *(start(f"gpu-0{number}", "--role", "peer") for number in range(3, 7))]
+        viewer.expect_members(8)
+        running = viewer.home.read_running_node()
+        assert running is not None
+        window.set_viewport(1280, 800)
+        window.open(f"http://{parse_ready_line(running.ready)['gateway']}/")
+        window.wait_until(f"{read_tile('Nodes up')}.includes('8\\n')")
+        window.wait_for_text("runs/best")
+
+        peers[-1].kill()
+
+        # Stagger a few throttled downloads, so that the chart has something to show.
+        path, exports = tmp_path / "content", []
+        for number, (peer, mib) in enumerate(zip(peers, (60, 170, 110, 200), strict=False)):
+            path.write_bytes(random.Random(number).randbytes(mib * 2**20))
+            (loser, *others)[number % 3].import_file(path, f"shard-{number}", copies=1)
+            peer.limit(download_rate="4MiB/s")
+            exports.append(
+                BackgroundCall(partial(peer.export, f"shard-{number}", tmp_path / f"{number}"))
+            )
+            time.sleep(12)
+        window.wait_until(f"{read_tile('Cluster health')}.includes('1 dead')")
+        window.wait_until(
+            "/Now [0-9.]+ MiB/.test(document.querySelector('.throughput').textContent)"
+        )
+        assert window.evaluate("document.querySelector('tbody tr').innerText").startswith("gpu-06")
+        save_doc_image(window, "overview")
+        for export in exports:
+            export.result()
+
+        for node in others:
+            node.kill()
+        window.wait_until(f"{read_tile('Cluster health')}.includes('Degraded')")
+        window.wait_for_text("gossipcache cluster forget")
+        window.open("about:blank")
+    assert not window.problems
+
+
+def test_overview_stays_usable_when_members_are_many_and_hostile(page: Page) -> None:
+    hostile = "<img src=x onerror=alert(1)>\u202e"
+    page.evaluate(
+        f"window.hostile = {json.dumps(hostile)};"
+        """{
+          const fetchFromNode = fetch;
+          window.fetch = async (url, options) => {
+            const response = await fetchFromNode(url, options);
+            if (url !== "api/overview?") return response;
+            const overview = await response.json();
+            const [real] = overview.members;
+            overview.members = Array.from({ length: 2000 }, (_, at) => ({
+              ...real, id: `${at}`, name: `node-${at}`, is_scheduler: at < 5,
+              usage: { ...real.usage, send_rates: Array(60).fill(at * 1000) },
+            }));
+            Object.assign(overview.members[1500], { failure: "timed out", usage: null });
+            const attacker = overview.members[1600];
+            Object.assign(attacker, { name: hostile, zone: hostile, failure: hostile });
+            Object.assign(attacker.usage, {
+              version: hostile, conflicts: [[hostile, hostile]], quota_bytes: 0,
+            });
+            return Response.json(overview);
+          };
+        }"""
+    )
+    page.click("Overview")
+    page.wait_for_text("1,998")
+    page.wait_for_text("<img src=x onerror=alert(1)>\\u{202e}")
+    assert page.evaluate("document.querySelectorAll('main img').length") == 0
+    assert page.evaluate("document.querySelectorAll('tbody tr').length") == 100
+    page.click("Sent")
+    page.wait_until("document.querySelector('tbody tr').innerText.startsWith('node-1999')")
+    page.press("/")
+    page.type_text("unreachable")
+    page.wait_for_text("2 of 2,000 nodes")
+    page.set_viewport(*NARROW)
+    assert page.evaluate("document.documentElement.scrollWidth") <= NARROW[0]
 
 
 def test_names_are_escaped(page: Page, nodes: dict[str, Node], tmp_path: Path) -> None:
@@ -227,6 +333,7 @@ def test_token_determines_available_actions(window: Page, tmp_path: Path) -> Non
             window.wait_for_text("Invalid token")
             window.fill("token", token)
             window.click("Sign in")
+            window.click("Files")
             window.wait_for_text("No files yet")
             assert (
                 window.evaluate("document.querySelector('.write').checkVisibility()") == may_write

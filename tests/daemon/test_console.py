@@ -44,7 +44,9 @@ def parse_last_line(response: GatewayResponse) -> dict[str, Any]:
 
 
 def test_static_files_are_public_with_strict_csp(gateway: GatewayClient) -> None:
-    assert gateway("GET", "/ui").headers["location"] == "ui/"
+    for path in ("/", "/ui"):
+        redirect = gateway("GET", path)
+        assert (redirect.status, redirect.headers["location"]) == (302, "ui/")
     page = gateway("GET", "/ui/")
     assert (page.status, page.headers["content-type"]) == (200, "text/html; charset=utf-8")
     policy = page.headers["content-security-policy"]

@@ -24,6 +24,7 @@ USER_ROUTES = {
     "GET /v1/followed",
     "GET /v1/limits",
     "GET /v1/members",
+    "GET /v1/overview",
     "GET /v1/reach",
     "GET /v1/paths",
     "GET /v1/ring",

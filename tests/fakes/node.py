@@ -23,6 +23,7 @@ from gossipcache.model.results import (
     BatchItemResult,
     ClockOffset,
     ClusterInfo,
+    ClusterOverview,
     ClusterTask,
     ClusterTasks,
     CorruptTask,
@@ -405,6 +406,9 @@ class FakeNode(Node):
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
         return self.known_problems
+
+    async def collect_overview(self, *, schedulers_only: bool = False) -> ClusterOverview:
+        return ClusterOverview(1, False, self.known_problems, (), 5)
 
     async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
         if expect != 1:

@@ -138,7 +138,7 @@ def test_invalid_paths_and_methods_are_rejected(gateways: Gateways) -> None:
     assert one("PATCH", "/cache/x", b"data").status == 405
     assert one("PUT", "/cache/" + "x" * 1300, b"data").status == 400
     assert one("GET", "/nothing").status == 404
-    for method, path in (("GET", "/"), ("PUT", "/file")):
+    for method, path in (("GET", "/api"), ("PUT", "/file")):
         lost = one(method, path)
         assert (lost.status, b"under /cache/" in lost.body) == (404, True)
 

@@ -2,13 +2,14 @@
 
 import { call, token } from "./api.js";
 import * as changes from "./changes.js";
-import { formatCount, h, node, show } from "./elements.js";
+import { formatCount, h, name, node, show } from "./elements.js";
 import * as members from "./members.js";
+import * as overview from "./overview.js";
 import { fail, form } from "./dialogs.js";
 import * as tasks from "./tasks.js";
 import * as transfers from "./transfers.js";
 
-const VIEWS = { tasks, transfers, changes, members };
+const VIEWS = { overview, tasks, transfers, changes, members };
 const REFRESH_INTERVAL_MS = 2000;
 const REFRESH_BACKOFF_FACTOR = 20; // Refresh slow views less often, so that loading takes at most 1/20 of the time.
 
@@ -17,7 +18,7 @@ let wake = () => {};
 
 function place() {
   const [path, query = ""] = location.hash.slice(2).split("?");
-  return { view: VIEWS[path] ?? tasks, path: VIEWS[path] ? path : "tasks", query: new URLSearchParams(query) };
+  return { view: VIEWS[path] ?? overview, path: VIEWS[path] ? path : "overview", query: new URLSearchParams(query) };
 }
 
 async function signIn(problem) {
@@ -49,8 +50,8 @@ async function loadPermission() {
 }
 
 async function showHealth() {
-  const { members: all, problems } = await call("GET", "members");
-  const status = await call("GET", "status");
+  const [{ members: all }, { problems }, status] = await Promise.all([
+    call("GET", "members"), call("GET", "overview", { query: { schedulers_only: true } }), call("GET", "status")]);
   const away = all.filter((one) => one.state === "dead" || one.state === "suspect");
   const alive = all.filter((one) => one.state === "alive").length;
   const state = away.length || problems.length ? "warn" : "good";
@@ -60,7 +61,7 @@ async function showHealth() {
     h("span", {}, away.length ? `${alive} of ${formatCount(alive + away.length, "node")} alive` : `${formatCount(alive, "node")} alive`),
     h("span", { class: "here" }, "on ", node({ node: status.id, name: status.name })));
   show(document.querySelector("#notes"),
-    ...problems.map((one) => h("p", { class: "note" }, h("strong", {}, one.message), one.hint && ` ${one.hint}`)));
+    ...problems.map((one) => h("p", { class: "note" }, h("strong", {}, name(one.message)), name(one.hint))));
 }
 
 function showUnreachable(error) {
@@ -80,14 +81,15 @@ async function run() {
       main.replaceChildren(...view.frame());
     }
     const changed = new Promise((resolve) => { wake = resolve; });
+    let elapsed = 0;
     try {
-      await Promise.all([showHealth(), view.refresh(query)]);
+      await Promise.all([showHealth(), view.refresh(query).finally(() => { elapsed = performance.now() - begun; })]);
     } catch (error) {
       if (error.code === "token") await signIn("The token is no longer valid.");
       else if (error.code === "away") showUnreachable(error);
       else fail(error);
     }
-    const pause = Math.max(REFRESH_INTERVAL_MS, REFRESH_BACKOFF_FACTOR * (performance.now() - begun));
+    const pause = Math.max(REFRESH_INTERVAL_MS, (view.backoffFactor ?? REFRESH_BACKOFF_FACTOR) * elapsed);
     await Promise.race([changed, new Promise((resolve) => setTimeout(resolve, pause))]);
     if (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
   }

@@ -20,6 +20,7 @@ from gossipcache.net.interface import Peer
 from gossipcache.node.content.publish import PUBLISH_TIMEOUT_S, Publication, publish
 from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
 from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest, verify_renewal
+from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
 from gossipcache.transfer.store.rows import Reference
 
@@ -76,7 +77,7 @@ async def _keep_conflict(services: NodeContext, reference: Reference) -> None:
     name, tag = format_task_name(old.cid, old.tag), _build_copy_manifest(signed).tag
     _log.warning("%s has changed elsewhere; this node's version is kept under tag %s", name, tag)
     services.metrics.count("write_conflicts")
-    services.recent_conflicts.append((trio.current_time(), format_task_name(old.cid, tag)))
+    services.recent_conflicts.append((trio.current_time(), TaskName(old.cid, tag)))
 
 
 async def handle_conflict_copy_request(

@@ -202,6 +202,7 @@ def _verify_entry(
         return None
     services.metrics.count("inline_files_received")
     services.metrics.count("inline_received_bytes", len(data))
+    services.metrics.received.add(len(data))
     return InlineContent(data, NewBlob(manifest.blob, tree, data, (manifest.digest,)), source)
 
 
@@ -227,7 +228,9 @@ async def handle_inline_request(
                     await limits.throttle(limiter, reference.size)
             found = await services.env.workers.run(lambda: read_small_blobs(services, stored))
         metrics.count("inline_files_sent", len(found))
-        metrics.count("inline_sent_bytes", sum(map(len, found.values())))
+        size = sum(map(len, found.values()))
+        metrics.count("inline_sent_bytes", size)
+        metrics.sent.add(size)
 
     def build_entry(key: bytes, reference: Reference | None) -> InlineContentEntry:
         if reference is not None and reference.blob_id in found:

@@ -11,6 +11,8 @@
                               <-       AvailabilityResponse
 
     any node                           any other node
+    StatusRequest             ->
+                              <-       StatusResponse
     ClockRequest              ->
                               <-       ClockResponse
     DialBackRequest           ->
@@ -109,6 +111,36 @@ class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"
     expired_at: Count = 0
     """The Unix time at which the task expired, or 0 if it has not."""
     offline: Annotated[tuple[OfflineCopy, ...], Meta(max_length=MAX_OFFLINE_COPIES)] = ()
+
+
+MAX_LISTED_CONFLICTS = 10
+MAX_OFFLINE_SCHEDULERS = 64
+
+Rates = Annotated[tuple[Count, ...], Meta(max_length=60)]
+
+
+class StatusRequest(Message, frozen=True, kw_only=True, tag="get_status"):
+    """A request for the receiver's disk use, traffic and view of the records."""
+
+
+class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
+    """The responder's status. `epoch`, `is_degraded` and `offline` count only from a scheduler."""
+
+    version: Annotated[str, Meta(max_length=64)]
+    store_bytes: Count
+    quota_bytes: Count
+    disk_free_bytes: Count | None
+    send_rates: Rates
+    """Bytes per second in each of the latest five-second intervals, newest first."""
+    receive_rates: Rates
+    conflicts: Annotated[tuple[TaskName, ...], Meta(max_length=MAX_LISTED_CONFLICTS)]
+    """The latest conflict copies that the responder has created."""
+    conflict_count: Count
+    """How many it has created in the last hour."""
+    epoch: Count
+    is_degraded: bool
+    offline: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_OFFLINE_SCHEDULERS)]
+    """The offline schedulers that the ring still needs."""
 
 
 NONCE_BYTES = 16

@@ -670,6 +670,7 @@ class _DownloadRunner:
         length = self._blob.piece_length(check.index)
         self._metrics.count("pieces_received")
         self._metrics.count("piece_received_bytes", length)
+        self._metrics.received.add(length)
         is_first = not self._stats.done_bytes
         self._stall_reason = ""
         self._stats.record_received(check.parent, check.index, check.elapsed_s)

@@ -297,6 +297,7 @@ class UploadSession:
         self._limits.slots.record_duration(trio.current_time() - started_at)
         self._metrics.count("pieces_sent")
         self._metrics.count("piece_sent_bytes", count)
+        self._metrics.sent.add(count)
 
     async def _throttle(self, scope: trio.CancelScope, size_bytes: int) -> None:
         """Wait for our own rate limit, without counting the wait against the child's timeout."""

@@ -1,0 +1,203 @@
+// The Overview: the cluster's health, its throughput, recent conflicts and a table of nodes.
+
+import { call } from "./api.js";
+import { bytes, duration, formatCount, h, name, named, scrollableTable, show } from "./elements.js";
+
+export const backoffFactor = 2; // A slow response means a slow member, not a busy node.
+
+const MAX_ROWS = 100;
+const MIN_SCHEDULERS = 3;
+const CONFLICT_NOTICE_DURATION_S = 3600;
+const MAX_CONFLICTS = 50;
+const MAX_CHART_POINTS = 61;
+const MAX_USAGE_AGE_S = 60; // In a large cluster, the members take turns to report.
+const MIN_FREE_DISK_BYTES = 2 ** 30; // As in `doctor`.
+const GRID_LINES = [1, 0.5, 0];
+const RECORD_STATES = {
+  false: [null, "None", "all have a quorum"],
+  true: ["bad", "Some", "writes are provisional"],
+  null: ["bad", "Unknown", "no scheduler responds"],
+};
+
+// Each column sorts by its key, in descending order unless the key is a string.
+const COLUMNS = {
+  Node: (one) => one.name,
+  Status: (one) => one.status.rank,
+  Version: (one) => one.usage?.version ?? "",
+  "Cache used": (one) => (one.usage ? one.usage.store_bytes / (one.usage.quota_bytes || 1) : -1),
+  "Disk free": (one) => -(one.usage?.disk_free_bytes ?? Number.MAX_VALUE),
+  Sent: (one) => one.sent[0],
+  Received: (one) => one.received[0],
+  Traffic: (one) => sum(one.sent) + sum(one.received),
+  "Last contact": (one) => one.silence ?? -1,
+};
+const collator = new Intl.Collator("en", { numeric: true });
+
+let tiles, panels, search, summary, head, rows, rest, members, points;
+let sortedBy = "Status";
+
+export function frame() {
+  tiles = h("div", { class: "tiles" });
+  panels = h("div", { class: "cards" });
+  search = h("input", { type: "search", placeholder: "Filter by name, zone, status or version", "aria-label": "Filter nodes", oninput: showRows });
+  summary = h("p", { class: "summary" });
+  rows = h("tbody");
+  rest = h("div", { class: "rest" });
+  members = [];
+  const sortButton = (title) => h("button", { onclick: () => { sortedBy = title; showRows(); } },
+    ["Sent", "Received"].includes(title) ? h("span", { class: `dot ${title.toLowerCase()}` }) : null, title);
+  const table = scrollableTable("nodes", Object.keys(COLUMNS).map(sortButton), rows, rest);
+  head = table.querySelector("thead");
+  return [tiles, panels, h("div", { class: "toolbar" }, search, summary), table];
+}
+
+export async function refresh() {
+  const overview = await call("GET", "overview");
+  const interval = overview.traffic_interval_s;
+  members = overview.members.map((one) => describe(one, interval));
+  // The charts reach back to the oldest traffic, in whole minutes.
+  const oldest = members.reduce((most, one) => Math.max(most, one.sent.findLastIndex((sent, at) => sent || one.received[at])), 0);
+  points = Math.min(MAX_CHART_POINTS, (Math.ceil(((oldest + 1) * interval) / 60) * 60) / interval + 1);
+  const conflicts = listConflicts();
+  show(tiles, ...buildTiles(overview, conflicts));
+  show(panels, throughput(interval), conflicts.count ? conflictList(conflicts) : null);
+  showRows();
+}
+
+function describe(member, interval) {
+  const { usage, state, failure } = member;
+  const isResponding = state === "alive" && !failure && usage?.age_s < MAX_USAGE_AGE_S;
+  // Rates are listed newest first. A responding node is assumed to have kept its rate since it reported.
+  const missed = Math.floor((usage?.age_s ?? 0) / interval);
+  const align = (rates = []) => Array.from({ length: MAX_CHART_POINTS },
+    (_, at) => (at >= missed ? rates[at - missed] : isResponding && rates[0]) || 0);
+  const [sent, received] = [align(usage?.send_rates), align(usage?.receive_rates)];
+  const silence = member.offline_s ?? usage?.age_s ?? null;
+  return { ...member, isResponding, sent, received, silence, status: classify(member) };
+}
+
+function classify({ state, failure, usage }) {
+  if (state === "left") return { rank: 0, level: "off", text: "left" };
+  if (state === "dead") return { rank: 5, level: "bad", text: "dead" };
+  if (state === "suspect") return { rank: 4, level: "warn", text: "suspect" };
+  if (failure) return { rank: 3, level: "warn", text: "unreachable" };
+  if ((usage?.disk_free_bytes ?? Infinity) < MIN_FREE_DISK_BYTES) return { rank: 2, level: "warn", text: "low on disk" };
+  return { rank: 1, level: "good", text: "alive" };
+}
+
+// Several holders report the same conflict copy, and each lists only its latest ones.
+function listConflicts() {
+  const usages = members.filter((one) => one.usage?.age_s < CONFLICT_NOTICE_DURATION_S).map((one) => one.usage);
+  const names = new Map(usages.flatMap((one) => one.conflicts).map(([cid, tag]) => [JSON.stringify([cid, tag]), { cid, tag }]));
+  return { names, count: usages.reduce((most, one) => Math.max(most, one.conflict_count), names.size) };
+}
+
+// Summary
+
+function buildTiles({ epoch, degraded, problems }, conflicts) {
+  const present = members.filter((one) => one.state !== "left");
+  const troubled = present.filter((one) => one.status.level !== "good");
+  const counts = [...Map.groupBy(troubled, (one) => one.status.text)].map(([text, all]) => `${all.length} ${text}`);
+  const isUp = (one) => one.state === "alive" && !one.failure;
+  const schedulers = present.filter((one) => one.is_scheduler);
+  const schedulersUp = schedulers.filter(isUp).length;
+  const hasFewSchedulers = schedulersUp < (present.length < MIN_SCHEDULERS ? 1 : MIN_SCHEDULERS);
+  const usages = present.filter((one) => one.isResponding).map((one) => one.usage);
+  const [used, quota] = ["store_bytes", "quota_bytes"].map((key) => sum(usages.map((one) => one[key])));
+  const causes = [...counts, hasFewSchedulers && "too few schedulers", conflicts.count && formatCount(conflicts.count, "conflict")].filter(Boolean);
+  if (problems.length && !causes.length) causes.push("see the warning above");
+  const health = degraded === null ? ["bad", "Unknown", "no scheduler responds"]
+    : degraded ? ["bad", "Degraded", causes.join(", ")]
+      : causes.length ? ["warn", "Warning", causes.join(", ")] : ["good", "Healthy", "no problems found"];
+  return [
+    tile("Cluster health", ...health),
+    tile("Nodes up", null, present.filter(isUp).length.toLocaleString("en"), `of ${formatCount(present.length, "node")}`),
+    tile("Ring epoch", hasFewSchedulers ? "warn" : null, `${epoch || "–"}`, `${schedulersUp} of ${formatCount(schedulers.length, "scheduler")} up`),
+    tile("Degraded records", ...RECORD_STATES[degraded]),
+    tile("Conflicts", conflicts.count ? "warn" : null, conflicts.count.toLocaleString("en"), "in the last hour"),
+    tile("Cache used", null, bytes(used), `of ${bytes(quota)}`),
+  ];
+}
+
+function tile(title, level, value, detail) {
+  return h("section", { class: level, "data-key": title }, h("h2", {}, title),
+    h("strong", {}, level && h("span", { class: `dot ${level}` }), value), h("p", { title: detail }, detail));
+}
+
+function conflictList({ names }) {
+  const items = [...names].slice(0, MAX_CONFLICTS).map(([key, task]) => h("li", { "data-key": key }, named(task)));
+  return h("section", { class: "conflicts", "data-key": "conflicts" }, h("h2", {}, "Conflict copies"),
+    h("p", { class: "faint" }, "These writes lost their name during a partition. Download or delete them."), h("ul", {}, ...items));
+}
+
+// Charts
+
+function throughput(interval) {
+  // Every byte that one node receives, another has sent, so one series is enough.
+  const total = Array.from({ length: points }, (_, at) => sum(members.map((one) => one.received[at])));
+  const peak = Math.max(...total);
+  const top = 2 ** Math.ceil(Math.log2(Math.max(2048, peak)));
+  const minutes = ((points - 1) * interval) / 60;
+  const figure = (title, value) => h("span", { class: "faint" }, `${title} `, h("strong", {}, rate(value)));
+  return h("section", { class: "throughput", "data-key": "throughput" },
+    h("header", {}, h("h2", {}, "Throughput between nodes"), figure("Now", total[0]), figure("Peak", peak)),
+    h("div", { class: "chart" },
+      h("div", { class: "y-axis" }, ...GRID_LINES.map((share) => h("span", {}, rate(top * share).replace(".0", "")))),
+      plot({ total }, top, h("path", { class: "grid", d: GRID_LINES.map((share) => `M0 ${share}H1`).join("") })),
+      h("div", { class: "x-axis" }, ...[minutes, minutes / 2].map((ago) => h("span", {}, ago < 1 ? `${60 * ago} s ago` : `${ago} min ago`)),
+        h("span", {}, "now"))));
+}
+
+// Draw each series, newest first, in a unit square that the stylesheet stretches.
+function plot(series, top, background = null) {
+  const line = (rates) => `M${rates.slice(0, points).map((value, at) => `${(1 - at / (points - 1)).toFixed(3)} ${(1 - value / top).toFixed(3)}`).join("L")}`;
+  return h("svg", { class: "plot", viewBox: "0 0 1 1", preserveAspectRatio: "none", "aria-hidden": "true" }, background,
+    ...Object.entries(series).filter(([, rates]) => rates.some(Boolean)).flatMap(([kind, rates]) =>
+      [h("path", { class: `area ${kind}`, d: `${line(rates)}V1H1Z` }), h("path", { class: `line ${kind}`, d: line(rates) })]));
+}
+
+// The table
+
+function showRows() {
+  const words = search.value.toLowerCase().split(/\s+/);
+  const found = members.filter((one) => {
+    const text = [one.name, one.zone, one.status.text, one.usage?.version, one.is_scheduler ? "scheduler" : "peer"].join(" ").toLowerCase();
+    return words.every((word) => text.includes(word));
+  });
+  const key = COLUMNS[sortedBy];
+  const compare = (a, b) => (typeof a === "string" ? collator.compare(a, b) : b - a);
+  found.sort((a, b) => compare(key(a), key(b)) || collator.compare(a.name, b.name));
+  for (const cell of head.querySelectorAll("th")) cell.ariaSort = cell.textContent === sortedBy ? "other" : null;
+  const shown = found.slice(0, MAX_ROWS);
+  const top = Math.max(1, ...shown.flatMap((one) => [...one.sent, ...one.received]));
+  const versions = new Set(members.filter((one) => one.isResponding).map((one) => one.usage.version));
+  show(summary, `${found.length < members.length ? `${found.length} of ` : ""}${formatCount(members.length, "node")}`
+    + (versions.size > 1 ? `, running ${versions.size} different versions` : ""));
+  show(rows, ...shown.map((one) => row(one, top)));
+  show(rest, found.length > MAX_ROWS ? h("p", { class: "more faint" }, `Filter or sort to see the other ${found.length - MAX_ROWS}.`) : null);
+}
+
+function row(member, top) {
+  const { usage, status, isResponding, silence } = member;
+  const number = (text) => h("td", { class: "number" }, text ?? h("span", { class: "faint" }, "–"));
+  return h("tr", { "data-key": member.id, class: isResponding ? null : "stale" },
+    h("th", { scope: "row" }, name(member.name, { title: member.id }), member.zone ? name(member.zone, { class: "count" }) : null,
+      member.is_scheduler ? h("span", { class: "tag" }, "scheduler") : null),
+    h("td", { title: member.failure || null }, h("span", { class: `dot ${status.level}` }), status.text),
+    h("td", {}, usage ? name(usage.version) : "–"),
+    h("td", {}, ...(usage ? [h("progress", { max: usage.quota_bytes || 1, value: usage.store_bytes }),
+      `${bytes(usage.store_bytes)} `, h("span", { class: "faint" }, `of ${bytes(usage.quota_bytes)}`)] : ["–"])),
+    number(usage && usage.disk_free_bytes !== null ? bytes(usage.disk_free_bytes) : null),
+    number(isResponding ? rate(member.sent[0]) : null),
+    number(isResponding ? rate(member.received[0]) : null),
+    h("td", {}, plot({ sent: member.sent, received: member.received }, top)),
+    number(silence === null ? null : isResponding && silence < 3 ? "now" : `${duration(silence)} ago`));
+}
+
+function sum(values) {
+  return values.reduce((total, value) => total + value, 0);
+}
+
+function rate(value) {
+  return `${bytes(value)}/s`;
+}
