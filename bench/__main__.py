@@ -20,6 +20,7 @@ from bench.local import measure_local_import_export
 from bench.measure import MIB
 from bench.membership import measure_crash_detection, measure_join_storm, measure_long_partition
 from bench.netns import get_namespaces_unavailable_reason
+from bench.overload import measure_overload
 from bench.profile import profile_export
 from bench.report import BenchmarkParams, Report
 from bench.seek import measure_seek
@@ -35,6 +36,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "profile": profile_export,
     "local": measure_local_import_export,
     "small-files": measure_small_files,
+    "overload": measure_overload,
     "stat": measure_latency,
     "seek": measure_seek,
     "watchers": measure_watchers,

@@ -40,7 +40,7 @@ LAYER_EXCEPTIONS = {("schedule", "dht.ring")}
 SANS_IO = ("dht", "schedule", "transfer", "net", "auth", "protocol", "system.journal")
 DRIVERS = {
     "dht.membership.push_pull", "dht.membership.service", "dht.membership.snapshot",
-    "dht.records.client", "dht.records.server", "dht.records.wal",
+    "dht.records.client", "dht.records.round_trips", "dht.records.server", "dht.records.wal",
     "schedule.client", "schedule.server",
     "transfer.download.connection", "transfer.download.manager", "transfer.download.runner",
     "transfer.download.writer",

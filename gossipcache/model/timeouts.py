@@ -6,6 +6,9 @@ A value that is tuned for a single use belongs in the module that uses it.
 RPC_TIMEOUT_S = 2.0
 """The timeout for a request that the remote node can handle without blocking."""
 
+BULK_RPC_TIMEOUT_S = 30.0
+"""The timeout for a batch of work, which may wait behind others on a busy node."""
+
 RPC_RETRY_INTERVAL_S = 0.2
 """The delay before a command retries a failed request."""
 

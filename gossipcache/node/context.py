@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import TypeVar
 from weakref import WeakValueDictionary
@@ -20,6 +21,7 @@ from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
+    NodeUnreachable,
     NotPermitted,
     TaskNotFound,
     normalize_error,
@@ -33,6 +35,7 @@ from gossipcache.model.results import (
     ProgressCallback,
     RecoveryResult,
 )
+from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_time
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.policy_sync import PolicyService
@@ -175,6 +178,25 @@ class NodeContext:
             DownloadSource(node.hex(), self.get_member_name(node), count)
             for node, count in bytes_by_source.items()
         )
+
+    async def request_while_alive(
+        self, node: NodeId, request: Message, response_type: type[M]
+    ) -> M:
+        """Send a request for bulk work, and wait for as long as `node` is alive, within a limit.
+
+        A short timeout would have a busy node discard its work, only to be asked again.
+        """
+
+        async def cancel_when_down() -> None:
+            while self.membership.is_alive(node):
+                await self.membership.wait_for_change(self.membership.version)
+            scope.deadline = started_at + RPC_TIMEOUT_S
+
+        started_at = trio.current_time()
+        send = partial(self.transport.request, node, request, response_type, BULK_RPC_TIMEOUT_S)
+        with trio.CancelScope() as scope:
+            return await run_with_background(cancel_when_down, send)
+        raise NodeUnreachable("it went offline")
 
     async def request_all(
         self, nodes: Iterable[NodeId], request: Message, response_type: type[M], timeout_s: float

@@ -60,7 +60,8 @@ from gossipcache.system.concurrency import Wakeup, log_errors, run_and_log_error
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
-REQUEST_TIMEOUT_S = 5.0
+REQUEST_TIMEOUT_S = 15.0
+"""Long, because sending a batch again would only add to the backlog of a slow replica."""
 LEAVE_TIMEOUT_S = 2.0
 SLOW_REPLICA_WAIT_S = 0.3
 """How long a lookup waits for the remaining replicas after the first response."""

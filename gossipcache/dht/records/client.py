@@ -28,7 +28,8 @@ from gossipcache.dht.records.acceptor import quorum_size
 from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.mutations import TaskRecord, decode_record
-from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
+from gossipcache.dht.records.round_trips import RoundTripEstimator
 from gossipcache.dht.records.server import (
     RecordDependencies,
     RecordServer,
@@ -79,10 +80,10 @@ from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
-READ_HEDGE_DELAY_S = 0.2
-"""How long a read waits for one replica before it also tries the next."""
-WRITE_HEDGE_DELAY_S = 0.5
-"""How long a write waits for one replica before it also tries the next."""
+READ_HEDGE_DELAY_S, WRITE_HEDGE_DELAY_S = 0.2, 0.5
+"""The least time that a request waits for one scheduler before it also tries the next."""
+READS_PER_HEDGE_DELAY = 32
+"""A batch of reads waits for one more delay for each this many records."""
 INITIAL_SYNC_TIMEOUT_S = 8.0
 """How long a listing waits for a starting scheduler to join the ring and load its records."""
 BATCH_TIMEOUT_S = 10.0
@@ -186,6 +187,7 @@ class RecordClient:
         self.clock = ClusterClock(env.wall_time, trio.lowlevel.current_clock().current_time)
         """The cluster time, updated by every read."""
         self._watch_count = 0
+        self._round_trips = RoundTripEstimator()
         self.epoch = 0
         """The epoch of the latest response, or 0 before the first."""
         self._epoch_expires_at = -inf
@@ -323,7 +325,7 @@ class RecordClient:
         """Read several records. Tasks whose read timed out are omitted from the result."""
         found: dict[TaskId, TaskRecord | None] = {}
         deadline = trio.current_time() + timeout_s
-        remaining = list(dict.fromkeys(task_ids))
+        remaining, attempts = list(dict.fromkeys(task_ids)), count()
         with suppress(TimedOut):
             while remaining:
                 batch = tuple(remaining[:MAX_TASKS_PER_MESSAGE])
@@ -349,7 +351,7 @@ class RecordClient:
                     found[task_id] = record if include_expired else unexpired
                     self._update_cache(task_id, unexpired)
                 if batch[0] not in found:
-                    await self._sleep_before_retry(deadline)
+                    await self._sleep_before_retry(next(attempts), deadline)
                 remaining = [task_id for task_id in remaining if task_id not in found]
         return found
 
@@ -587,20 +589,22 @@ class RecordClient:
 
         async def write_batch(positions: Sequence[int]) -> None:
             batch = tuple(changes[at] for at in positions)
-            batch_deadline = min(deadline, trio.current_time() + BATCH_TIMEOUT_S)
-            with suppress(GossipcacheError):
+            try:
                 response = await self._send_hedged(
-                    WriteRecordsRequest(changes=batch), WriteRecordsResponse, batch_deadline
+                    WriteRecordsRequest(changes=batch), WriteRecordsResponse, deadline
                 )
-                for at, result in zip(positions, response.results, strict=False):
-                    if not result.code:
-                        outcomes[at] = _build_publish_result(
-                            writes[at].manifest, result, response.epoch
-                        )
-                        continue
-                    error = from_code(result.code, result.message)
-                    if not (isinstance(error, StaleVersion) or _is_transient(error)):
-                        outcomes[at] = error
+            except GossipcacheError as error:
+                outcomes.update(dict.fromkeys(positions, error))
+                return
+            for at, result in zip(positions, response.results, strict=False):
+                if not result.code:
+                    outcomes[at] = _build_publish_result(
+                        writes[at].manifest, result, response.epoch
+                    )
+                    continue
+                refusal = from_code(result.code, result.message)
+                if not (isinstance(refusal, StaleVersion) or _is_transient(refusal)):
+                    outcomes[at] = refusal
 
         async def write_one(at: int) -> None:
             work = partial(self._publish_with_retries, writes[at], changes[at], deadline, is_batch)
@@ -700,7 +704,7 @@ class RecordClient:
         """Commit one change, retrying transient errors until `deadline`."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
-        request = retry_request if is_retry else request
+        request, attempts = retry_request if is_retry else request, count()
         while True:
             response = await self._send_hedged(
                 request, WriteRecordsResponse, deadline, retry_request
@@ -714,14 +718,15 @@ class RecordClient:
                     error.version = result.version
                 if not _is_transient(error):
                     raise error
-            await self._sleep_before_retry(deadline)
+            await self._sleep_before_retry(next(attempts), deadline)
 
     # Coordinator selection and hedging
 
-    async def _sleep_before_retry(self, deadline: float) -> None:
-        if trio.current_time() + RETRY_INTERVAL_S >= deadline:
+    async def _sleep_before_retry(self, attempt: int, deadline: float) -> None:
+        delay_s = compute_backoff_s(attempt, self._env.rng)
+        if trio.current_time() + delay_s >= deadline:
             raise make_quorum_timeout_error()
-        await trio.sleep(RETRY_INTERVAL_S)
+        await trio.sleep(delay_s)
 
     async def _send_hedged(
         self,
@@ -732,45 +737,53 @@ class RecordClient:
     ) -> ResponseT:
         """Send a hedged request to each scheduler in turn, and return the first response.
 
-        Earlier attempts stay in flight. All attempts but the first use `retry_request`, if given.
+        Earlier attempts stay in flight, and are not repeated while they do. All attempts but the
+        first use `retry_request`, if given. A batch of writes moves on only if its scheduler fails,
+        because two coordinators would preempt each other's ballots and double the work.
         """
         outcomes: list[ResponseT | GossipcacheError] = []
+        in_flight: set[NodeId] = set()
         finished = trio.Event()
-        config = self._config
+        if isinstance(request, ReadRecordsRequest):
+            task_id, write_count = request.task_ids[0], 0
+            delay_s = READ_HEDGE_DELAY_S * (1 + len(request.task_ids) // READS_PER_HEDGE_DELAY)
+        else:
+            task_id, write_count = request.changes[0].task_id, len(request.changes)
+            delay_s = WRITE_HEDGE_DELAY_S
 
         async def send_to(node: NodeId, request: ReadRecordsRequest | WriteRecordsRequest) -> None:
+            sent_at = trio.current_time()
             try:
-                timeout_s = config.request_timeout_s
-                response = await self._rpc.request(node, request, response_type, timeout_s)
+                response = await self._rpc.request(node, request, response_type, inf)
+                self._round_trips.record_response(sent_at)
                 if self._accept_epoch(response.epoch):
                     outcomes.append(response)
             except _TRANSIENT_ERRORS:
                 pass
             except GossipcacheError as error:
                 outcomes.append(error)
+            in_flight.remove(node)
             finished.set()
+            if outcomes:
+                scope.cancel()
 
-        is_single_write = isinstance(request, WriteRecordsRequest) and len(request.changes) == 1
-        if isinstance(request, ReadRecordsRequest):
-            task_id, hedge_delay_s = request.task_ids[0], READ_HEDGE_DELAY_S
-        else:  # Batches are slow on a busy machine, and hedging early would double the load.
-            task_id = request.changes[0].task_id
-            hedge_delay_s = WRITE_HEDGE_DELAY_S if is_single_write else config.request_timeout_s
+        async def wait_for_attempt(node: NodeId) -> None:
+            while not await self._round_trips.wait(finished, trio.current_time(), delay_s):
+                if not (write_count > 1 and self._dependencies.is_alive(node)):
+                    return
+
         async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.deadline = deadline
-            while not outcomes:
-                for node in self._rank_coordinators(TaskId(task_id), owner_first=is_single_write):
-                    finished = trio.Event()
-                    nursery.start_soon(send_to, node, request)
-                    request = retry_request or request
-                    with trio.move_on_after(hedge_delay_s):
-                        await finished.wait()
-                    if outcomes:
-                        break
-                else:
-                    await trio.sleep(RETRY_INTERVAL_S)
-                    hedge_delay_s = min(2 * hedge_delay_s, config.request_timeout_s)
-            nursery.cancel_scope.cancel()
+            scope: trio.CancelScope = nursery.cancel_scope
+            scope.deadline = deadline
+            for attempt in count():
+                for node in self._rank_coordinators(TaskId(task_id), owner_first=write_count == 1):
+                    if node not in in_flight and not outcomes:
+                        in_flight.add(node)
+                        finished = trio.Event()
+                        nursery.start_soon(send_to, node, request)
+                        request = retry_request or request
+                        await wait_for_attempt(node)
+                await trio.sleep(compute_backoff_s(attempt, self._env.rng))
         if not outcomes:
             raise make_quorum_timeout_error()
         if isinstance(outcomes[0], GossipcacheError):

@@ -34,7 +34,6 @@ from gossipcache.protocol.messages.paxos import (
 
 MAX_WRITE_ATTEMPTS = 8
 BASE_BACKOFF_S = 0.05
-"""The base of the jittered exponential backoff after a failed round."""
 
 ResponsesByNode = dict[NodeId, Message]
 RegisterResults = dict[TaskId, Register | GossipcacheError]
@@ -98,9 +97,7 @@ class Proposer:
         If the replicas disagree, the newest value is committed before it is returned.
         """
         ring = self.acceptor.ring
-        responses = await self._run_phase(
-            ring, keys, lambda keys: PaxosReadRequest(ring=ring, keys=tuple(keys))
-        )
+        responses = await self._read_replicas(keys)
         committed = {
             key: _find_committed(ring, key, registers) for key, registers in responses.items()
         }
@@ -123,17 +120,20 @@ class Proposer:
             for key in done:
                 del pending[key]
             if not done:
-                await self.transport.sleep(
-                    BASE_BACKOFF_S * 2 ** min(attempt, 4) * self.rng.random()
-                )
+                await self.transport.sleep(compute_backoff_s(attempt, self.rng))
         return found | dict.fromkeys(pending, make_quorum_timeout_error())
 
-    async def repair(self, keys: Iterable[TaskId]) -> RegisterResults:
-        """Write records back to all of their replicas, unchanged.
+    async def repair(self, keys: Iterable[TaskId]) -> set[TaskId]:
+        """Write back the records whose replicas disagree, and return those on which all agree.
 
-        Returns the records that every replica accepted.
+        Writing the others would change their ballots, so a restarted replica would copy them.
         """
-        return await self.run_write_round(dict.fromkeys(keys), require_all=True)
+        found = await self._read_replicas(keys, require_all=True)
+        diverged = {
+            key: None for key, rows in found.items() if len({row.accepted for row in rows}) > 1
+        }
+        written = await self.run_write_round(diverged, require_all=True)
+        return {key for key in found if key not in diverged or key in written}
 
     async def purge(self, keys: Iterable[TaskId], should_purge: Callable[[Register], bool]) -> None:
         """Remove the records for which `should_purge` returns true.
@@ -141,7 +141,7 @@ class Proposer:
         Each record is first written to every replica, so that no older value can resurface. That
         round also samples the other clocks, which is why `should_purge` is called after it.
         """
-        stored = await self.repair(keys)
+        stored = await self.run_write_round(dict.fromkeys(keys), require_all=True)
         await self.run_write_round(
             {
                 key: PurgeRecord(register.version)
@@ -191,6 +191,17 @@ class Proposer:
             key: result for key, result in results.items() if key in stored or key not in proposals
         }
 
+    async def _read_replicas(
+        self, keys: Iterable[TaskId], *, require_all: bool = False
+    ) -> dict[TaskId, list[Register]]:
+        ring = self.acceptor.ring
+        return await self._run_phase(
+            ring,
+            keys,
+            lambda keys: PaxosReadRequest(ring=ring, keys=tuple(keys)),
+            require_all=require_all,
+        )
+
     async def _run_phase(
         self,
         ring: VersionedRing,
@@ -231,6 +242,11 @@ class Proposer:
             for row in _get_register_results(response):
                 self._counter = max(self._counter, row.register.promised.counter)
         return collect_quorums(responses)
+
+
+def compute_backoff_s(attempt: int, rng: random.Random) -> float:
+    """Return the delay after a failed attempt, counted from 0: exponential, with full jitter."""
+    return BASE_BACKOFF_S * (1 << min(attempt, 4)) * rng.random()
 
 
 def _get_register_results(response: Message) -> tuple[RegisterResult, ...]:

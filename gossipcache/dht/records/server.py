@@ -56,6 +56,7 @@ from gossipcache.dht.records.proposer import (
 )
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.dht.records.record_index import RecordIndex
+from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
@@ -105,8 +106,8 @@ from gossipcache.system.concurrency import supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
-PAXOS_TIMEOUT_S = 1.0
-"""How long one Paxos phase waits for the replicas."""
+MIN_PAXOS_TIMEOUT_S = 1.0
+"""How long one Paxos phase waits for the replicas, unless recent round trips were slow."""
 MIN_RECONFIGURE_INTERVAL_S, MAX_RECONFIGURE_INTERVAL_S = 0.1, 1.0
 """The backoff range between reconfiguration steps while the ring is unstable."""
 IDLE_RECONFIGURE_INTERVAL_S = 60.0
@@ -198,6 +199,7 @@ class RecordServer:
             lambda: max(get_known_epoch(), dependencies.get_epoch_floor()),
         )
         self._offers = OfferTable()
+        self._round_trips = RoundTripEstimator()
         self._path = journal_path
         self._nursery: trio.Nursery | None = None
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
@@ -276,41 +278,48 @@ class RecordServer:
     ) -> ResponsesByNode:
         """Send each node its message, and return the responses received.
 
-        Requests that are still outstanding on return finish in the background.
+        Requests that are still outstanding on return finish in the background, so that we also
+        measure the round trips that exceed our timeout.
         """
         if self._nursery is None:
             raise NotReady("scheduler is starting or stopping")
         responses: ResponsesByNode = {}
         outstanding = len(messages)
-        progress = trio.Event()
+        sent_at, progress = trio.current_time(), trio.Event()
 
-        async def send_to(node: NodeId, message: Message) -> None:
+        async def send_to(node: NodeId, message: Message, finished: trio.Event) -> None:
             nonlocal outstanding
-            sent_at = trio.current_time()
             try:
                 message_type = _RESPONSE_TYPES[type(message)]
                 responses[node] = response = await self._rpc.request(
-                    node, message, message_type, PAXOS_TIMEOUT_S
+                    node, message, message_type, MAX_ROUND_TRIP_S
                 )
+                self._round_trips.record_response(sent_at)
                 if isinstance(response, PaxosResponse):
                     wall_s = estimate_remote_time(self._env, response.wall_s, sent_at)
                     self._clock_samples[node] = trio.current_time(), wall_s
             except (GossipcacheError, OSError):
                 self._metrics.count("scheduler_requests_failed")
             finally:
-                if isinstance(message, PaxosAcceptRequest):
-                    self._enqueue_repairs(_find_unaccepted_keys(message, responses.get(node)))
                 outstanding -= 1
+                finished.set()
                 progress.set()
 
+        async def repair_missed(
+            node: NodeId, message: PaxosAcceptRequest, finished: trio.Event
+        ) -> None:
+            await self._round_trips.wait(finished, sent_at, MIN_PAXOS_TIMEOUT_S)
+            self._enqueue_repairs(_find_unaccepted_keys(message, responses.get(node)))
+
         for node, message in messages.items():
-            self._nursery.start_soon(send_to, node, message)
-        with trio.move_on_after(PAXOS_TIMEOUT_S):
-            while outstanding and not (
-                is_sufficient(responses) and self._is_clock_skew_tolerable()
-            ):
-                await progress.wait()
-                progress = trio.Event()
+            finished = trio.Event()
+            self._nursery.start_soon(send_to, node, message, finished)
+            if isinstance(message, PaxosAcceptRequest):
+                self._nursery.start_soon(repair_missed, node, message, finished)
+        while outstanding and not (is_sufficient(responses) and self._is_clock_skew_tolerable()):
+            if not await self._round_trips.wait(progress, sent_at, MIN_PAXOS_TIMEOUT_S):
+                break
+            progress = trio.Event()
         return dict(responses)
 
     async def sleep(self, seconds: float) -> None:

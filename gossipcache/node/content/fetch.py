@@ -205,6 +205,9 @@ async def read_record(
         record = await services.records.read(task_id, timeout_s=timeout_s)
     if record is not None and record.is_degraded:
         _accept_stale_read(query, record)
+    elif any(item.is_provisional for item in services.store.index.get_references(task_id)):
+        await services.reconciler.reconcile([task_id], timeout_s)  # The quorum has just returned.
+        record = await services.records.read(task_id, timeout_s=timeout_s)
     return record
 
 

@@ -171,9 +171,12 @@ async def _request_entries(
         batch = tuple(islice(remaining, MAX_TASKS_PER_MESSAGE))
         request = InlineContentRequest(ids=batch, by_task=by_task)
         try:
-            response = await services.transport.request(
-                node, request, InlineContentResponse, RPC_TIMEOUT_S
-            )
+            if by_task:  # A search moves on to the next node.
+                response = await services.transport.request(
+                    node, request, InlineContentResponse, RPC_TIMEOUT_S
+                )
+            else:
+                response = await services.request_while_alive(node, request, InlineContentResponse)
         except GossipcacheError:
             return
         if not response.contents:

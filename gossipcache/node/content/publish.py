@@ -324,7 +324,7 @@ class _PublishBatch:
         held = {
             item.task_id: item for item in self._active if services.node_id in item.goal.holders
         }
-        for task_id in await services.announcer.flush_all(held, ANNOUNCE_TIMEOUT_S):
+        for task_id in await services.announcer.flush_all(held, PUBLISH_TIMEOUT_S):
             if services.store.index.find_current(task_id) is not None:
                 held[task_id].error = make_announce_timeout_error()
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
+from math import inf
 
 import trio
 
@@ -40,11 +41,12 @@ from gossipcache.protocol.messages.replication import (
 POLL_INTERVAL_S = 1.0
 """How long a node may delay its response while a copy is incomplete."""
 UNRESPONSIVE_TIMEOUT_S = 10.0
+"""How long to retry after a request has failed."""
 STALL_TIMEOUT_S = 300.0
 """How long a node may receive nothing, for example because it fetches other copies first."""
 REPAIR_INTERVAL_S = 60.0
 MEMBERSHIP_SETTLE_S = 5.0
-"""The delay between a membership change and a repair, in which a restarted node can return."""
+"""The delay between a membership change and a repair, in which holders announce again."""
 REPAIR_BATCH_TIMEOUT_S = 10.0
 """After this, the copies of a batch continue in the background, and the next batch starts."""
 MAX_CAUSES_IN_MESSAGE = 3
@@ -188,24 +190,25 @@ async def request_copies(
     async def poll(positions: list[int]) -> None:
         done_bytes = dict.fromkeys(positions, 0)
         responded_at = progressed_at = trio.current_time()
+        retry_until = inf
         while positions:
             signed = tuple(manifests[at].signed for at in positions)
             request = ReplicateRequest(manifests=signed, mode=mode, wait=wait)
             try:
-                response = await services.transport.request(
-                    node, request, ReplicateResponse, RPC_TIMEOUT_S + POLL_INTERVAL_S
-                )
+                response = await services.request_while_alive(node, request, ReplicateResponse)
                 if len(response.copies) != len(positions):
                     raise ProtocolError("invalid response: wrong number of copies")
             except GossipcacheError as error:
                 is_transient = wait and isinstance(error, Busy | NodeUnreachable | TimedOut)
-                is_recent = trio.current_time() < responded_at + UNRESPONSIVE_TIMEOUT_S
+                retry_until = min(retry_until, trio.current_time() + UNRESPONSIVE_TIMEOUT_S)
+                is_recent = trio.current_time() < retry_until
                 if not (is_transient and is_recent and services.membership.is_alive(node)):
                     failures.update(dict.fromkeys(positions, error))
                     return
                 await trio.sleep(POLL_INTERVAL_S)
                 continue
             sent_at, responded_at, incomplete = responded_at, trio.current_time(), []
+            retry_until = inf
             for at, copy in zip(positions, response.copies, strict=True):
                 if copy.done_bytes > done_bytes[at]:
                     done_bytes[at] = min(copy.done_bytes, manifests[at].manifest.size)
@@ -250,7 +253,7 @@ async def copy_repair_loop(services: NodeContext) -> None:
     """Replace lost copies until cancelled.
 
     The replicas report each under-replicated task to one of its holders, so a healthy cluster
-    needs no scan.
+    needs no scan. They hold back the tasks whose missing copies are on nodes that may be rebooting.
     """
     while True:
         seen = services.membership.version

@@ -28,7 +28,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_TIMEOUT_S
+from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RECORD_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.eviction import evict_for
 from gossipcache.node.content.fetch import fetch_blob, store_references
@@ -118,7 +118,7 @@ class ReplicationQueue:
         ]
         known = [self._jobs.get(signed.hash) for signed in manifests]
         new_ids = [item.task_id for item, job in zip(manifests, known, strict=True) if job is None]
-        records = await services.reconciler.reconcile(new_ids, RECORD_TIMEOUT_S) if new_ids else {}
+        records = await services.reconciler.reconcile(new_ids, BULK_RPC_TIMEOUT_S)
         if len(records) < len(set(new_ids)):
             raise make_quorum_timeout_error()
         jobs: list[_Job] = []
