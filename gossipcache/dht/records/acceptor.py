@@ -7,14 +7,22 @@ under a new key.
 An acceptor votes on a record only when it is *ready*, meaning that it was already a ready replica
 of the record on the previous ring or has since copied it. This preserves quorum intersection across
 ring changes.
+
+A state transfer omits the records that the requester already has. That only compresses the pages:
+a record counts as received if a source has an identical one, and any other is replaced or deleted,
+so the outcome is that of a full copy. A scheduler that is removed from the ring keeps its records
+for this comparison alone. Until a transfer has checked them, it neither votes on them nor passes
+them on, which could resurrect a purged record.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import compress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -34,6 +42,8 @@ from gossipcache.protocol.codec import (
 )
 from gossipcache.protocol.manifest import Count
 from gossipcache.protocol.messages.paxos import (
+    FINGERPRINT_BYTES,
+    MAX_FINGERPRINTS,
     NO_BALLOT,
     NO_RING,
     Ballot,
@@ -56,8 +66,6 @@ from gossipcache.protocol.messages.records import RecordValue
 
 MAX_SCANNED_PER_PAGE = 5000
 """Limits how long one state transfer request can block the event loop."""
-COMPARED_PER_PAGE = 512
-"""How many records the digest in a state transfer request covers."""
 ROW_OVERHEAD_BYTES = 128
 """An upper bound on the encoded size of a response row, excluding its value."""
 NEXT_RING_KEY = TaskId(b"")
@@ -122,6 +130,41 @@ class AcceptorState(CompactRecord, frozen=True):
     """The highest ballot of any purge. It is the promised ballot of every absent record."""
     max_purged_version: Count = 0
     """The highest version of any purged record."""
+    is_stale: bool = False
+    """Whether our records date from before we were removed from the ring."""
+
+
+@dataclass
+class StateTransfer:
+    """The progress of a state transfer, which stays valid for as long as `ring` is current.
+
+    A source stops voting on earlier rings before it sends its first page, so the rest may be
+    fetched at any later time.
+    """
+
+    ring: VersionedRing
+    since: tuple[RingMembers, ...] | None = None
+    cursors: dict[NodeId, bytes] = field(default_factory=dict)
+    finished: dict[NodeId, int] = field(default_factory=dict)
+    """The first ring number of each source that has sent its last page."""
+    rows: dict[TaskId, TransferredRegister] = field(default_factory=dict)
+    """The newest received version of each record that differs from ours."""
+    matched: set[TaskId] = field(default_factory=set)
+    """The records of which a source has the same version as we do."""
+    ballot_floor: Ballot = NO_BALLOT
+    max_purged_version: int = 0
+
+    def add_page(self, source: NodeId, page: StateTransferResponse, keys: Sequence[TaskId]) -> None:
+        """Add the response to a request that had the fingerprints of `keys`."""
+        self.matched.update(compress(keys, page.matches))
+        for row in page.rows:
+            if self.rows.setdefault(TaskId(row.key), row).accepted < row.accepted:
+                self.rows[TaskId(row.key)] = row
+        self.ballot_floor = max(self.ballot_floor, page.floor)
+        self.max_purged_version = max(self.max_purged_version, page.forgotten)
+        self.cursors[source] = page.until
+        if not page.until:
+            self.finished[source] = page.born
 
 
 class PendingWrite(NamedTuple):
@@ -167,8 +210,6 @@ class Acceptor:
         """The schedulers that have asked to be removed from the ring, possibly including us."""
         self.reset_count = 0
         """How often `reset` has been called."""
-        self.max_loaded_version = 0
-        """The highest version found in the journal at startup."""
         self._pending_writes: list[PendingWrite] = []
         self._sorted_keys: list[TaskId] = []
         """A sorted snapshot of the keys, taken when a state transfer starts."""
@@ -187,7 +228,6 @@ class Acceptor:
         if key == _STATE_KEY:
             self.state = decode(value, AcceptorState, _MAX_STATE_BYTES)
         else:
-            self.max_loaded_version = max(self.max_loaded_version, _decode_register(value).version)
             self._set_in_memory(TaskId(key), value)
 
     def pop_pending_writes(self) -> list[PendingWrite]:
@@ -383,6 +423,9 @@ class Acceptor:
         groups = [self.ring.members, *(ring.members for ring in self.ring.earlier)]
         if any(map(self._replicates_all_records, groups)):
             return
+        if self.me not in self.leaving_members and all(self.me not in group for group in groups):
+            self._update_state(is_stale=True)  # We were declared dead, and are about to rejoin.
+            return
         for key in list(self.registers):
             if not any(self.me in get_replicas(members, key) for members in groups):
                 self._delete_register(key)
@@ -390,106 +433,103 @@ class Acceptor:
     def _replicates_all_records(self, members: RingMembers) -> bool:
         return self.me in members and len(members) <= RECORD_REPLICAS
 
-    def _list_keys(self, after: bytes, limit: int) -> tuple[list[TaskId], bytes]:
-        """Return the next keys in order, and the cursor for the rest, which is empty at the end."""
-        if not after and not self._is_sorted:
-            # The snapshot may miss later records, but those reach a quorum of ready replicas.
+    def _list_keys(self, after: bytes, until: bytes, limit: int) -> tuple[list[TaskId], bytes]:
+        """Return the first keys of a range, and the cursor up to which they cover it."""
+        # The snapshot may miss later records, but those reach a quorum of ready replicas.
+        if not self._is_sorted and not (after and self._sorted_keys):
             self._sorted_keys, self._is_sorted = sorted(self.registers), True
         start = bisect_right(self._sorted_keys, after)
-        keys = self._sorted_keys[start : start + limit]
-        return keys, keys[-1] if start + limit < len(self._sorted_keys) else b""
+        end = bisect_right(self._sorted_keys, until) if until else len(self._sorted_keys)
+        keys = self._sorted_keys[start : min(start + limit, end)]
+        return keys, keys[-1] if start + limit < end else until
 
-    def list_compared_rows(self, after: bytes) -> tuple[tuple[TransferredRegister, ...], bytes]:
-        """Return the records that a state transfer compares next, and the cursor for the rest."""
-        keys, until = self._list_keys(after, COMPARED_PER_PAGE)
-        rows = tuple(
-            TransferredRegister(key, register.accepted, register.version, register.value)
-            for key in keys
-            if (register := self.registers.get(key)) is not None
+    def _iter_rows(
+        self, keys: Iterable[TaskId], requester: NodeId, since: tuple[RingMembers, ...] | None
+    ) -> Iterator[TransferredRegister]:
+        """Yield the records among `keys` that `requester` has to copy."""
+        members = self.ring.members
+        for key in keys:
+            if (
+                requester in get_replicas(members, key)
+                and not has_remained_replica(requester, key, since, members)
+                and (register := self.registers.get(key)) is not None
+            ):
+                yield TransferredRegister(key, register.accepted, register.version, register.value)
+
+    def build_transfer_request(
+        self, transfer: StateTransfer, after: bytes
+    ) -> tuple[StateTransferRequest, list[TaskId]]:
+        """Return the request for the page after `after`, and the keys of its fingerprints."""
+        keys, until = self._list_keys(after, b"", MAX_FINGERPRINTS)
+        rows = list(self._iter_rows(keys, self.me, transfer.since))
+        known = tuple(map(_compute_fingerprint, rows))
+        request = StateTransferRequest(
+            ring=transfer.ring, since=transfer.since, after=after, until=until, known=known
         )
-        return rows, until
+        return request, [TaskId(row.key) for row in rows]
 
     def _handle_state_transfer(
         self, message: StateTransferRequest, requester: NodeId
     ) -> StateTransferResponse:
         if not self._adopt_and_match_ring(message.ring):
             return StateTransferResponse(ring=self.ring)
-        members, earlier = self.ring.members, self.ring.earlier
-        # When one of three schedulers leaves, the other two must exchange all of their records,
-        # and cannot vote until they have. Nearly all of those are identical.
-        if message.digest and any(self._replicates_all_records(ring.members) for ring in earlier):
-            compared, until = self.list_compared_rows(message.after)
-            if hash_rows(compared) == message.digest:
-                return replace(self._build_state_transfer_response([], until), is_match=True)
-        scanned, until = self._list_keys(message.after, MAX_SCANNED_PER_PAGE)
+        keys, until = self._list_keys(message.after, message.until, MAX_SCANNED_PER_PAGE)
+        held = (
+            key
+            for key in (() if self.state.is_stale else keys)
+            if any(
+                r.is_forced or self.me in get_replicas(r.members, key) for r in self.ring.earlier
+            )
+        )
+        matches = dict.fromkeys(message.known, False)
         rows: list[TransferredRegister] = []
-        size_bytes = 0
-        for index, key in enumerate(scanned):
-            if (
-                requester in get_replicas(members, key)
-                and not has_remained_replica(requester, key, message.since, members)
-                and any(r.is_forced or self.me in get_replicas(r.members, key) for r in earlier)
-                and (register := self.registers.get(key)) is not None
-                and register.version >= message.newer_than
-            ):
-                size_bytes += len(register.value) + ROW_OVERHEAD_BYTES
-                if rows and size_bytes > MAX_RESPONSE_ROWS_BYTES:
-                    return self._build_state_transfer_response(rows, scanned[index - 1])
-                rows.append(
-                    TransferredRegister(key, register.accepted, register.version, register.value)
-                )
-        return self._build_state_transfer_response(rows, until)
-
-    def _build_state_transfer_response(
-        self, rows: list[TransferredRegister], until: bytes
-    ) -> StateTransferResponse:
-        floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
+        size_bytes = len(message.known)
+        for row in self._iter_rows(held, requester, message.since):
+            if matches and (fingerprint := _compute_fingerprint(row)) in matches:
+                matches[fingerprint] = True
+                continue
+            size_bytes += len(row.value) + ROW_OVERHEAD_BYTES
+            if rows and size_bytes > MAX_RESPONSE_ROWS_BYTES:
+                until = keys[bisect_right(keys, row.key) - 2]
+                break
+            rows.append(row)
         return StateTransferResponse(
             rows=tuple(rows),
+            matches=tuple(matches[fingerprint] for fingerprint in message.known),
             until=until,
-            floor=floor,
-            forgotten=max_purged_version,
+            floor=self.state.ballot_floor,
+            forgotten=self.state.max_purged_version,
             born=self.state.first_ring_number,
         )
 
-    def install_transferred_records(self, pages: Iterable[StateTransferResponse]) -> list[TaskId]:
+    def install_transferred_records(self, transfer: StateTransfer) -> list[TaskId]:
         """Store the records of a state transfer, become ready, and return the changed keys."""
-        candidates: dict[TaskId, tuple[TransferredRegister, ...]] = {}
-        floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
-        for page in pages:
-            floor = max(floor, page.floor)
-            max_purged_version = max(max_purged_version, page.forgotten)
-            for row in page.rows:
-                key = TaskId(row.key)
-                candidates[key] = (*candidates.get(key, ()), row)
-        for key in [key for key in self.registers if key not in candidates]:
-            if self.me in get_replicas(self.ring.members, key) and not self.can_vote_on(key):
+        for key in [key for key in self.registers if key not in transfer.matched]:
+            is_replica = self.me in get_replicas(self.ring.members, key)
+            is_unchecked = self.state.is_stale or (is_replica and not self.can_vote_on(key))
+            if is_unchecked and key not in transfer.rows:
                 self._delete_register(key)
         changed: list[TaskId] = []
-        for key, rows in candidates.items():
+        for key, row in transfer.rows.items():
             known = self.get_register(key)
-            is_same = key in self.registers and all(
-                row.value == known.value and row.accepted == known.accepted for row in rows
-            )
-            if not is_same and not self.can_vote_on(key):
-                best = max(rows, key=lambda row: row.accepted)
-                promised = max(known.promised, best.accepted)
-                self._store_register(
-                    key, Register(promised, best.accepted, best.version, best.value)
-                )
+            is_outdated = key not in transfer.matched or known.accepted < row.accepted
+            if is_outdated and not self.can_vote_on(key):
+                promised = max(known.promised, row.accepted)
+                self._store_register(key, Register(promised, row.accepted, row.version, row.value))
                 changed.append(key)
         self._update_state(
             is_ready=True,
+            is_stale=False,
             rings_since_ready=(),
-            ballot_floor=floor,
-            max_purged_version=max_purged_version,
+            ballot_floor=max(self.state.ballot_floor, transfer.ballot_floor),
+            max_purged_version=max(self.state.max_purged_version, transfer.max_purged_version),
         )
         return changed
 
 
-def hash_rows(rows: Sequence[TransferredRegister]) -> bytes:
-    """Return the value of `StateTransferRequest.digest` for some records."""
-    return blake2b(msgspec.msgpack.encode(rows), digest_size=32).digest() if rows else b""
+def _compute_fingerprint(row: TransferredRegister) -> bytes:
+    # A peer cannot craft a collision, because it never learns the random part of the ballot.
+    return blake2b(_encode_register(row), digest_size=FINGERPRINT_BYTES).digest()
 
 
 def has_remained_replica(

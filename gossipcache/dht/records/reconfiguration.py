@@ -14,11 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
-from gossipcache.dht.records.acceptor import NEXT_RING_KEY, get_replicas, hash_rows, quorum_size
+from gossipcache.dht.records.acceptor import NEXT_RING_KEY, StateTransfer, get_replicas, quorum_size
 from gossipcache.dht.records.epoch import create_epoch
-from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.dht.records.proposer import Proposer
 from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.model.ids import NodeId, TaskId
@@ -29,7 +26,7 @@ from gossipcache.protocol.messages.paxos import (
     Register,
     RingExchangeRequest,
     RingExchangeResponse,
-    StateTransferRequest,
+    RingMembers,
     StateTransferResponse,
     VersionedRing,
 )
@@ -85,6 +82,8 @@ class Reconfigurer:
         """The live schedulers as of the last step, which would have revealed a newer ring."""
         self._has_seen_ring = False
         """Whether another scheduler had a ring at the last step in which we had none."""
+        self._transfer: StateTransfer | None = None
+        """The unfinished state transfer, which the next step resumes."""
 
     @property
     def is_stable(self) -> bool:
@@ -265,14 +264,14 @@ class Reconfigurer:
         if not all(_has_quorums(earlier, live) for earlier in ring.earlier):
             return
         sources = {node: None for node in live for item in ring.earlier if node in item.members}
-        request = StateTransferRequest(ring=ring, since=acceptor.state.rings_since_ready)
-        pages, done = await self._fetch_state_transfer_pages(request, sources)
+        transfer = await self._run_transfer(sources, acceptor.state.rings_since_ready)
         # A source whose disk is newer than a ring has none of its data.
         if acceptor.ring.ring_id == ring.ring_id and all(
-            _has_quorums(item, [node for node, born in done.items() if born <= item.number])
+            _has_quorums(item, [n for n, born in transfer.finished.items() if born <= item.number])
             for item in ring.earlier
         ):
-            self._on_transferred(acceptor.install_transferred_records(pages))
+            self._transfer = None
+            self._on_transferred(acceptor.install_transferred_records(transfer))
 
     async def find_missed_writes(self) -> list[TaskId] | None:
         """Return the records whose writes this scheduler missed due to downtime or a disk restore.
@@ -281,58 +280,43 @@ class Reconfigurer:
         """
         acceptor = self._acceptor
         ring = acceptor.ring
-        # Prefer the version loaded from disk. Writes received since startup would hide the gap.
-        newest = acceptor.max_loaded_version or max(
-            (register.version for register in acceptor.registers.values()), default=0
-        )
         sources = [
             node for node in self._list_live() if node in ring.members and node != acceptor.me
         ]
-        # Versions are timestamps, and two clocks can be skewed in opposite directions.
-        request = StateTransferRequest(ring=ring, newer_than=max(0, newest - 2 * MAX_CLOCK_SKEW_MS))
-        pages, done = await self._fetch_state_transfer_pages(request, sources)
-        if acceptor.ring.ring_id != ring.ring_id or not done.keys() >= set(sources):
+        transfer = await self._run_transfer(sources, None)
+        if acceptor.ring.ring_id != ring.ring_id or not transfer.finished.keys() >= set(sources):
             return None
-        rows = (row for page in pages for row in page.rows)
-        return [
-            TaskId(row.key)
-            for row in rows
-            if row.accepted > acceptor.get_register(row.key).accepted
-        ]
+        self._transfer = None
+        rows = transfer.rows.items()
+        return [key for key, row in rows if row.accepted > acceptor.get_register(key).accepted]
 
-    async def _fetch_state_transfer_pages(
-        self, first: StateTransferRequest, sources: Iterable[NodeId]
-    ) -> tuple[list[StateTransferResponse], dict[NodeId, int]]:
-        """Fetch pages from each source until it has no more or stops responding.
-
-        Returns the pages, and the first ring number of each source that finished.
-        """
-        cursors = dict.fromkeys(sources, b"")
-        pages: list[StateTransferResponse] = []
-        done: dict[NodeId, int] = {}
-        while cursors:
-            own_rows = {
-                node: self._acceptor.list_compared_rows(after)[0] for node, after in cursors.items()
-            }
+    async def _run_transfer(
+        self, sources: Iterable[NodeId], since: tuple[RingMembers, ...] | None
+    ) -> StateTransfer:
+        """Fetch the remaining pages from each source until it has no more or stops responding."""
+        acceptor, transfer = self._acceptor, self._transfer
+        if transfer is None or (transfer.ring, transfer.since) != (acceptor.ring, since):
+            transfer = self._transfer = StateTransfer(acceptor.ring, since)
+        while cursors := {
+            node: transfer.cursors.get(node, b"")
+            for node in sources
+            if node not in transfer.finished
+        }:
             requests = {
-                node: replace(first, after=after, digest=hash_rows(own_rows[node]))
-                for node, after in cursors.items()
+                after: acceptor.build_transfer_request(transfer, after)
+                for after in dict.fromkeys(cursors.values())
             }
-            responses = await self._transport.multicast(requests, lambda _responses: False)
-            cursors = {}
+            responses = await self._transport.multicast(
+                {node: requests[after][0] for node, after in cursors.items()}, lambda _: False
+            )
+            sources = []
             for node, response in responses.items():
-                if not isinstance(response, StateTransferResponse):
-                    continue
-                if response.ring is not None:
-                    self._acceptor.adopt_ring(response.ring)
-                    continue
-                rows = own_rows[node] if response.is_match else response.rows
-                pages.append(replace(response, rows=rows))
-                if response.until:
-                    cursors[node] = response.until
-                else:
-                    done[node] = response.born
-        return pages, done
+                if isinstance(response, StateTransferResponse) and response.ring is not None:
+                    acceptor.adopt_ring(response.ring)
+                elif isinstance(response, StateTransferResponse):
+                    transfer.add_page(node, response, requests[cursors[node]][1])
+                    sources.append(node)
+        return transfer
 
 
 def _is_handoff_complete(ring: VersionedRing) -> bool:

@@ -19,10 +19,16 @@ from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, Encoded
 
 MAX_PREVIOUS_RINGS = 16
 MAX_SCHEDULERS = 1000
+MAX_FINGERPRINTS = 512
+FINGERPRINT_BYTES = 8
 
 RegisterKey = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
 """A task ID, or empty for the register that holds the next ring."""
 RegisterKeys = Annotated[tuple[RegisterKey, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+Cursor = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
+"""A task ID that delimits a range of records, or empty for no limit."""
+Fingerprint = Annotated[bytes, Meta(max_length=FINGERPRINT_BYTES)]
+"""A hash of a `TransferredRegister`."""
 RingMembers = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_SCHEDULERS)]
 
 
@@ -146,18 +152,17 @@ class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
 
 
 class StateTransferRequest(Message, frozen=True, kw_only=True, tag="copy_registers"):
-    """A new replica's request for a page of its records, starting after the task ID `after`.
+    """A replica's request for a page of its records with task IDs in the range (`after`, `until`].
 
     The receiver leaves its old ring before it responds. It omits records that the requester
-    replicated on all of the rings in `since`, and those with a version below `newer_than`.
-    `digest` is a hash of the requester's own next records, which need not be sent if they match.
+    replicated on all of the rings in `since`, and those whose fingerprint is in `known`.
     """
 
     ring: VersionedRing
     since: Annotated[tuple[RingMembers, ...], Meta(max_length=MAX_PREVIOUS_RINGS)] | None = None
-    newer_than: Count = 0
-    after: Annotated[bytes, Meta(max_length=TASK_ID_BYTES)] = b""
-    digest: Annotated[bytes, Meta(max_length=32)] = b""
+    after: Cursor = b""
+    until: Cursor = b""
+    known: Annotated[tuple[Fingerprint, ...], Meta(max_length=MAX_FINGERPRINTS)] = ()
 
 
 class TransferredRegister(CompactRecord, frozen=True, gc=False):
@@ -174,17 +179,17 @@ class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_c
 
     `until` is the cursor for the next request, and is empty on the last page. `floor` is the
     highest ballot of any purge, `forgotten` is the highest purged version, and `born` is the number
-    of the responder's first ring. `is_match` means that `rows` is omitted, because the page
-    consists of the records in the request's `digest`.
+    of the responder's first ring. `matches` has a flag for each of the request's fingerprints,
+    which is set if that record belongs to the page and was omitted from `rows`.
     """
 
     ring: VersionedRing | None = None
     rows: tuple[TransferredRegister, ...] = ()
-    until: Annotated[bytes, Meta(max_length=TASK_ID_BYTES)] = b""
+    matches: Annotated[tuple[bool, ...], Meta(max_length=MAX_FINGERPRINTS)] = ()
+    until: Cursor = b""
     floor: Ballot = NO_BALLOT
     forgotten: Count = 0
     born: Count = 0
-    is_match: bool = False
 
 
 class RingExchangeRequest(Message, frozen=True, kw_only=True, tag="greet"):

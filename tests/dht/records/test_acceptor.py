@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.dht.records import acceptor as replica_module
-from gossipcache.dht.records.acceptor import Acceptor, hash_rows
+from gossipcache.dht.records.acceptor import Acceptor, StateTransfer
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
@@ -58,6 +58,30 @@ def accept(replica: Acceptor, counter: int, value: bytes) -> RegisterResult:
     return send_request(replica, message)
 
 
+def run_transfer(new: Acceptor, *sources: Acceptor) -> list[StateTransferResponse]:
+    """Copy the records of `sources` to `new`, and return the pages."""
+    transfer, pages = StateTransfer(new.ring), []
+    for source in sources:
+        while source.me not in transfer.finished:
+            after = transfer.cursors.get(source.me, b"")
+            request, keys = new.build_transfer_request(transfer, after)
+            page = source.handle_request(request, new.me)
+            assert isinstance(page, StateTransferResponse)
+            transfer.add_page(source.me, page, keys)
+            pages.append(page)
+    new.install_transferred_records(transfer)
+    return pages
+
+
+def restart(replica: Acceptor) -> Acceptor:
+    """Create an acceptor from the changes that `replica` has made."""
+    again = Acceptor(replica.me)
+    for key, value, _ in replica.pop_pending_writes():
+        assert value is not None
+        again.load_journal_entry(key, value)
+    return again
+
+
 def test_promise_rejects_lower_ballots() -> None:
     replica = make_sole_acceptor()
     assert prepare(replica, 5).is_ok
@@ -71,11 +95,7 @@ def test_promises_and_values_survive_restart() -> None:
     replica = make_sole_acceptor()
     prepare(replica, 5)
     accept(replica, 5, b"value")
-    changes = replica.pop_pending_writes()
-    again = Acceptor(ME)
-    for key, value, _ in changes:
-        assert value is not None
-        again.load_journal_entry(key, value)
+    again = restart(replica)
     assert again.ring == replica.ring
     assert not accept(again, 4, b"old").is_ok
     assert (
@@ -137,19 +157,11 @@ def test_state_transfer_copies_all_records_in_pages(
         old.handle_request(message, ME)
     first = old.ring
     ring = VersionedRing(2, EPOCH, (ME, OTHER), (first.as_previous,))
-    pages, after = [], b""
-    while True:
-        response = old.handle_request(StateTransferRequest(ring=ring, after=after), OTHER)
-        assert isinstance(response, StateTransferResponse)
-        pages.append(response)
-        if not (after := response.until):
-            break
     new = Acceptor(OTHER)
     new.adopt_ring(first)
     new.adopt_ring(ring)
     assert not new.state.is_ready
-    new.install_transferred_records(pages)
-    assert len(pages) > 1
+    assert len(run_transfer(new, old)) > 1
     assert new.registers.keys() == old.registers.keys()
     assert new.state.is_ready
 
@@ -159,24 +171,35 @@ def test_state_transfer_does_not_rewrite_unchanged_record() -> None:
     accept(replica, 1, b"value")
     replica.adopt_ring(VersionedRing(3, EPOCH, (ME,), (replica.ring.as_previous,)))
     assert not replica.can_vote_on(KEY)
-    page = replica.handle_request(StateTransferRequest(ring=replica.ring), ME)
-    assert isinstance(page, StateTransferResponse)
-    assert len(page.rows) == 1
     replica.pop_pending_writes()
-    replica.install_transferred_records([page])
+    assert [page.rows for page in run_transfer(replica, replica)] == [()]
     assert KEY not in {write.key for write in replica.pop_pending_writes()}
     assert replica.get_register(KEY).value == b"value"
 
 
-def test_state_transfer_omits_rows_only_when_digest_matches() -> None:
-    replica = make_sole_acceptor()
-    accept(replica, 1, b"old")
-    stale = hash_rows(replica.list_compared_rows(b"")[0])
-    accept(replica, 2, b"new")
-    current = hash_rows(replica.list_compared_rows(b"")[0])
-    ring = VersionedRing(2, EPOCH, (ME, OTHER), (replica.ring.as_previous,))
-    for digest, values in ((stale, [b"new"]), (current, [])):
-        page = replica.handle_request(StateTransferRequest(ring=ring, digest=digest), OTHER)
-        assert isinstance(page, StateTransferResponse)
-        assert [row.value for row in page.rows] == values
-        assert page.is_match == (digest == current)
+def test_state_transfer_continues_when_source_restarts_between_pages() -> None:
+    old = make_sole_acceptor()
+    accept(old, 1, b"value")
+    ring = VersionedRing(2, EPOCH, (ME, OTHER), (old.ring.as_previous,))
+    page = restart(old).handle_request(StateTransferRequest(ring=ring, after=b"a"), OTHER)
+    assert isinstance(page, StateTransferResponse)
+    assert [row.key for row in page.rows] == [KEY]
+
+
+def test_removed_scheduler_does_not_resurrect_purged_record() -> None:
+    removed, other = make_sole_acceptor(), Acceptor(OTHER)
+    accept(removed, 1, b"purged since")
+    without = VersionedRing(5, EPOCH, (OTHER,), (PreviousRing(4, (OTHER,)),))
+    rejoined = VersionedRing(6, EPOCH, (ME, OTHER), (without.as_previous,))
+    for ring in (without, rejoined):
+        removed.adopt_ring(ring)
+    removed = restart(removed)
+    assert KEY in removed.registers
+    assert not removed.can_vote_on(KEY)
+    other.adopt_ring(VersionedRing(4, EPOCH, ()))
+    # The ring changes again before the transfer, which makes the removed scheduler a source.
+    latest = VersionedRing(7, EPOCH, (ME, OTHER), (rejoined.as_previous, without.as_previous))
+    for replica in (other, removed):
+        replica.adopt_ring(latest)
+        run_transfer(replica, other, removed)
+        assert KEY not in replica.registers

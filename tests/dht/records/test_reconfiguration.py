@@ -13,7 +13,7 @@ from gossipcache.dht.records.proposer import Proposer, ResponsesByNode
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.paxos import StateTransferResponse, VersionedRing
+from gossipcache.protocol.messages.paxos import StateTransferRequest, VersionedRing
 
 ONE, TWO, THREE, NEW = (NodeId(name * 16) for name in (b"1", b"2", b"3", b"9"))
 EMPTY = VersionedRing(1, 1, ())
@@ -88,7 +88,9 @@ async def test_new_replica_is_not_ready_when_live_sources_are_silent(
     assert new.state.is_ready
 
 
-async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages() -> None:
+async def test_state_transfer_resumes_when_sources_fall_silent_between_pages() -> None:
+    cursors: list[bytes] = []
+
     class FirstPageOnly(PreviousReplicas):
         async def multicast(
             self,
@@ -97,13 +99,21 @@ async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages()
         ) -> ResponsesByNode:
             answers = await super().multicast(messages, is_sufficient)
             for node, answer in answers.items():
-                if isinstance(answer, StateTransferResponse):
-                    answers[node] = replace(answer, until=bytes(32))
-                    del self.live[node]
+                if isinstance(request := messages[node], StateTransferRequest):
+                    cursors.append(request.after)
+                    if not request.after:
+                        answers[node] = replace(answer, until=bytes(32))
+                        del self.live[node]
             return answers
 
     new = make_acceptor(NEW, EARLIER, RING)
     live = (ONE, TWO, THREE, NEW)
-    reconfigurer = Reconfigurer(Proposer(new, FirstPageOnly(), random.Random(1)), make_view(*live))
+    others = FirstPageOnly()
+    sources = dict(others.live)
+    reconfigurer = Reconfigurer(Proposer(new, others, random.Random(1)), make_view(*live))
     await reconfigurer.step(0.0)
     assert not new.state.is_ready
+    others.live = sources
+    await reconfigurer.step(0.0)
+    assert new.describe_ring().is_ready
+    assert cursors == [b""] * 3 + [bytes(32)] * 3
