@@ -51,7 +51,8 @@ class RecordConfig:
     """Settings for accessing task records, each of which is replicated on three schedulers."""
 
     request_timeout_s: Duration = 2.0
-    """How long to wait for a scheduler to respond to a record read or write."""
+    """How long to wait for the schedulers before a cached file is served without their
+    confirmation, and for one of them to respond to a listing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +95,10 @@ class StoreConfig:
     """How often garbage collection runs."""
     scrub_age_s: Duration = 30 * 24 * 3600.0
     """How long after its last verification content is checked again in the background."""
+    repair_grace_period_s: Duration = 600.0
+    """How long a node may be offline before the copies that it holds are created again elsewhere.
+    It should cover a reboot. Set it on the schedulers. It does not apply to a node that was
+    drained, forgotten or revoked."""
 
 
 @dataclass(frozen=True, slots=True)

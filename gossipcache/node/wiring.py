@@ -160,6 +160,15 @@ class NodeServices:
         self._member_snapshot = MemberSnapshot(
             env, config.home / SNAPSHOT_FILE_NAME, cluster.cluster_id
         )
+
+        def list_restarting() -> set[NodeId]:
+            nodes = self._membership.list_recently_down(config.store.repair_grace_period_s)
+            return {
+                node
+                for node in nodes
+                if not (self._membership.is_forgotten(node) or trust.is_node_revoked(node))
+            }
+
         self._records = RecordClient(
             env,
             config.records,
@@ -202,6 +211,8 @@ class NodeServices:
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
             zone_of=self._membership.zone_of,
+            list_restarting=list_restarting,
+            repair_grace_period_s=config.store.repair_grace_period_s,
         )
         announcer = SchedulerClient(
             env,

@@ -35,6 +35,15 @@ UNDER_REPLICATED_SAMPLE_SIZE = 512
 RECOUNT_BATCH_SIZE = 256
 
 
+@dataclass(slots=True)
+class _Shortage:
+    """The copies that a task lacks."""
+
+    missing_count: int = 0
+    due_at: float | None = None
+    """The latest time for its repair, which is set when that is first deferred."""
+
+
 @dataclass(slots=True, eq=False)
 class _HolderLease:
     """The tasks that one node has announced, and the time at which they expire."""
@@ -48,7 +57,7 @@ class _HolderLease:
     """The rest of a snapshot of `changed` that heartbeats are paging through."""
     spare: dict[TaskId, None] = field(default_factory=dict)
     """Tasks with more copies than required, of which this node has one."""
-    under_replicated: dict[TaskId, None] = field(default_factory=dict)
+    under_replicated: dict[TaskId, _Shortage] = field(default_factory=dict)
     """Tasks with fewer copies than required, among whose holders this node has the lowest ID."""
 
 
@@ -152,20 +161,40 @@ class HolderIndex:
         lease = self._leases.get(node_id) or _HolderLease(node_id)
         return tuple(islice(self._iter_shuffled(lease.spare | lease.changed), SPARE_SAMPLE_SIZE))
 
-    def sample_under_replicated(self, node_id: NodeId) -> tuple[tuple[TaskId, ...], int]:
+    def sample_under_replicated(
+        self, node_id: NodeId, now: float
+    ) -> tuple[tuple[TaskId, ...], int]:
         """Return a random sample of the tasks that the node should repair, and their total number.
 
         Only a task's first live replica reports it, so that replicas with different views do not
         make several holders repair the same task. The total is extrapolated if the sample is full.
         """
         flagged = (self._leases.get(node_id) or _HolderLease(node_id)).under_replicated
+        restarting = self._cluster.list_restarting()
         sample: list[TaskId] = []
         for drawn, task_id in enumerate(self._iter_shuffled(flagged), start=1):
-            if self._is_first_live_replica(task_id):
+            is_deferred = self._defer_repair(task_id, flagged[task_id], restarting, now)
+            if not is_deferred and self._is_first_live_replica(task_id):
                 sample.append(task_id)
             if len(sample) == UNDER_REPLICATED_SAMPLE_SIZE:
                 return tuple(sample), len(flagged) * len(sample) // drawn
         return tuple(sample), len(sample)
+
+    def _defer_repair(
+        self, task_id: TaskId, shortage: _Shortage, restarting: set[NodeId], now: float
+    ) -> bool:
+        """Return whether to keep waiting for restarting nodes to announce the missing copies.
+
+        If we know of no offline holder, we may have restarted too, so any of them may have a copy.
+        `due_at` keeps other nodes' restarts from deferring such a repair forever.
+        """
+        offline = [node_id for node_id, _ in self._offline_holders.get(task_id, ())]
+        expected = restarting.intersection(offline) if offline else restarting
+        if len(expected) < shortage.missing_count:
+            return False
+        if shortage.due_at is None:
+            shortage.due_at = now + self._cluster.repair_grace_period_s
+        return now < shortage.due_at
 
     def grant_eviction(
         self, task_id: TaskId, sender: NodeId, now: float, others: Collection[NodeId]
@@ -293,9 +322,12 @@ class HolderIndex:
             return
         lease.announced.remove(task_id)
         for flags in (lease.changed, lease.spare, lease.under_replicated):
-            _set_flag(flags, task_id, False)
+            _clear_flag(flags, task_id)
         self._remove_holder(task_id, lease)
         self._recount(task_id)
+        for other in self._holders.get(task_id, ()):
+            if shortage := other.under_replicated.get(task_id):
+                shortage.due_at = float("-inf")  # A drained or corrupt copy will not return.
 
     def _remove_node(self, node_id: NodeId) -> _HolderLease:
         """Remove a node's entries from the index and return its lease."""
@@ -331,7 +363,10 @@ class HolderIndex:
         repairer = min(copies, default=None) if surplus < 0 else None
         for lease in holders:
             _set_flag(lease.spare, task_id, surplus > 0 and lease.node_id in copies)
-            _set_flag(lease.under_replicated, task_id, lease.node_id == repairer)
+            if lease.node_id == repairer:
+                lease.under_replicated.setdefault(task_id, _Shortage()).missing_count = -surplus
+            else:
+                _clear_flag(lease.under_replicated, task_id)
 
     def _is_first_live_replica(self, task_id: TaskId) -> bool:
         live = filter(self._cluster.is_alive, self._cluster.replicas_of(task_id))
@@ -349,7 +384,12 @@ class HolderIndex:
 def _set_flag(flags: dict[TaskId, None], task_id: TaskId, value: bool) -> None:
     if value:
         flags[task_id] = None
-    elif task_id in flags:
+    else:
+        _clear_flag(flags, task_id)
+
+
+def _clear_flag(flags: dict[TaskId, None] | dict[TaskId, _Shortage], task_id: TaskId) -> None:
+    if task_id in flags:
         del flags[task_id]
         if not flags:
             flags.clear()  # Deleting keys does not shrink a dict.

@@ -180,10 +180,12 @@ class Scheduler:
         limit = max(MIN_COPIES_LIMIT, current.manifest.copies + SURPLUS_COPIES_LISTED)
         return tuple(copies[: min(limit, MAX_HOLDERS_PER_MESSAGE)])
 
-    def sample_tasks(self, message: SampleTasksRequest, sender: NodeId) -> SampleTasksResponse:
+    def sample_tasks(
+        self, message: SampleTasksRequest, sender: NodeId, now: float
+    ) -> SampleTasksResponse:
         if message.kind == "spare":
             return SampleTasksResponse(task_ids=self._holder_index.sample_spare(sender))
-        task_ids, total = self._holder_index.sample_under_replicated(sender)
+        task_ids, total = self._holder_index.sample_under_replicated(sender, now)
         return SampleTasksResponse(task_ids=task_ids, total=total)
 
     def list_transfers(self) -> tuple[RunningTransfer, ...]:

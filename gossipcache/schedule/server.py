@@ -58,6 +58,8 @@ class SchedulerServer:
         ring: Callable[[], RingView],
         is_alive: Callable[[NodeId], bool],
         zone_of: Callable[[NodeId], str] = lambda _node: "",
+        list_restarting: Callable[[], set[NodeId]] = set,
+        repair_grace_period_s: float = 0.0,
     ) -> None:
         self._zone_of = zone_of
         self._env = env
@@ -66,7 +68,12 @@ class SchedulerServer:
         self._transport = transport
         self._metrics = metrics
         self._cluster = ClusterState(
-            record_of, lambda task_id: ring().replicas(task_id), is_alive, zone_of
+            record_of,
+            lambda task_id: ring().replicas(task_id),
+            is_alive,
+            zone_of,
+            list_restarting,
+            repair_grace_period_s,
         )
         self._scheduler = Scheduler(me, self._cluster, env.rng)
         self._outbox: deque[PushAssignment] = deque()
@@ -170,7 +177,7 @@ class SchedulerServer:
     async def _on_sample_request(
         self, peer: Peer, message: SampleTasksRequest
     ) -> SampleTasksResponse:
-        return self._scheduler.sample_tasks(message, peer.node_id)
+        return self._scheduler.sample_tasks(message, peer.node_id, trio.current_time())
 
     async def _on_evict_request(self, peer: Peer, message: EvictRequest) -> EvictResponse:
         return self._scheduler.grant_evictions(message, peer.node_id, trio.current_time())

@@ -63,6 +63,9 @@ class ClusterState:
     is_alive: Callable[[NodeId], bool]
     zone_of: Callable[[NodeId], str] = lambda _node: ""
     """Returns a node's zone. Nodes without a configured zone all belong to the zone `""`."""
+    list_restarting: Callable[[], set[NodeId]] = set
+    """Returns the nodes that went down within the grace period, and are not gone for good."""
+    repair_grace_period_s: float = 0.0
 
     def require_live_member(self, node_id: NodeId) -> None:
         """Raise `NotReady` unless the node is a live member.

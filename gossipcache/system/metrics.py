@@ -110,7 +110,7 @@ METRICS = (
         "gauge",
         "tasks_under_replicated",
         "Entries with fewer complete copies than requested with import --copies. Only one of the "
-        "nodes that store an entry counts it.",
+        "nodes that store an entry counts it, and not while a holder is within its grace period.",
     ),
     MetricDefinition(
         "counter", "pieces_corrupt", "Stored pieces that failed verification when read from disk."

@@ -142,6 +142,35 @@ async def rejoin_after_total_power_loss(ctx: ScenarioContext) -> None:
     await cluster.export(rest[-1], CID, timeout_s=20)
 
 
+@scenario("rolling-reboot", nodes=6, limit_s=1800.0)
+async def rolling_reboot(ctx: ScenarioContext) -> None:
+    """Reboot every machine, one or two at a time; no file may be copied because of it."""
+    cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    names = list(cluster.machines)
+    for number in range(20):
+        await cluster.import_content(rng.choice(names), f"part-{number}", 100, copies=2)
+    await trio.sleep(MIN_WRITE_INTERVAL_S + 1.0)
+
+    def count_copies() -> int:
+        return sum(len(cluster.node(name).list_tasks()) for name in names)
+
+    async def reboot(name: str) -> None:
+        await rng.choice((cluster.stop, cluster.kill))(name)
+        await trio.sleep(rng.choice((0.5, 20.0, 120.0)))
+        await cluster.start(name)
+
+    before, remaining = count_copies(), rng.sample(names, len(names))
+    while remaining:
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(len(remaining), rng.randint(1, 2))):
+                nursery.start_soon(reboot, remaining.pop())
+        await cluster.wait_converged(ctx.nodes)
+    await trio.sleep(70.0)
+    if (after := count_copies()) != before:
+        cluster.report_violation(f"the number of copies changed from {before} to {after}")
+
+
 @scenario("clock-behind")
 async def clock_behind(ctx: ScenarioContext) -> None:
     """Restart a node with its clock minutes behind; it must still refute suspicions."""

@@ -20,6 +20,8 @@ CLIENTS_PER_NODE = 2
 SUCCESSES_BETWEEN_FAULTS = 40
 SMALL_PIECES = {"GOSSIPCACHE_TRANSFER_LEAF_SIZE_BYTES": str(256 * 1024)}
 """Small enough that a 1 MB file is downloaded from several parents."""
+NO_GRACE_PERIOD = {"GOSSIPCACHE_STORE_REPAIR_GRACE_PERIOD_S": "0"}
+"""The next disk is wiped only after the copies on the previous one have been replaced."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +48,7 @@ def run_faults(config: RunConfig, directory: Path, log: Callable[[str], None] = 
     history = History(config.seed)
     scratch = directory / "scratch"
     scratch.mkdir(parents=True)
-    environment = SMALL_PIECES | dict(config.environment)
+    environment = SMALL_PIECES | NO_GRACE_PERIOD | dict(config.environment)
     with open_testbed(
         directory, config.nodes, environment, use_namespaces=config.use_namespaces
     ) as testbed:

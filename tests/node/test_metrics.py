@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from gossipcache.errors import TaskNotFound
+from gossipcache.model.config import StoreConfig
 from sim.cluster.client import SimNode
 from tests.node.harness import (
     PIECE_BYTES,
@@ -75,4 +76,4 @@ def test_gauge_counts_under_replicated_tasks() -> None:
         await world.kill("n2")
         await world.wait_for("one task is short of copies", lambda: short() == 1, 200.0)
 
-    run_in_cluster(test)
+    run_in_cluster(test, store=StoreConfig(repair_grace_period_s=0.0))

@@ -81,6 +81,7 @@ class SchedulerHarness:
     foreign_tasks: set[TaskId] = field(default_factory=set)
     """Tasks for which this scheduler is not a replica."""
     zones: dict[NodeId, str] = field(default_factory=dict)
+    restarting: set[NodeId] = field(default_factory=set)
     now: float = 0.0
     scheduler: Scheduler = field(init=False)
 
@@ -94,6 +95,8 @@ class SchedulerHarness:
             ),
             is_alive=lambda node_id: node_id not in self.dead,
             zone_of=lambda node_id: self.zones.get(node_id, ""),
+            list_restarting=lambda: self.restarting,
+            repair_grace_period_s=600.0,
         )
         self.scheduler = Scheduler(self.node_id, cluster, random.Random(1))
 

@@ -398,7 +398,8 @@ class TestLeases:
 
 
 def sample(replica: SchedulerHarness, kind: SampleKind, node: Identity) -> tuple[bytes, ...]:
-    return replica.scheduler.sample_tasks(SampleTasksRequest(kind=kind), node.node_id).task_ids
+    request = SampleTasksRequest(kind=kind)
+    return replica.scheduler.sample_tasks(request, node.node_id, replica.now).task_ids
 
 
 class TestCopies:
@@ -441,6 +442,15 @@ class TestCopies:
         assert sample(replica, "spare", lowest) == ()
         replica.scheduler.on_member_down(lowest.node_id, replica.now)
         assert sample(replica, "under_replicated", other) == (TASK.task_id,)
+
+    def test_repair_is_deferred_for_one_grace_period_when_nodes_keep_restarting(
+        self, replica: SchedulerHarness
+    ) -> None:
+        replica.write_record(TASK.task_id, FakeRecord(make_signed_manifest("a", copies=2)))
+        replica.restarting.add(OTHER_SEED.node_id)
+        assert sample(replica, "under_replicated", SEED) == ()
+        replica.now += 600.0
+        assert sample(replica, "under_replicated", SEED) == (TASK.task_id,)
 
     def test_all_tasks_are_recounted_when_holder_dies(self, replica: SchedulerHarness) -> None:
         tasks = [make_signed_manifest(f"{number}") for number in range(RECOUNT_BATCH_SIZE + 9)]

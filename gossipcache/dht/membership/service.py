@@ -213,6 +213,8 @@ class MembershipService:
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
+        self._last_failed_at: dict[NodeId, float] = {}
+        """The Trio time at which we last saw each member become suspect, die or leave."""
         self._push_pull = PushPull(
             trust, rpc, metrics, on_policy_number, self._apply_effects, env.network
         )
@@ -406,6 +408,14 @@ class MembershipService:
         """Return the Unix time at which we saw the member die or leave, or None if we have not."""
         return self._down_since.get(node_id)
 
+    def list_recently_down(self, period_s: float) -> list[NodeId]:
+        """Return the members that went down in the last `period_s`, even if they are back."""
+        now = trio.current_time()
+        # Gossip does not tell us of members that died while we were down ourselves.
+        for saved in () if self._core is None else self._core.unseen_saved_members:
+            self._last_failed_at.setdefault(saved.node_id, now)
+        return [node for node, at in self._last_failed_at.items() if now < at + period_s]
+
     def zone_of(self, node_id: NodeId) -> str:
         """Return the member's zone, or an empty string if it is unset or unknown."""
         member = self.get_member(node_id)
@@ -503,6 +513,7 @@ class MembershipService:
                     self._on_member_changed(member)
                 case MemberReaped(node):
                     self._down_since.pop(node, None)
+                    self._last_failed_at.pop(node, None)
                     self._notify_changed()
                 case SendTcpPing(node, sequence):
                     self._start_background_task(self._send_tcp_ping, node, sequence)
@@ -543,6 +554,8 @@ class MembershipService:
         if member.is_on_ring != (member.node_id in self._ring_members):
             self._ring_members ^= {member.node_id}
             self._is_ring_stale = True
+        if member.state != "alive":
+            self._last_failed_at[member.node_id] = trio.current_time()
         if member.is_live:
             self._down_since.pop(member.node_id, None)
             self._forgotten.discard(member.node_id)

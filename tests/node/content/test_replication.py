@@ -26,6 +26,7 @@ SIZE = 3 * PIECE_BYTES
 LONG = 16 * PIECE_BYTES
 SLOW = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """A copy of `LONG` bytes takes eight seconds."""
+NO_GRACE = StoreConfig(repair_grace_period_s=0.0)
 
 
 def list_holders(world: SimCluster) -> list[str]:
@@ -184,33 +185,73 @@ def test_batch_import_waits_for_copies_of_each_file() -> None:
     run_in_cluster(test)
 
 
-def test_repair_replaces_lost_copy() -> None:
+def test_repair_replaces_lost_copy_after_grace_period() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
         await trio.sleep(120)
         assert count_holders(world) == 3
         await world.kill(list_holders(world)[0])
+        await trio.sleep(150)
+        assert count_holders(world) == 2
         await world.expect_eventually(
             "three hold it again", lambda: count_holders(world) == 3, within_s=90
+        )
+
+    run_in_cluster(test, nodes=5, store=StoreConfig(repair_grace_period_s=150.0))
+
+
+@pytest.mark.parametrize("command", ["forget", "revoke"])
+def test_repair_skips_grace_period_when_holder_is_gone(command: str) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE, copies=2)
+        _, holder = list_holders(world)
+        other = next(name for name in world.running_names() if name not in ("n0", holder))
+        await world.stop(other)  # Another node's restart must not delay the repair.
+        await world.start(other)
+        await world.kill(holder)
+        await trio.sleep(30)
+        assert count_holders(world) == 1
+        if command == "forget":
+            await world.forget_stopped_machines()
+        else:
+            revoked = [world.machines[holder].identity.node_id]
+            await world.run_on_node(
+                "n0", lambda node: node.services.policy.amend_policy(revoked_nodes=revoked)
+            )
+        await world.expect_eventually(
+            "two hold it again", lambda: count_holders(world) == 2, within_s=15
         )
 
     run_in_cluster(test, nodes=5)
 
 
+def test_repair_skips_grace_period_when_holder_was_drained() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE, copies=3)
+        await world.run_on_node("n2", lambda node: node.drain())
+        await world.stop("n2")
+        await world.start(world.add_machine(roles=frozenset({"peer"})).name)
+        await world.expect_eventually(
+            "three hold it again", lambda: count_holders(world) == 3, within_s=15
+        )
+
+    run_in_cluster(test)
+
+
 def test_repair_skips_full_targets() -> None:
     async def test(world: SimCluster) -> None:
         for _ in range(3):
-            full = world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES))
+            full = world.add_machine(store=replace(NO_GRACE, quota_bytes=PIECE_BYTES))
             await world.start(full.name)
         await world.wait_converged(5)
         await world.import_content("n0", "report", SIZE, copies=2)
         await world.kill("n1")
-        await world.start(world.add_machine().name)
+        await world.start(world.add_machine(store=NO_GRACE).name)
         await world.expect_eventually(
             "two hold it again", lambda: count_holders(world) == 2, within_s=240
         )
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, store=NO_GRACE)
 
 
 def test_backlog_from_one_node_does_not_starve_others() -> None:
@@ -344,7 +385,7 @@ def test_repair_restores_copies_concurrently() -> None:
             "all have two", lambda: copies() == 2 * len(names), within_s=12
         )
 
-    run_in_cluster(test, nodes=6)
+    run_in_cluster(test, nodes=6, store=NO_GRACE)
 
 
 def test_gauge_counts_tasks_beyond_sample_when_no_node_can_take_copies(
