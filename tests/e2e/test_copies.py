@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import filecmp
 import json
+import time
 from pathlib import Path
 
+import pytest
+
 from gossipcache import Cache
+from gossipcache.node.content.replication import MEMBERSHIP_SETTLE_S
 from tests.e2e.cluster import create_cluster, random_file, wait_until
 
 
@@ -39,6 +43,20 @@ def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
         assert done.returncode == 9
         assert "'one', 'two'" in done.stderr
         assert last.is_running
+
+
+@pytest.mark.soak
+def test_lost_copy_is_replaced_only_when_holder_is_forgotten(tmp_path: Path) -> None:
+    with create_cluster(tmp_path / "nodes") as cluster:
+        importer, *others = cluster.start(3)
+        assert importer.import_file(random_file(tmp_path / "f", 1000), "f", copies=2)["copies"] == 2
+        (holder,) = [node for node in others if node.list()]
+        (spare,) = [node for node in others if node is not holder]
+        holder.kill()
+        time.sleep(3 * MEMBERSHIP_SETTLE_S)
+        assert not spare.list()
+        assert importer.run("cluster", "forget", holder.name).returncode == 0
+        wait_until(lambda: bool(spare.list()), "the copy is replaced")
 
 
 def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
