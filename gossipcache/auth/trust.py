@@ -18,7 +18,7 @@ import base64
 import datetime
 import hashlib
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from cryptography import x509
 
 MAX_CACHED_ADMISSIONS = 50_000
-"""Far above any realistic cluster size. An evicted admission is simply verified again."""
+"""More than the member table holds, because the admissions of members are never evicted."""
 REJOIN_HINT = "run 'gossipcache cluster invite' on a scheduler, then 'gossipcache join TOKEN' here"
 CLUSTER_ID_BYTES = 8
 FOUNDER_INVITE_ID = bytes(INVITE_ID_BYTES)
@@ -101,15 +101,18 @@ class TrustStore:
         self.signed_policy: Signed | None = None
         self.keys: SigningKeys | None = None
         self.policy: Policy | None = None
+        self.is_member: Callable[[NodeId], bool] = lambda _node: False
+        """Returns whether a node is in the member table. `MembershipService` sets it."""
         self._rank: tuple[int, bytes, int, bytes] | None = None
         self._admissions: dict[NodeId, tuple[bytes, NodeClaims]] = {}
 
     @property
-    def version(self) -> int:
-        """A number that increases with each policy or key update, or 0 if none is known."""
-        if self.keys is None or self.policy is None:
+    def digest(self) -> int:
+        """A 56-bit hash of the signing keys and the policy, or 0 if there are none."""
+        if self.signed_keys is None or self.signed_policy is None:
             return 0
-        return (self.keys.number << 32) + self.policy.number
+        signatures = self.signed_keys.signature + self.signed_policy.signature
+        return int.from_bytes(hashlib.blake2b(signatures, digest_size=7).digest())
 
     @property
     def recovery_count(self) -> int:
@@ -258,7 +261,9 @@ class TrustStore:
         self._admissions[node] = admission, claims
         # One invite token can enroll any number of keys, so the cache must be bounded.
         if len(self._admissions) > MAX_CACHED_ADMISSIONS:
-            del self._admissions[next(iter(self._admissions))]
+            while self.is_member(oldest := next(iter(self._admissions))):
+                self._admissions[oldest] = self._admissions.pop(oldest)
+            del self._admissions[oldest]
         return claims
 
 

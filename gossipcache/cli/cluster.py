@@ -80,7 +80,7 @@ MIN_RECOMMENDED_SCHEDULERS = 3
 """Equal to the number of record replicas. With fewer, a single failure breaks the quorum."""
 SOLE_COPY_SEARCH_TIMEOUT_S = 5.0
 """How long to search for files that a revocation would make unavailable."""
-_TRUST_NOTICE = "may write every name, admit other machines and change the cluster's settings"
+_TRUST_NOTICE = "may write every name, admit machines and change the cluster's settings"
 _RECOVERY_HINT = "use the recovery file that was written when the cluster was created"
 
 listen_option = click.option(
@@ -451,6 +451,9 @@ def _warn_about_sole_copies(
 @click.option("--without", multiple=True, metavar="NODE", help="Exclude NODE. Can be repeated.")
 @click.option("--keep-grants", is_flag=True, help="Keep the prefixes that invites may write.")
 @click.option("--readmit-revoked", is_flag=True, help="Readmit recently revoked members as peers.")
+@click.option("--discard-records", is_flag=True,
+              help="Rebuild the records from the files that members hold, in case a scheduler has"
+              " corrupted them. Their history is lost.")  # fmt: skip
 @click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @global_options
 @pass_options
@@ -461,6 +464,7 @@ def recover_command(
     without: tuple[str, ...],
     keep_grants: bool,
     readmit_revoked: bool,
+    discard_records: bool,
     yes: bool,
 ) -> None:
     """Replace the cluster's signing key using the recovery FILE.
@@ -502,8 +506,8 @@ def recover_command(
             keep_grants = click.confirm(f"Invites may write {grants}. Keep these grants?")
         if revoked and not readmit_revoked:
             readmit_revoked = click.confirm(f"These members were revoked: {revoked}. Readmit them?")
-    body = {"root_key": root_key, "trust": trusted, "without": without,
-            "keep_grants": keep_grants, "readmit_revoked": readmit_revoked}  # fmt: skip
+    body = {"root_key": root_key, "trust": trusted, "without": without, "keep_grants": keep_grants,
+            "readmit_revoked": readmit_revoked, "discard_records": discard_records}  # fmt: skip
     result = client.call("POST", "/v1/recovery", body=body)
     fields = [(key, _format_names(result[key])) for key in ("trusted", "peers") if result[key]]
     options.print_result(
@@ -635,7 +639,7 @@ def join_command(
                  f" this node is listening on {ready['listen']}"],
     )  # fmt: skip
     if credentials.is_trusted:
-        options.notify(f"this machine is trusted: it {_TRUST_NOTICE}")
+        options.notify(f"as a trusted member, it {_TRUST_NOTICE}")
     for problem in result["problems"]:
         options.warn(problem["message"], problem["hint"])
 

@@ -131,7 +131,7 @@ def import_command(
     selected as a whole. --exclude takes precedence over --include.
 
     With --copies N, the command returns once N nodes have a complete copy, or warns if too few
-    nodes are available. The cluster then replaces a copy whose node stays offline for ten minutes.
+    nodes are available. The cluster then replaces any copy that is lost.
 
     Importing identical content again repairs the local copy and applies --link to it. The entry
     keeps the longest --ttl, the highest --copies and any --pin.

@@ -253,6 +253,7 @@ async def recover_cluster(call: ApiCall, params: RecoverParams) -> object:
         without=params.without,
         keep_grants=params.keep_grants,
         readmit_revoked=params.readmit_revoked,
+        discard_records=params.discard_records,
     )
 
 

@@ -91,6 +91,7 @@ class RecoverParams(NamedTuple):
     without: tuple[str, ...] = ()
     keep_grants: bool = False
     readmit_revoked: bool = False
+    discard_records: bool = False
 
 
 class ListParams(NamedTuple):

@@ -96,9 +96,9 @@ class StoreConfig:
     scrub_age_s: Duration = 30 * 24 * 3600.0
     """How long after its last verification content is checked again in the background."""
     repair_grace_period_s: Duration = 600.0
-    """How long a node may be offline before the copies that it holds are created again elsewhere.
-    It should cover a reboot. Set it on the schedulers. It does not apply to a node that was
-    drained, forgotten or revoked."""
+    """How long a node that was stopped may stay offline before its copies are created elsewhere.
+    It should cover a reboot. Set it on the schedulers. A node that has crashed gets at most 20
+    seconds, and one that was drained, forgotten or revoked gets none."""
 
 
 @dataclass(frozen=True, slots=True)

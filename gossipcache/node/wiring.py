@@ -90,6 +90,8 @@ STARTUP_RECOVERY_WAIT_S = 1.0
 """How long startup waits for interrupted imports to be recovered."""
 STARTUP_MIGRATION_WAIT_S = 5.0
 """How long startup waits for local tasks to be republished in a newly joined cluster."""
+CRASH_GRACE_PERIOD_S = 20.0
+"""Covers the restart of a process. A machine that vanishes without notice may never return."""
 ADDRESS_POLL_INTERVAL_S = 2.0
 """How often to check whether this machine's address has changed."""
 MAX_ROUTE_LOOKUPS = 16
@@ -162,7 +164,10 @@ class NodeServices:
         )
 
         def list_restarting() -> set[NodeId]:
-            nodes = self._membership.list_recently_down(config.store.repair_grace_period_s)
+            period_s = config.store.repair_grace_period_s
+            nodes = self._membership.list_recently_down(
+                period_s, min(period_s, CRASH_GRACE_PERIOD_S)
+            )
             return {
                 node
                 for node in nodes

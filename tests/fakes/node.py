@@ -475,6 +475,7 @@ class FakeNode(Node):
         without: Sequence[str] = (),
         keep_grants: bool = False,
         readmit_revoked: bool = False,
+        discard_records: bool = False,
     ) -> RecoveryResult:
         self.admin_calls.append((root_seed, tuple(without), keep_grants, readmit_revoked))
         return RecoveryResult((NamedNode(NODE_ID, "fake"),), (), (NamedNode("0f" * 16, "laptop"),))

@@ -39,7 +39,7 @@ PING = Ping(
     incarnation=2**60,
     view=b"12345678",
 )
-OPEN = SyncOpenRequest(cluster_id=b"cluster!", digest=b"d" * 16, record=RECORD, decision=300)
+OPEN = SyncOpenRequest(cluster_id=b"cluster!", digest=b"d" * 16, record=RECORD, policy_digest=300)
 
 
 class MapMessage(Message, frozen=True, kw_only=True, tag="holds"):

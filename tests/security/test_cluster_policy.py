@@ -14,6 +14,8 @@ from gossipcache.protocol.messages.enrollment import (
 )
 from gossipcache.protocol.policy import create_initial_policy, sign_policy
 from sim.cluster.machine import SimMachine
+from sim.faults import Partition
+from sim.faults.injection.injector import FaultInjector
 from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
 
@@ -134,6 +136,25 @@ def test_concurrent_revocations_are_both_applied() -> None:
             return all(view.revoked_nodes == (first.hex(), second.hex()) for view in views)
 
         await cluster.world.expect_eventually("all know both", both_are_known, within_s=30.0)
+
+    run_scenario(test)
+
+
+def test_invite_revocation_propagates_when_policies_have_same_number() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        await cluster.start(3)
+        await FaultInjector(world).inject(Partition(island=("n0",), for_s=60.0))
+        await trio.sleep(30.0)
+        await world.run_on_node("n0", lambda node: node.revoke(b"leak1".hex()))
+        await world.run_on_node("n1", lambda node: node.revoke(b"leak2".hex()))
+        await trio.sleep(90.0)
+        assert world.has_converged()
+        for name in cluster.honest:
+            assert world.node(name).cluster_policy().closed_invites == (
+                b"leak1".hex(),
+                b"leak2".hex(),
+            )
 
     run_scenario(test)
 

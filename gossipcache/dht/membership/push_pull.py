@@ -73,14 +73,14 @@ class PushPull:
         trust: TrustStore,
         rpc: RpcTransport,
         metrics: Metrics,
-        on_policy_number: Callable[[NodeId, int], Awaitable[None]] | None,
+        on_policy_digest: Callable[[NodeId, int], Awaitable[None]] | None,
         apply_effects: Callable[[Iterable[SwimEffect]], None],
         network: Network,
     ) -> None:
         self._trust = trust
         self._rpc = rpc
         self._metrics = metrics
-        self._on_policy_number = on_policy_number
+        self._on_policy_digest = on_policy_digest
         self._apply_effects = apply_effects
         self._network = network
         self._core: SwimCore | None = None
@@ -210,8 +210,8 @@ class PushPull:
                 )
             )
 
-        if self._on_policy_number is not None:
-            await self._on_policy_number(node, opened.decision)
+        if self._on_policy_digest is not None:
+            await self._on_policy_digest(node, opened.policy_digest)
         merge([opened.record], ())
         start = None if opened.equal else b""
         with trio.move_on_after(SYNC_TOTAL_TIMEOUT_S):
@@ -234,7 +234,7 @@ class PushPull:
         self, core: SwimCore, conflicting_record: Signed | None = None
     ) -> SyncOpenRequest:
         return push_pull_codec.build_open_request(
-            core.state, self._trust.cluster.cluster_id, self._trust.version, conflicting_record
+            core.state, self._trust.cluster.cluster_id, self._trust.digest, conflicting_record
         )
 
     # Join status
@@ -415,7 +415,7 @@ class PushPull:
             self._handle_key_conflict_report(peer, message.copy)
         await self._check_duplicate_key(peer, message.record)
         membership = self.merge_remote_state(peer.node_id, [message.record], ()).state
-        return push_pull_codec.build_open_response(membership, message, self._trust.version)
+        return push_pull_codec.build_open_response(membership, message, self._trust.digest)
 
     async def _handle_sync_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
         return push_pull_codec.build_range_response(self._running_core.state, message)

@@ -35,7 +35,7 @@ _AFTER_LAST_ID = b"\xff" * 17
 def build_open_request(
     membership: MembershipState,
     cluster_id: bytes,
-    policy_number: int = 0,
+    policy_digest: int = 0,
     conflicting_record: Signed | None = None,
 ) -> SyncOpenRequest:
     """Build the message that opens a push/pull.
@@ -46,17 +46,17 @@ def build_open_request(
         cluster_id=cluster_id,
         digest=membership.table.digest(),
         record=membership.me.record,
-        decision=policy_number,
+        policy_digest=policy_digest,
         copy=conflicting_record,
     )
 
 
 def build_open_response(
-    membership: MembershipState, message: SyncOpenRequest, policy_number: int = 0
+    membership: MembershipState, message: SyncOpenRequest, policy_digest: int = 0
 ) -> SyncOpenResponse:
     """Build the response to `message`. Apply the initiator's record before calling this."""
     equal = message.digest == membership.table.digest()
-    return SyncOpenResponse(equal=equal, record=membership.me.record, decision=policy_number)
+    return SyncOpenResponse(equal=equal, record=membership.me.record, policy_digest=policy_digest)
 
 
 def build_lease_response(

@@ -170,7 +170,7 @@ class MembershipService:
     Args:
         trust: Decides which roles each member is granted.
         admission: Proof of this node's own roles.
-        on_policy_number: Called during a push/pull with the other node and its policy version.
+        on_policy_digest: Called during a push/pull with the other node and its policy digest.
         verify_limiter: Limits the signature verifications that each sender can cause.
     """
 
@@ -184,11 +184,12 @@ class MembershipService:
         rpc: RpcTransport,
         metrics: Metrics,
         admission: bytes = b"",
-        on_policy_number: Callable[[NodeId, int], Awaitable[None]] | None = None,
+        on_policy_digest: Callable[[NodeId, int], Awaitable[None]] | None = None,
         verify_limiter: PerSourceRateLimiter | None = None,
     ) -> None:
         self._verify_limiter = verify_limiter
         self._trust = trust
+        trust.is_member = lambda node: self.get_member(node) is not None
         self._admission = admission
         self._env = env
         self._config = config
@@ -213,10 +214,10 @@ class MembershipService:
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
-        self._last_failed_at: dict[NodeId, float] = {}
-        """The Trio time at which we last saw each member become suspect, die or leave."""
+        self._outages: dict[NodeId, tuple[float, bool]] = {}
+        """The Trio time at which we last saw each member go down, and whether it had crashed."""
         self._push_pull = PushPull(
-            trust, rpc, metrics, on_policy_number, self._apply_effects, env.network
+            trust, rpc, metrics, on_policy_digest, self._apply_effects, env.network
         )
         self.version = 0
         """Incremented whenever the member list changes."""
@@ -408,13 +409,17 @@ class MembershipService:
         """Return the Unix time at which we saw the member die or leave, or None if we have not."""
         return self._down_since.get(node_id)
 
-    def list_recently_down(self, period_s: float) -> list[NodeId]:
-        """Return the members that went down in the last `period_s`, even if they are back."""
+    def list_recently_down(self, stop_period_s: float, crash_period_s: float) -> list[NodeId]:
+        """Return the members that have recently stopped or crashed, even if they are back."""
         now = trio.current_time()
-        # Gossip does not tell us of members that died while we were down ourselves.
+        # Gossip does not tell us of members that went down while we were down ourselves.
         for saved in () if self._core is None else self._core.unseen_saved_members:
-            self._last_failed_at.setdefault(saved.node_id, now)
-        return [node for node, at in self._last_failed_at.items() if now < at + period_s]
+            self._outages.setdefault(saved.node_id, (now, False))
+        return [
+            node
+            for node, (at, is_crash) in self._outages.items()
+            if now < at + (crash_period_s if is_crash else stop_period_s)
+        ]
 
     def zone_of(self, node_id: NodeId) -> str:
         """Return the member's zone, or an empty string if it is unset or unknown."""
@@ -513,7 +518,7 @@ class MembershipService:
                     self._on_member_changed(member)
                 case MemberReaped(node):
                     self._down_since.pop(node, None)
-                    self._last_failed_at.pop(node, None)
+                    self._outages.pop(node, None)
                     self._notify_changed()
                 case SendTcpPing(node, sequence):
                     self._start_background_task(self._send_tcp_ping, node, sequence)
@@ -555,7 +560,7 @@ class MembershipService:
             self._ring_members ^= {member.node_id}
             self._is_ring_stale = True
         if member.state != "alive":
-            self._last_failed_at[member.node_id] = trio.current_time()
+            self._outages[member.node_id] = trio.current_time(), member.state != "left"
         if member.is_live:
             self._down_since.pop(member.node_id, None)
             self._forgotten.discard(member.node_id)

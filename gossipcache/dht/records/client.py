@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from math import inf
-from operator import attrgetter
 from pathlib import PurePath
 from typing import Any, TypeVar
 
@@ -27,7 +26,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.acceptor import quorum_size
 from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.dht.records.epoch import get_epoch_counter
-from gossipcache.dht.records.mutations import TaskRecord, decode_record
+from gossipcache.dht.records.mutations import TaskRecord, decode_record, is_unauthorized_offer
 from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
 from gossipcache.dht.records.round_trips import RoundTripEstimator
 from gossipcache.dht.records.server import (
@@ -245,6 +244,13 @@ class RecordClient:
             self.set_leaving(False)
             raise
 
+    def discard(self) -> None:
+        """Forget every record and epoch that this node knows, so that the holders replay theirs."""
+        self._cache.clear()
+        self.epoch = 0
+        if self._own_server is not None:
+            self._own_server.discard()
+
     def set_leaving(self, is_leaving: bool) -> None:
         """Start or stop handing this scheduler's records to the others."""
         if self._server is not None:
@@ -357,7 +363,7 @@ class RecordClient:
 
     async def _peek_records(self, task_ids: Sequence[TaskId]) -> dict[TaskId, TaskRecord]:
         """Return the newest reachable version of degraded records, if any scheduler responds."""
-        found: dict[TaskId, TaskRecord] = {}
+        found: dict[TaskId, list[TaskRecord]] = {}
 
         async def peek(node: NodeId, batch: list[TaskId]) -> None:
             while batch:
@@ -366,16 +372,29 @@ class RecordClient:
                     node, request, PeekRecordsResponse, PEEK_TIMEOUT_S
                 )
                 for task_id, item in zip(batch, response.records, strict=False):
-                    record = dataclasses.replace(
-                        decode_record(item.value) or _MISSING_RECORD, epoch=item.epoch
+                    record = decode_record(item.value) or _MISSING_RECORD
+                    found.setdefault(task_id, []).append(
+                        dataclasses.replace(record, epoch=item.epoch, is_offered=item.is_offered)
                     )
-                    known = filter(None, (found.get(task_id), self.get_cached(task_id)))
-                    newest = max(record, *known, record, key=attrgetter("version", "epoch"))
-                    found[task_id] = dataclasses.replace(newest, is_degraded=True)
                 del batch[: len(response.records) or None]
 
         await self._query_live_replicas(task_ids, peek)
-        return found
+        return {
+            task_id: self._choose_newest([*records, *filter(None, [self.get_cached(task_id)])])
+            for task_id, records in found.items()
+        }
+
+    def _choose_newest(self, records: Sequence[TaskRecord]) -> TaskRecord:
+        def rank(record: TaskRecord) -> tuple[bool, bool, int, int]:
+            others = (other.get_live_manifest(self.clock.now()) for other in records)
+            is_authorized = not any(self.is_unauthorized_offer(record, item) for item in others)
+            return bool(record.version), is_authorized, record.version, record.epoch
+
+        return dataclasses.replace(max(records, key=rank), is_degraded=True)
+
+    def is_unauthorized_offer(self, record: TaskRecord, other: SignedManifest | None) -> bool:
+        """Return whether `record` is an offer whose signer may not replace `other`."""
+        return is_unauthorized_offer(self._dependencies.permissions, record, other)
 
     async def offer(self, manifests: Mapping[TaskId, tuple[SignedManifest, int]]) -> set[TaskId]:
         """Offer manifests for degraded records, and return the tasks that a scheduler accepted.

@@ -109,6 +109,8 @@ class TaskRecord:
     """The epoch in which the record was read or written, or 0 if it is provisional."""
     is_degraded: bool = False
     """Whether this is only the newest version within reach. If there is none, `version` is 0."""
+    is_offered: bool = False
+    """Whether this comes from a holder, so that no replica may have checked it."""
 
     @property
     def base(self) -> bytes | None:
@@ -144,6 +146,19 @@ class TaskRecord:
         The two are usually equal. They differ for a renewal, and if the publisher's clock lagged.
         """
         return next((item.generation for item in self.history if item.version == version), version)
+
+
+def is_unauthorized_offer(
+    permissions: WritePermissions, record: TaskRecord, other: SignedManifest | None
+) -> bool:
+    """Return whether `record` is an offer whose signer may not replace the manifest `other`.
+
+    A scheduler that lacks a record takes the name for vacant, so whoever knows better has to check.
+    """
+    if not record.is_offered or record.manifest is None or other is None:
+        return False
+    signer, publisher = record.manifest.publisher, other.publisher
+    return signer != publisher and not permissions.may_write(signer, other.manifest.cid, publisher)
 
 
 def _has_revision(history: Iterable[RecordRevision], manifest: Manifest) -> bool:

@@ -52,7 +52,7 @@ class OfferTable:
 
     def put(self, signed: SignedManifest, epoch: int, sender: NodeId, now: float) -> bool:
         """Add or refresh an offer. Return False if the sender has used up its quota."""
-        record = PeekedRecord(encode_value(_build_value(signed)), epoch)
+        record = PeekedRecord(encode_value(_build_value(signed)), epoch, is_offered=True)
         limit_bytes = MAX_BYTES_PER_SENDER
         if self._total_bytes >= MAX_TOTAL_BYTES:
             limit_bytes = min(limit_bytes, MAX_TOTAL_BYTES // len(self._bytes_by_sender))

@@ -45,6 +45,7 @@ from gossipcache.dht.records.mutations import (
     decode_record,
     find_purgeable,
     is_purgeable,
+    is_unauthorized_offer,
     may_replay,
 )
 from gossipcache.dht.records.offers import OfferTable
@@ -219,6 +220,7 @@ class RecordServer:
         self._recent_changes: tuple[ChangedTask, ...] = ()
         self._recent_changes_expire_at = -inf
         self._scan_lock = trio.Lock()
+        self._is_journal_void = False
         self.is_loading = False
         """Whether the journal is being loaded, which takes time in proportion to its size."""
         self.synced = trio.Event()
@@ -256,8 +258,11 @@ class RecordServer:
         try:
             self.is_loading = True
             await self._log.open()
-            if self.acceptor.ring.members == (self._me,) and self._dependencies.is_first_join():
-                self.acceptor.reset()  # Our own epoch must not compete with the cluster's.
+            is_alone = self.acceptor.ring.members == (self._me,)
+            # On a first join, our own epoch must not compete with the cluster's.
+            if self._is_journal_void or (is_alone and self._dependencies.is_first_join()):
+                self.acceptor.reset()
+            self._is_journal_void = False
             await self._update_index()
             self.is_loading = False
             async with trio.open_nursery() as self._nursery:
@@ -270,6 +275,12 @@ class RecordServer:
         finally:
             self._nursery, self.is_loading = None, False
             await self._log.close()
+
+    def discard(self) -> None:
+        """Discard the ring and all records, now or when the journal is next loaded."""
+        self._is_journal_void = self._nursery is None
+        self.acceptor.reset()
+        self.trigger_reconfiguration()
 
     # Requests between schedulers
 
@@ -464,7 +475,7 @@ class RecordServer:
         record = decode_record(offer.value)
         if record is None or record.version <= self.acceptor.get_register(key).version:
             return None
-        return dataclasses.replace(record, epoch=offer.epoch, is_degraded=True)
+        return dataclasses.replace(record, epoch=offer.epoch, is_degraded=True, is_offered=True)
 
     def _accepts_offers(self, key: TaskId) -> bool:
         return self.reconfigurer.is_degraded(key) or self.reconfigurer.is_transfer_blocked
@@ -524,12 +535,17 @@ class RecordServer:
         )
         if not self._accepts_offers(key) or generation > now_s * 1000 + MAX_CLOCK_SKEW_MS:
             return False
-        known = self.get_record(key)
+        known, permissions = self.get_record(key), self._dependencies.permissions
+        if known is not None and is_unauthorized_offer(permissions, known, signed):
+            # It took the name only because we did not know of this manifest.
+            live = known.get_live_manifest(now_s)
+            if may_replay(permissions, signed, sender, live):
+                known = decode_record(self.acceptor.get_register(key).value)
         live = None if known is None else known.get_live_manifest(now_s)
         is_repeated = known is not None and known.is_degraded and live == signed
         if known is not None and known.version >= generation and not is_repeated:
             return True
-        if not (is_repeated or may_replay(self._dependencies.permissions, signed, sender, live)):
+        if not (is_repeated or may_replay(permissions, signed, sender, live)):
             return False
         if not self._offers.put(signed, epoch, sender, trio.current_time()):
             return False

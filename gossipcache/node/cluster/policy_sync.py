@@ -1,7 +1,7 @@
 """Sign, persist and distribute the cluster policy and the signing keys.
 
 A node that accepts an update forwards it to a few random members. Every push/pull also carries the
-policy version, which catches any member that the gossip missed.
+policy's digest, which catches any member that the gossip missed.
 """
 
 from __future__ import annotations
@@ -128,14 +128,14 @@ class PolicyService:
 
         Raises the errors of `TrustStore.apply_update`.
         """
-        before, signed_before = self.trust.policy, self.trust.signed_policy
+        before, keys_before = self.trust.policy, self.trust.signed_keys
         if not self.trust.apply_update(signing_keys, policy):
             return
         assert self.trust.policy is not None
-        # No other node may know the revocations and grants of a concurrent update. Those under a
-        # retired key are void.
+        # No other node may know the revocations and grants of a concurrent update. Those from
+        # before or during a recovery are void.
         authority = self._find_authority()
-        if authority and before and signed_before and signed_before.key == policy.key:
+        if authority and before and keys_before == signing_keys:
             with suppress(UsageError):
                 merged = merge_policies(self.trust.policy, before)
                 self.trust.apply_update(signing_keys, sign_policy(merged, authority.signing_key))
@@ -157,17 +157,18 @@ class PolicyService:
             await self._broadcast_needed.wait_until(None)
             await self._broadcast_policy()
 
-    async def sync_policy_with(self, node: NodeId, number: int) -> None:
-        """Synchronize the policy with `node`, whose policy version is `number`.
-
-        We pull its policy if that is newer than ours, and push ours if it is older.
-        """
-        if number < self.trust.version:
+    async def sync_policy_with(self, node: NodeId, digest: int) -> None:
+        """Exchange policies with `node`, unless the `digest` of its policy matches ours."""
+        if digest == self.trust.digest or not self.trust.cluster.requires_admission:
+            return
+        response = await self._rpc.request(node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S)
+        if response.signing_keys is not None and response.policy is not None:
+            self.apply_update(response.signing_keys, response.policy)
+        if (
+            response.policy != self.trust.signed_policy
+            or response.signing_keys != self.trust.signed_keys
+        ):
             await self._rpc.notify(node, self._build_policy_update())
-        elif number > self.trust.version and self.trust.cluster.requires_admission:
-            response = await self._rpc.request(node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S)
-            if response.signing_keys is not None and response.policy is not None:
-                self.apply_update(response.signing_keys, response.policy)
 
     def _build_policy_update(self) -> PolicyUpdate:
         keys, policy = self.trust.signed_keys, self.trust.signed_policy

@@ -11,15 +11,16 @@ No step depends on a scheduler, or on anything that the holder of the old key ca
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass
 from functools import partial
 
 import trio
 
 from gossipcache.auth.trust import (
     CertificateAuthority,
+    NodeClaims,
     SigningKeyRotation,
     build_credentials,
     rotate_signing_key,
@@ -49,17 +50,27 @@ from gossipcache.protocol.messages.enrollment import (
     ReadmitResponse,
     RecoveryDatagram,
 )
-from gossipcache.protocol.policy import Policy, amend_policy, create_initial_policy, sign_policy
+from gossipcache.protocol.messages.membership import TcpPingRequest, TcpPingResponse
+from gossipcache.protocol.policy import (
+    MAX_REVOCATIONS,
+    Policy,
+    amend_policy,
+    create_initial_policy,
+    decode_unverified_admission,
+    sign_policy,
+)
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from gossipcache.system.concurrency import (
     Future,
-    map_concurrent,
+    for_each_concurrent,
     result_or_error,
     run_with_background,
 )
 
-READMIT_TIMEOUT_S = 12.0
+CONTACT_TIMEOUT_S = 12.0
 HANDOFF_TIMEOUT_S = 60.0
+ROUND_TIMEOUT_S = HANDOFF_TIMEOUT_S + 2 * CONTACT_TIMEOUT_S
+"""Limits the time that any number of unresponsive members can add."""
 MAX_CONCURRENT_READMITS = 256
 GOSSIP_DELAY_INTERVALS = 4
 """How many probe intervals the members get to learn each other's new admissions."""
@@ -73,6 +84,7 @@ async def recover_cluster(
     without: Sequence[str] = (),
     keep_grants: bool = False,
     readmit_revoked: bool = False,
+    discard_records: bool = False,
 ) -> RecoveryResult:
     """Make this node trusted under a new signing key, and the other members peers.
 
@@ -85,6 +97,8 @@ async def recover_cluster(
         without: The names or IDs of members to exclude.
         keep_grants: Whether the new policy keeps the write grants.
         readmit_revoked: Whether to readmit the members that this node has seen revoked.
+        discard_records: Whether to rebuild the records from the holders' references, in case a
+            scheduler has corrupted them.
 
     Raises:
         NotPermitted: The recovery file is not that of this node's cluster.
@@ -121,54 +135,47 @@ async def recover_cluster(
     )
     if not readmit_revoked:
         excluded |= membership.revoked.keys() - trusted_ids
-    members = [
-        known[node] for node in sorted(known) if node not in excluded and node != services.node_id
-    ]
+    staying = [member for node, member in known.items() if node not in excluded]
+    staying.sort(key=lambda m: (m.node_id not in trusted_ids, not m.is_live, m.node_id))
     if services.recovery is not None and not services.recovery.done.is_set():
         raise Conflict("cannot recover: a recovery is in progress", "try again in a minute")
     services.recovery = result = Future[RecoveryResult](Interrupted("the node has stopped"))
-    work = partial(_run_recovery, services, root_seed, policy, members, trusted_ids)
+    work = partial(
+        _run_recovery, services, root_seed, _Plan(staying, trusted_ids, policy, discard_records)
+    )
     services.background.start_soon("recovery", result.run, work)
     return await result.wait()
 
 
-async def _run_recovery(
-    services: NodeContext,
-    root_seed: bytes,
-    policy: Policy,
-    members: Sequence[Member],
-    trusted: Collection[NodeId],
-) -> RecoveryResult:
-    trust, membership = services.policy.trust, services.membership
-    assert trust.keys is not None
-    rotation = await services.env.workers.run(
-        partial(rotate_signing_key, root_seed, services.env.entropy(SEED_BYTES), trust.keys)
+@dataclass(frozen=True)
+class _Plan:
+    members: Sequence[Member]
+    """The members that stay, including this node. The most important come first."""
+    trusted: Collection[NodeId]
+    policy: Policy
+    discards_records: bool
+
+
+async def _run_recovery(services: NodeContext, root_seed: bytes, plan: _Plan) -> RecoveryResult:
+    keys, seed = services.policy.trust.keys, services.env.entropy(SEED_BYTES)
+    assert keys is not None
+    rotation = await services.env.workers.run(partial(rotate_signing_key, root_seed, seed, keys))
+    recovery = _Recovery(services, rotation, plan)
+    await recovery.trust_this_node()
+    others = [member for member in plan.members if member.node_id != services.node_id]
+    await run_with_background(
+        partial(_forget_offline_schedulers, services), partial(recovery.readmit_all, others)
     )
-    recovery = _Recovery(services, rotation, policy, trusted)
-    me = membership.me
-    own_credentials = await recovery.issue_credentials(me)
-    # Find out now if the disk is full. A key that is lost after its announcement locks us all out.
-    await services.policy.save(force=True)
-    _install_credentials(services, own_credentials)
-    await services.policy.save()
-    while not membership.me.is_scheduler:
-        recovery.check_not_superseded()
-        await membership.wait_for_change(membership.version)
-    outcomes = await run_with_background(
-        partial(_forget_offline_schedulers, services),
-        partial(map_concurrent, members, recovery.readmit, limit=MAX_CONCURRENT_READMITS),
-    )
-    if any(outcomes):
+    readmitted = [member for member in others if member.node_id in recovery.readmitted]
+    if readmitted:
         await trio.sleep(GOSSIP_DELAY_INTERVALS * services.config.swim.probe_interval_s)
-    readmitted = [member for member, is_ok in zip(members, outcomes, strict=True) if is_ok]
-    offline = [member for member, is_ok in zip(members, outcomes, strict=True) if not is_ok]
-    recovery.retire_old_keys()
-    await services.policy.save()
-    await map_concurrent(readmitted, recovery.readmit, limit=MAX_CONCURRENT_READMITS)
+    await recovery.retire_old_keys()
+    await recovery.readmit_all(readmitted)
+    members = services.membership.me, *readmitted
     result = RecoveryResult(
-        trusted=_describe([member for member in (me, *readmitted) if member.node_id in trusted]),
-        peers=_describe([member for member in readmitted if member.node_id not in trusted]),
-        offline=_describe(offline),
+        trusted=_describe(member for member in members if member.node_id in plan.trusted),
+        peers=_describe(member for member in members if member.node_id not in plan.trusted),
+        offline=_describe(member for member in others if member.node_id not in recovery.readmitted),
     )
     log_event(services, "cluster recovered", trusted=",".join(node.node for node in result.trusted))
     await forget_and_wait(services, services.records.list_offline_members())
@@ -178,88 +185,126 @@ async def _run_recovery(
 async def _forget_offline_schedulers(services: NodeContext) -> None:
     """Keep schedulers that have not responded from blocking the hand-off."""
     while True:
-        await trio.sleep(READMIT_TIMEOUT_S)
+        await trio.sleep(CONTACT_TIMEOUT_S)
         await broadcast_forget(services, services.records.list_offline_members())
 
 
-def _describe(members: Sequence[Member]) -> tuple[NamedNode, ...]:
+def _describe(members: Iterable[Member]) -> tuple[NamedNode, ...]:
     return tuple(NamedNode(member.node_id.hex(), member.name) for member in members)
+
+
+def _keep_revocations(new: Policy, old: Policy, staying: Sequence[Member]) -> Policy:
+    """Add the `old` revocations to `new`, as far as they fit and spare the members that stay."""
+    nodes = {*old.revoked_nodes} - {member.node_id for member in staying}
+    return amend_policy(
+        new,
+        revoked_nodes=sorted(nodes)[: MAX_REVOCATIONS - len(new.revoked_nodes)],
+        revoked_invites={*old.revoked_invites} - {member.invite for member in staying},
+    )
 
 
 class _Recovery:
     """The issuer of credentials under the new signing key."""
 
-    def __init__(
-        self,
-        services: NodeContext,
-        rotation: SigningKeyRotation,
-        policy: Policy,
-        trusted: Collection[NodeId],
-    ) -> None:
-        assert services.policy.credentials is not None
+    def __init__(self, services: NodeContext, rotation: SigningKeyRotation, plan: _Plan) -> None:
+        credentials, old_policy = services.policy.credentials, services.policy.trust.policy
+        assert credentials is not None
+        assert old_policy is not None
         key, cluster = Identity(rotation.seed), services.cluster
-        self._services, self._trusted = services, trusted
-        self._authority = CertificateAuthority(
-            cluster, services.policy.credentials.root, key, rotation.certificate
-        )
-        self._keys, self._policy = rotation.transitional_keys, sign_policy(policy, key)
-        self._final_keys = rotation.final_keys
+        self._services, self._rotation, self._plan = services, rotation, plan
+        self._authority = CertificateAuthority(cluster, credentials.root, key, rotation.certificate)
+        self._keys = rotation.transitional_keys
+        # The old certificates of revoked nodes must stay invalid for as long as their key is valid.
+        self._policy = sign_policy(_keep_revocations(plan.policy, old_policy, plan.members), key)
         self._datagram = RecoveryDatagram(
             signing_keys=self._keys,
             policy=sign_policy(create_initial_policy(cluster.cluster_id), key),
         )
+        self.readmitted: set[NodeId] = set()
+        """The members that were sent credentials, whether or not they have acknowledged them."""
 
-    def check_not_superseded(self) -> None:
+    @property
+    def _is_final(self) -> bool:
+        return self._keys == self._rotation.final_keys
+
+    async def trust_this_node(self) -> None:
+        """Switch to the new key, and wait until this node is a scheduler."""
+        services, membership = self._services, self._services.membership
+        credentials = await self._issue_credentials(membership.me)
+        # Find out now if the disk is full. A key that is lost once announced locks everybody out.
+        await services.policy.save(force=True)
+        _install_credentials(services, credentials)
+        await services.policy.save()
+        while not membership.me.is_scheduler:
+            self._check_not_superseded()
+            await membership.wait_for_change(membership.version)
+
+    async def retire_old_keys(self) -> None:
+        """Accept only the new key from now on. `readmit_all` then passes that on."""
+        self._check_not_superseded()
+        self._keys = self._rotation.final_keys
+        self._policy = sign_policy(self._plan.policy, self._authority.signing_key)
+        self._services.policy.apply_update(self._keys, self._policy)
+        if self._plan.discards_records:
+            self._services.records.discard()
+        await self._services.policy.save()
+
+    def _check_not_superseded(self) -> None:
         if self._services.policy.trust.signed_keys != self._keys:
             raise _make_concurrent_recovery_error()
 
-    def retire_old_keys(self) -> None:
-        """Accept only the new key from now on. `readmit` then passes that on."""
-        self.check_not_superseded()
-        policy = self._services.policy
-        assert policy.trust.signed_policy is not None
-        self._keys, self._policy = self._final_keys, policy.trust.signed_policy
-        policy.apply_update(self._keys, self._policy)
-
-    async def issue_credentials(self, member: Member) -> IssuedCredentials:
-        old = self._services.policy.trust.cached_claims(member.node_id)
-        assert old is not None
-        if member.node_id in self._trusted:
-            claims = replace(old, roles=ALL_ROLES, is_confined=False)
-        else:
-            claims = replace(old, roles=frozenset(("peer",)))
+    async def _issue_credentials(self, member: Member) -> IssuedCredentials:
+        # If the records are discarded, no other scheduler may be there to pass on the old ones.
+        is_early = self._plan.discards_records and not self._is_final
+        is_trusted = member.node_id in self._plan.trusted and (
+            member.node_id == self._services.node_id or not is_early
+        )
+        old = decode_unverified_admission(member.admission)
+        claims = NodeClaims(
+            member.node_id,
+            ALL_ROLES if is_trusted else frozenset(("peer",)),
+            member.invite,
+            is_confined=not is_trusted and (old is None or old.is_confined),
+        )
+        issue = self._authority.issue_credentials
         return await self._services.env.workers.run(
-            lambda: self._authority.issue_credentials(
-                member.public_key, claims, self._keys, self._policy
-            )
+            partial(issue, member.public_key, claims, self._keys, self._policy)
         )
 
-    async def readmit(self, member: Member) -> bool:
-        """Send a member its new credentials, and return whether it has received them."""
-        services, membership = self._services, self._services.membership
+    async def readmit_all(self, members: Sequence[Member]) -> None:
+        """Send each member its credentials, skipping those that do not respond in time."""
+        with trio.move_on_after(CONTACT_TIMEOUT_S if self._is_final else ROUND_TIMEOUT_S):
+            await for_each_concurrent(members, self._readmit, limit=MAX_CONCURRENT_READMITS)
+
+    async def _readmit(self, member: Member) -> None:
+        membership, node = self._services.membership, member.node_id
+        request = partial(self._services.transport.request, node, timeout_s=RPC_TIMEOUT_S)
         membership.apply_record(member.record)  # It may have been revoked.
-        credentials = await self.issue_credentials(member)
-        forced_at = trio.current_time() + HANDOFF_TIMEOUT_S
-        with trio.move_on_after(READMIT_TIMEOUT_S) as scope:
+        forced_at = trio.current_time() + (0 if self._plan.discards_records else HANDOFF_TIMEOUT_S)
+        with trio.move_on_after(CONTACT_TIMEOUT_S) as scope:
+            while node not in self.readmitted:
+                membership.send_datagram(node, self._datagram)
+                try:
+                    await request(TcpPingRequest(), TcpPingResponse)
+                except GossipcacheError:
+                    await trio.sleep(RPC_RETRY_INTERVAL_S)
+                else:
+                    self.readmitted.add(node)
+            credentials = await self._issue_credentials(member)
             while True:
-                membership.send_datagram(member.node_id, self._datagram)
-                request = ReadmitRequest(
+                message = ReadmitRequest(
                     credentials=credentials,
                     record=membership.me.record,
                     is_forced=trio.current_time() >= forced_at,
+                    discards_records=self._plan.discards_records and self._is_final,
                 )
-                send = partial(
-                    services.transport.request,
-                    member.node_id, request, ReadmitResponse, RPC_TIMEOUT_S,
-                )  # fmt: skip
-                response = await result_or_error(send)
+                response = await result_or_error(partial(request, message, ReadmitResponse))
                 if isinstance(response, ReadmitResponse):
                     membership.apply_record(response.record)
-                    return True
+                    return
                 if isinstance(response, Busy):
-                    scope.deadline = min(trio.current_time(), forced_at) + READMIT_TIMEOUT_S
+                    scope.deadline = min(trio.current_time(), forced_at) + CONTACT_TIMEOUT_S
                 await trio.sleep(RPC_RETRY_INTERVAL_S)
-        return False
 
 
 async def handle_readmit_request(
@@ -274,6 +319,8 @@ async def handle_readmit_request(
     services.records.set_leaving(is_demoted)
     if is_demoted and services.records.is_needed and not request.is_forced:
         raise Busy("the scheduler is handing off its records")
+    if request.discards_records and not services.membership.me.is_scheduler:
+        services.records.discard()
     _install_credentials(services, issued)
     with suppress(GossipcacheError, OSError):  # It is retried, and the old key is about to retire.
         await services.policy.save()

@@ -12,7 +12,6 @@ import logging
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.mutations import may_replay
 from gossipcache.errors import GossipcacheError, NotPermitted, NotReady
 from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
@@ -20,7 +19,7 @@ from gossipcache.net.interface import Peer
 from gossipcache.node.content.publish import PUBLISH_TIMEOUT_S, Publication, publish
 from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
 from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest, verify_renewal
-from gossipcache.protocol.messages.records import TaskName
+from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, TaskName
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
 from gossipcache.transfer.store.rows import Reference
 
@@ -81,20 +80,25 @@ async def _keep_conflict(services: NodeContext, reference: Reference) -> None:
 
 
 async def handle_conflict_copy_request(
-    services: NodeContext, peer: Peer, request: ConflictCopyRequest
+    services: NodeContext, _peer: Peer, request: ConflictCopyRequest
 ) -> ConflictCopyResponse:
-    """Create the conflict copy of a manifest that the sender could replay to a vacant name."""
+    """Create a conflict copy for a holder, which may be malicious and have no permissions."""
+    trust = services.policy.trust
     signed = verify_manifest(request.manifest, services.cluster.cluster_id)
-    if request.renewal is not None:
+    if not trust.is_trusted(signed.publisher):  # Our signature would exempt it from the quotas.
+        raise NotPermitted("this node may not write the name, and the publisher is not trusted")
+    if request.renewal is not None and trust.is_trusted(request.renewal.signer):
         signed = verify_renewal(signed, request.renewal)
-    if not may_replay(services.policy.trust, signed, peer.node_id, None):
-        raise NotPermitted("neither its publisher nor this node may write the name")
     copy_id = derive_task_id(signed.manifest.cid, _build_copy_manifest(signed).tag)
     record = await services.records.read(signed.task_id, timeout_s=RPC_TIMEOUT_S)
     copy = await services.records.read(copy_id, timeout_s=RPC_TIMEOUT_S)
-    # Otherwise any peer could bring back what a writer has replaced or deleted.
-    if not ((record and record.has_revision(signed.manifest)) or (copy and copy.tombstone)):
-        await _publish_copy(services, signed)
+    # Do not bring back what a writer has knowingly replaced or deleted.
+    if (record and record.has_revision(signed.manifest)) or (copy and copy.tombstone):
+        return ConflictCopyResponse()
+    history = () if record is None else record.history
+    if len(history) == MAX_HISTORY_ENTRIES and signed.manifest.generation < history[0].version:
+        raise NotPermitted("this node may not write the name, and the version is too old")
+    await _publish_copy(services, signed)
     return ConflictCopyResponse()
 
 

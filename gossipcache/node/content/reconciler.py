@@ -187,6 +187,10 @@ class Reconciler:
     async def _read_and_apply(self, task_ids: Sequence[TaskId], timeout_s: float) -> Records:
         known = {task_id: self._index.get_known_version(task_id) for task_id in task_ids}
         records = await self._records.read_many(task_ids, timeout_s, include_expired=True)
+        for task_id, record in records.items():
+            own = self._index.find_current(task_id) if record and record.is_offered else None
+            if record and own and self._records.is_unauthorized_offer(record, own.signed):
+                records[task_id] = TaskRecord(None, None, 0, (), is_degraded=True)
         # Without a quorum, a record that another command has read is better than none.
         cached: Records = {
             task_id: record
@@ -537,7 +541,7 @@ def plan_references(
     pending: Collection[BlobId],
     is_idle: Callable[[Reference], bool],
     can_replay: Callable[[Reference], bool],
-    current_epoch: int = 0,
+    current_epoch: int,
 ) -> list[Reference | RemovalReason]:
     """Decide what becomes of each of a task's references, given a quorum's record.
 

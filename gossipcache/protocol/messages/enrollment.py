@@ -98,6 +98,8 @@ class ReadmitRequest(Message, frozen=True, kw_only=True, tag="readmit"):
     """The sender's member record, which proves that it is trusted under the new key."""
     is_forced: bool
     """Unless this is set, a scheduler that becomes a peer is busy until it has left the ring."""
+    discards_records: bool = False
+    """Whether the receiver must forget its records and epoch, which the sender has done too."""
 
 
 class ReadmitResponse(Message, frozen=True, kw_only=True, tag="readmitted"):

@@ -161,26 +161,26 @@ class LeaseRenewalResponse(Message, frozen=True, kw_only=True, tag="lease-renewe
 class SyncOpenRequest(Message, frozen=True, kw_only=True, tag="sync-open"):
     """The first message of a push/pull, which is also how a node joins.
 
-    It carries the digest of the sender's live members, its own record, and its policy version
-    (`decision`). `copy` is the record of another node that tried to join with the receiver's key.
+    It carries the digest of the sender's live members, its own record, and the digest of its
+    policy. `copy` is the record of another node that tried to join with the receiver's key.
     """
 
     cluster_id: ClusterIdBytes
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
     record: Signed
-    decision: Count = 0
+    policy_digest: Count = 0
     copy: Signed | None = None
 
 
 class SyncOpenResponse(Message, frozen=True, kw_only=True, tag="sync-opened"):
-    """The responder's own record and policy version (`decision`).
+    """The responder's own record and policy digest.
 
     If `equal` is true, the member lists match and the push/pull is finished.
     """
 
     equal: bool
     record: Signed
-    decision: Count = 0
+    policy_digest: Count = 0
 
 
 class SyncEntry(CompactRecord, frozen=True):

@@ -170,6 +170,8 @@ class PeekedRecord(CompactRecord, frozen=True):
 
     value: EncodedRecord
     epoch: Epoch
+    is_offered: bool = False
+    """Whether it comes from a holder rather than from a register."""
 
 
 class PeekRecordsResponse(Message, frozen=True, kw_only=True, tag="records_peeked"):
@@ -199,7 +201,7 @@ class OfferRecordsResponse(Message, frozen=True, kw_only=True, tag="records_offe
 
 
 class ForgetRequest(Message, frozen=True, kw_only=True, tag="forget_members"):
-    """A scheduler's request to treat offline members as gone for good."""
+    """A request to treat members as gone for good. A peer may name only itself, as it leaves."""
 
     nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=1000)]
 

@@ -448,14 +448,14 @@ async def test_node_without_admission_cannot_join(
         assert nodes[0].metrics.value("members_unauthorized") > 0
 
 
-async def test_node_warns_when_configured_role_is_not_granted(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+async def test_node_lacks_configured_role_when_it_is_not_granted(
+    autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with open_cluster(1) as (network, _, nursery):
         node = Node(network, 1, join=(0,))
         node.service.update_admission(CLUSTER.issue_credentials(node.identity, PEER).admission)
         await nursery.start(node.run)
-        assert "not granted to this node: scheduler" in caplog.text
+        assert node.service.me.roles == {"peer"}
 
 
 async def test_keepalive_pings_lease_schedulers(

@@ -43,7 +43,7 @@ async def publish(cluster: Cluster, *cids: str) -> None:
     node = cluster.nodes[0]
     version = node.service.next_version()
     published = await node.publish_many(
-        [make_signed_manifest(cid, generation=version) for cid in cids]
+        [make_signed_manifest(cid, generation=version, publisher=node.identity) for cid in cids]
     )
     assert len(published) == len(cids)
 
@@ -91,9 +91,12 @@ async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock
         node = cluster.nodes[0]
         await publish(cluster, "kept", "deleted")
         version = node.service.next_version()
-        short = make_signed_manifest("short", generation=version, expires_at=int(START_S) + 60)
+        short = make_signed_manifest(
+            "short", generation=version, expires_at=int(START_S) + 60, publisher=node.identity
+        )
         tagged = [
-            make_signed_manifest("kept", generation=version, tag=tag) for tag in ("v10", "v2")
+            make_signed_manifest("kept", generation=version, tag=tag, publisher=node.identity)
+            for tag in ("v10", "v2")
         ]
         await node.publish_many([short, *tagged])
         assert await list_cids(node) == ["deleted", "kept", "kept", "kept", "short"]

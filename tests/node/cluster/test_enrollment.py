@@ -65,7 +65,9 @@ def make_server(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
         env=dataclasses.replace(create_real_env(), wall_time=lambda: NOW),
         metrics=Metrics(),
         policy=SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority),
-        membership=SimpleNamespace(schedulers=known.copy, resolve=lambda _: Address("10.0.0.1", 1)),
+        membership=SimpleNamespace(
+            schedulers=known.copy, me=SimpleNamespace(addresses=[Address("10.0.0.1", 1)])
+        ),
         other_alive_members=list,
     )
     return EnrollmentServer(cast(Any, services))

@@ -120,10 +120,10 @@ async def test_sync_with_updates_whichever_node_is_behind(
 ) -> None:
     board = FakeRpcNetwork()
     async with open_schedulers(board) as (one, two, three):
-        await one.sync_policy_with(node_id(1), two.trust.version)
+        await one.sync_policy_with(node_id(1), two.trust.digest)
         assert board.sent == [], "both know the same"
         await one.amend_policy(admission="closed")
-        await one.sync_policy_with(node_id(1), two.trust.version)
-        assert two.trust.version == one.trust.version
-        await three.sync_policy_with(node_id(0), one.trust.version)
-        assert three.trust.version == one.trust.version
+        await one.sync_policy_with(node_id(1), two.trust.digest)
+        assert two.trust.digest == one.trust.digest
+        await three.sync_policy_with(node_id(0), one.trust.digest)
+        assert three.trust.digest == one.trust.digest

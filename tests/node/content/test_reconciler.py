@@ -53,7 +53,7 @@ def plan(
     reference = replace(Reference.create(OURS, state, 20, epoch), is_pinned=True)
     pending = [OURS.blob_id] if is_pending else []
     (planned,) = plan_references(
-        [reference], record, NOW_S, pending, lambda _item: is_idle, lambda _item: True
+        [reference], record, NOW_S, pending, lambda _item: is_idle, lambda _item: True, EPOCH
     )
     return planned
 
@@ -76,6 +76,15 @@ RULES: dict[str, tuple[ReferenceState, list[SignedManifest | None], str, str]] =
     "record older": ("current", [OLDER], "current", "current"),
     "tombstone older": ("current", [OLDER, None], "current", "current"),
 }
+
+
+@pytest.mark.parametrize("writes", [[], [OLDER], [NEXT]])
+def test_plan_references_replays_unpublished_write_when_its_epoch_has_ended(
+    writes: list[SignedManifest],
+) -> None:
+    planned = plan("unpublished", make_record(*writes) if writes else None, epoch=EPOCH + 1)
+    assert isinstance(planned, Reference)
+    assert planned.is_provisional
 
 
 @pytest.mark.parametrize("rule", RULES)
@@ -120,7 +129,9 @@ def test_plan_references_supersedes_provisional_when_history_has_it() -> None:
 
 
 @pytest.mark.parametrize("writes", [[OURS, NEXT], [OURS, None]])
-def test_plan_degraded_references_keeps_confirmed(writes: list[SignedManifest | None]) -> None:
+def test_plan_degraded_references_keeps_confirmed_when_record_differs(
+    writes: list[SignedManifest | None],
+) -> None:
     reference = Reference.create(OURS, "current", 20, EPOCH)
     assert plan_degraded_references([reference], make_record(*writes), ()) == [reference]
 

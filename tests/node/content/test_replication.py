@@ -185,19 +185,22 @@ def test_batch_import_waits_for_copies_of_each_file() -> None:
     run_in_cluster(test)
 
 
-def test_repair_replaces_lost_copy_after_grace_period() -> None:
+@pytest.mark.parametrize(("is_crash", "grace_period_s"), [(True, 20.0), (False, 60.0)])
+def test_repair_replaces_lost_copy_after_grace_period(
+    is_crash: bool, grace_period_s: float
+) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
-        await trio.sleep(120)
+        await trio.sleep(30)
         assert count_holders(world) == 3
-        await world.kill(list_holders(world)[0])
-        await trio.sleep(150)
+        await (world.kill if is_crash else world.stop)(list_holders(world)[0])
+        await trio.sleep(grace_period_s)
         assert count_holders(world) == 2
         await world.expect_eventually(
-            "three hold it again", lambda: count_holders(world) == 3, within_s=90
+            "three hold it again", lambda: count_holders(world) == 3, within_s=35
         )
 
-    run_in_cluster(test, nodes=5, store=StoreConfig(repair_grace_period_s=150.0))
+    run_in_cluster(test, nodes=5, store=StoreConfig(repair_grace_period_s=60.0))
 
 
 @pytest.mark.parametrize("command", ["forget", "revoke"])
