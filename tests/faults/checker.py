@@ -2,7 +2,8 @@
 
 Each name must behave like one atomic register. Because every write has a unique value, we know
 which write a read saw, and can check the order of operations without searching for one. A write
-that failed without a definite refusal may take effect at any later time, or never.
+that failed without a definite refusal may take effect at any later time, or never. A provisional
+write may take effect later too, but not after a newer write, and it must not vanish.
 """
 
 from __future__ import annotations
@@ -15,9 +16,16 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import get_args
 
-from tests.faults.history import Fault, History, Operation, OperationKind, ResourceSample
+from tests.faults.history import History, Operation, OperationKind, ResourceSample
 
-TRANSIENT_ERRORS = {"busy": 1, "not_ready": 1, "unreachable": 4, "timeout": 5, "interrupted": 130}
+TRANSIENT_ERRORS = {
+    "busy": 1,
+    "not_ready": 1,
+    "unreachable": 4,
+    "timeout": 5,
+    "no_quorum": 5,
+    "interrupted": 130,
+}
 """The error codes that a fault may cause in any operation, with their exit codes."""
 DEFINITE_ERRORS: dict[OperationKind, dict[str, int]] = {
     "create": {"conflict": 8},
@@ -57,7 +65,7 @@ def check_history(history: History) -> list[Violation]:
         violations += _check_outcome(operation)
         by_name[operation.name].append(operation)
     for operations in by_name.values():
-        violations += _Register(operations, history.faults).check()
+        violations += _Register(operations, history).check()
     violations += _check_resources(history.samples)
     violations += check_coverage(history.operations)
     return violations
@@ -105,16 +113,12 @@ def _is_refused(operation: Operation) -> bool:
     return operation.outcome in DEFINITE_ERRORS[operation.kind]
 
 
-def _has_quorum_warning(operation: Operation) -> bool:
-    return any("quorum" in warning for warning in operation.warnings)
-
-
 class _Register:
     """The operations on one name, sorted by start time."""
 
-    def __init__(self, operations: list[Operation], faults: list[Fault]) -> None:
+    def __init__(self, operations: list[Operation], history: History) -> None:
         self._operations = operations
-        self._faults = faults
+        self._faults, self._conflict_copies = history.faults, history.conflict_copies
         self._imports: dict[str | None, Operation] = {
             op.value: op for op in operations if op.is_write and op.value
         }
@@ -122,27 +126,31 @@ class _Register:
         self._first_seen_s: dict[str | None, float] = {}
         for op in operations:
             value = op.expected if op.is_write else op.value
-            if value and op.is_acknowledged:
+            if value and op.is_confirmed and op.kind in (*CURRENT_READS, "swap"):
                 earlier_s = self._first_seen_s.get(value, math.inf)
                 self._first_seen_s[value] = min(earlier_s, op.returned_s)
         # Operations that prove the state of the name, each with the earliest time it can apply to.
-        self._evidence = [
-            (op.start_s, op) for op in operations if op.is_write and op.is_acknowledged
-        ]
+        self._evidence = [(op.start_s, op) for op in operations if op.is_write and op.is_confirmed]
 
     def check(self) -> Iterator[Violation]:
         for op in self._operations:
             if not op.is_write and op.is_acknowledged:
                 yield from self._check_content(op)
-            if op.kind in CURRENT_READS and op.is_acknowledged and not _has_quorum_warning(op):
+            if op.kind in CURRENT_READS and op.is_confirmed:
                 yield from self._check_current(op, op.value, "stale-read")
             elif op.kind == "swap" and op.is_acknowledged:
                 yield from self._check_current(op, op.expected, "condition-ignored")
+            elif op.is_write and op.is_acknowledged and op.is_degraded:
+                yield from self._check_survival(op)
             elif op.kind == "create" and op.is_acknowledged:
                 yield from self._check_absent(op, "condition-ignored")
             elif op.kind in CURRENT_READS and op.is_final and not op.is_acknowledged:
                 yield from self._check_absent(op, "lost-write")
-            elif op.kind in (*CURRENT_READS, "delete") and op.outcome == "not_found":
+            elif (
+                op.kind in (*CURRENT_READS, "delete")
+                and op.outcome == "not_found"
+                and not op.is_degraded
+            ):
                 yield from self._check_absent(op, "false-not-found")
         yield from self._check_exclusive()
         yield from self._check_convergence()
@@ -178,6 +186,23 @@ class _Register:
         if earlier:
             yield Violation(kind, (max(earlier, key=lambda e: e.start_s), op))
 
+    def _check_survival(self, write: Operation) -> Iterator[Violation]:
+        """Check that a provisional write is current, a conflict copy, or knowingly replaced."""
+        if write.kind not in ("create", "replace"):
+            yield Violation("condition-ignored", (write,), "it succeeded without a quorum")
+        is_kept = write.digest in self._conflict_copies or any(
+            (op.is_final and (op.value == write.value or self._may_be_lost(write, op)))
+            or (
+                op.kind in ("replace", "swap", "delete")
+                and op is not write
+                and not _is_refused(op)
+                and op.returned_s > write.start_s
+            )
+            for op in self._operations
+        )
+        if not is_kept:
+            yield Violation("lost-write", (write,), "neither current nor a conflict copy")
+
     def _check_exclusive(self) -> Iterator[Violation]:
         """Check that of several writes with the same condition, at most one took effect."""
         by_condition: dict[str | None, list[Operation]] = defaultdict(list)
@@ -200,14 +225,16 @@ class _Register:
 
     def _applied_by_s(self, write: Operation) -> float:
         """Return the time by which a write had certainly taken effect, or infinity."""
-        acknowledged_s = write.returned_s if write.is_acknowledged else math.inf
+        acknowledged_s = write.returned_s if write.is_confirmed else math.inf
         return min(acknowledged_s, self._first_seen_s.get(write.value, math.inf))
 
     def _find_superseding(self, write: Operation, op: Operation) -> Operation | None:
         """Return an operation that proves that `write` was overwritten before `op` started."""
         applied_by_s = self._applied_by_s(write)
         for earliest_s, other in self._evidence:
-            is_between = applied_by_s < earliest_s and other.returned_s < op.start_s
+            # A replay displaces only its base, so it cannot follow a write that started later.
+            is_later = other.is_write and write.is_acknowledged and write.returned_s < earliest_s
+            is_between = (is_later or applied_by_s < earliest_s) and other.returned_s < op.start_s
             if is_between and other.value != write.value:
                 return other
         return None

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from gossipcache.client.http import warning_handler
 from gossipcache.errors import GossipcacheError
 from tests.faults.content import identify_bytes, identify_path, write_content
 from tests.faults.history import CORRUPT, History, Operation, OperationKind, Stopwatch
@@ -52,6 +53,8 @@ class RecordingClient:
         start_s = self._stopwatch.elapsed_s()
         op = Operation(kind, name, self.host.name, start_s, value=label, expected=expected)
         self._history.operations.append(op)
+        warnings: list[str] = []
+        warning_handler.set(warnings.append)  # `get` and `read` have no result to carry them.
         try:
             call = (
                 self._run_command
@@ -68,7 +71,7 @@ class RecordingClient:
             op.outcome, op.error = failure["code"], failure["message"]
         else:
             op.digest = result.get("digest")
-            op.warnings = tuple(result.get("warnings", ()))
+            op.warnings = tuple(dict.fromkeys((*warnings, *result.get("warnings", ()))))
             op.copies = result["copies"] if label else 0
             if kind.startswith("export"):
                 op.value = identify_path(path)

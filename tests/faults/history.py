@@ -57,6 +57,15 @@ class Operation(Struct, omit_defaults=True):
         return self.outcome == "ok" or (self.kind == "delete" and self.outcome == "partial")
 
     @property
+    def is_degraded(self) -> bool:
+        """Whether the client was told that no quorum has confirmed the outcome."""
+        return any("quorum" in text for text in (*self.warnings, self.error))
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.is_acknowledged and not self.is_degraded
+
+    @property
     def returned_s(self) -> float:
         """The end time, or infinity if the operation never returned."""
         return math.inf if self.end_s is None else self.end_s
@@ -87,6 +96,8 @@ class History(Struct):
     operations: list[Operation] = []
     faults: list[Fault] = []
     samples: list[ResourceSample] = []
+    conflict_copies: list[str] = []
+    """The digests that were listed under conflict tags at the end."""
     incidents: list[str] = []
     """Failures outside any operation, such as a node that exited or logged a traceback."""
 

@@ -13,6 +13,8 @@ from typing import Literal
 from bench.netns import Machine
 from tests.faults.testbed import Host, Testbed
 
+Injector = Callable[[Testbed, list[Host]], AbstractContextManager[None]]
+
 
 @contextmanager
 def _kill(testbed: Testbed, victims: list[Host]) -> Iterator[None]:
@@ -73,6 +75,19 @@ def _readdress(testbed: Testbed, victims: list[Host]) -> Iterator[None]:
     yield
 
 
+@contextmanager
+def _combine(
+    first: Injector, second: Injector, testbed: Testbed, victims: list[Host]
+) -> Iterator[None]:
+    """Inject `first` into the victims, and meanwhile `second` into one of the other hosts."""
+    others = [host for host in testbed.hosts if host not in victims]
+    with (
+        first(testbed, victims),
+        second(testbed, [others[testbed.hosts.index(victims[-1]) % len(others)]]),
+    ):
+        yield
+
+
 def _list_machines(hosts: list[Host]) -> list[Machine]:
     return [host.machine for host in hosts if host.machine]
 
@@ -81,7 +96,7 @@ def _list_machines(hosts: list[Host]) -> list[Machine]:
 class FaultKind:
     """How to inject a fault. Leaving the context manager of `inject` heals it."""
 
-    inject: Callable[[Testbed, list[Host]], AbstractContextManager[None]]
+    inject: Injector
     duration_range_s: tuple[float, float]
     scope: Literal["one", "minority", "majority", "all"] = "one"
     """Which nodes it affects. A minority and a majority are counted among the schedulers."""
@@ -104,10 +119,18 @@ FAULT_KINDS = {
     "one-way": FaultKind(partial(_partition, inbound=False), (15, 25), needs_namespaces=True),
     "bridge": FaultKind(partial(_partition, spare=1), (15, 25), needs_namespaces=True),
     "readdress": FaultKind(_readdress, (5, 10), needs_namespaces=True),
+    "pause+kill": FaultKind(partial(_combine, _pause, _kill), (15, 25)),
+    "isolate+kill": FaultKind(
+        partial(_combine, _partition, _kill), (20, 40), needs_namespaces=True
+    ),
+    "split+kill": FaultKind(
+        partial(_combine, _partition, _kill), (20, 40), "minority", needs_namespaces=True
+    ),
 }
 FAULT_GROUPS = {
     "crashes": ("kill", "terminate", "pause", "wipe-data", "wipe-home"),
     "partitions": ("isolate", "split", "one-way", "bridge"),
+    "doubles": ("pause+kill", "isolate+kill", "split+kill", "kill-minority"),
     "all": tuple(FAULT_KINDS),
 }
 

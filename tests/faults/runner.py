@@ -18,6 +18,8 @@ from tests.faults.workload import Workload
 
 CLIENTS_PER_NODE = 2
 SUCCESSES_BETWEEN_FAULTS = 40
+CONTEST_TIMEOUT_S = 2.5
+"""How long a fault is extended for the writes that race for one name at its end."""
 SMALL_PIECES = {"GOSSIPCACHE_TRANSFER_LEAF_SIZE_BYTES": str(256 * 1024)}
 """Small enough that a 1 MB file is downloaded from several parents."""
 NO_GRACE_PERIOD = {"GOSSIPCACHE_STORE_REPAIR_GRACE_PERIOD_S": "0"}
@@ -104,6 +106,7 @@ class _Run:
                     break
             wait_for(lambda: not check_coverage(history.operations), "every operation to succeed")
         self._workload.read_final_state()
+        history.conflict_copies = self._workload.list_conflict_copies()
         testbed.wait_for_recovery()
 
     def _inject(self, planned: PlannedFault) -> None:
@@ -118,6 +121,8 @@ class _Run:
         self._log(f"{fault.start_s:6.1f} s  {fault.kind} {' '.join(names)} for {duration_s:.1f} s")
         with kind.inject(self._testbed, victims):
             time.sleep(duration_s)
+            for thread in self._workload.contest_name():
+                thread.join(CONTEST_TIMEOUT_S / len(self._testbed.hosts))
         self._testbed.wait_for_recovery()
         if kind.erases_data:
             self._workload.follow()

@@ -31,6 +31,7 @@ def find_violations(history: History) -> list[str]:
 WRITE_A = op("replace", 0, 1, "a", copies=2, digest="digest-a")
 WRITE_B = op("replace", 2, 3, "b", copies=2)
 FAILED_B = op("replace", 2, 3, "b", "timeout")
+PROVISIONAL_B = op("replace", 2, 3, "b", digest="digest-b", warnings=("no quorum",))
 DELETE = op("delete", 2, 3)
 
 # Each of these histories follows WRITE_A.
@@ -51,6 +52,14 @@ INVALID_HISTORIES = {
     ),
     "after-newer-read": ("stale-read", [FAILED_B, op("get", 4, 5, "b"), op("get", 6, 7, "a")]),
     "unrelated-warning": ("stale-read", [WRITE_B, op("export", 4, 5, "a", warnings=("full",))]),
+    "provisional-write-vanishes": (
+        "lost-write",
+        [PROVISIONAL_B, op("get", 4, 5, "a", is_final=True)],
+    ),
+    "replay-displaces-later-write": (
+        "stale-read",
+        [PROVISIONAL_B, op("replace", 4, 5, "c"), op("get", 6, 7, "b")],
+    ),
     "missing": ("false-not-found", [op("export", 2, 3, None, "not_found")]),
     "missing-for-delete": ("false-not-found", [op("delete", 2, 3, None, "not_found")]),
     "missing-after-recreation": (
@@ -117,6 +126,11 @@ VALID_HISTORIES = {
     "deleted": [DELETE, op("export", 4, 5, None, "not_found", is_final=True)],
     "old-version-by-digest": [WRITE_B, op("export-digest", 4, 5, "a", expected="a")],
     "stale-read-with-warning": [WRITE_B, op("export", 4, 5, "a", warnings=("no quorum",))],
+    "provisional-write-applies-late": [
+        PROVISIONAL_B,
+        op("get", 4, 5, "a"),
+        op("get", 6, 7, "b", is_final=True),
+    ],
     "one-swap-wins": [
         op("swap", 2, 4, "b", expected="a"),
         op("swap", 3, 5, "c", "conflict", expected="a"),

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from itertools import count
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from tests.faults.checker import TRANSIENT_ERRORS
 from tests.faults.client import COPIES, DIRECTORY_NAME, RecordingClient
 from tests.faults.history import Operation, OperationKind
@@ -55,11 +56,12 @@ class Workload:
         self._followers = self._by_host[::2]
         self._serials = count()
         self._created = 0
+        self._contested: list[str] = []
         self._stopping = threading.Event()
 
     def list_names(self) -> list[str]:
         entries = range(min(self._created + 1, ENTRY_COUNT))
-        return [*SHARED_NAMES, *(f"entry-{number}" for number in entries)]
+        return [*SHARED_NAMES, *self._contested, *(f"entry-{number}" for number in entries)]
 
     @contextmanager
     def run_clients(self) -> Iterator[None]:
@@ -86,6 +88,23 @@ class Workload:
             deadline = time.monotonic() + TIMEOUT_S
             for thread in threads:
                 thread.join(max(0, deadline - time.monotonic()))
+
+    def contest_name(self) -> list[threading.Thread]:
+        """Start to create one new name on every node. Nothing ever replaces or deletes it."""
+        self._contested.append(name := f"contested-{len(self._contested)}")
+        threads = [
+            threading.Thread(
+                target=self._write, args=(client, random.Random(name), "create", name), daemon=True
+            )
+            for client in self._by_host
+        ]
+        for thread in threads:
+            thread.start()
+        return threads
+
+    def list_conflict_copies(self) -> list[str]:
+        tasks = self._clients[0].host.cache.list_all().tasks
+        return [task.digest for task in tasks if task.tag.startswith(CONFLICT_TAG_PREFIX)]
 
     def follow(self) -> None:
         """Make every second node follow a name. Repeat this after a node has lost its home."""

@@ -111,14 +111,14 @@ async def explain_not_found(
     services: NodeContext, query: TaskQuery, record: TaskRecord | None
 ) -> GossipcacheError:
     """Build the error for a query that selects nothing in `record`."""
+    if record is not None and record.is_degraded and services.get_live_manifest(record) is None:
+        cause = "the reachable schedulers do not list it, but they have no quorum"
+        return not_found_error(query, cause, QuorumLost.default_hint)
     if record is not None and record.tombstone is not None:
         at = format_time(record.tombstone.tombstone.deleted_at, services.env.wall_time())
         deleter = services.get_member_name(record.tombstone.signer)
         return not_found_error(query, f"it was deleted by {deleter} at {at}", "import it again")
     if (live := services.get_live_manifest(record)) is None:
-        if record is not None and record.is_degraded:
-            cause = "no reachable scheduler knows it, but too few of them are online to be sure"
-            return not_found_error(query, cause, QuorumLost.default_hint)
         return await _explain_missing_record(services, query)
     if query.version is not None:
         cause = f"version {query.version} is neither its current nor its previous version"

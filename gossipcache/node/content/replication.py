@@ -258,7 +258,9 @@ async def copy_repair_loop(services: NodeContext) -> None:
     while True:
         seen = services.membership.version
         services.metrics.set("tasks_under_replicated", await _repair_reported_tasks(services))
-        with trio.move_on_after(REPAIR_INTERVAL_S):
+        is_recent = services.membership.time_since_change_s < REPAIR_INTERVAL_S
+        # After a failure, check again sooner, because the replicas hold back tasks for a while.
+        with trio.move_on_after(MEMBERSHIP_SETTLE_S if is_recent else REPAIR_INTERVAL_S):
             await services.membership.wait_for_change(seen)
         await trio.sleep(MEMBERSHIP_SETTLE_S)
 

@@ -197,7 +197,9 @@ def test_repair_replaces_lost_copy_after_grace_period(
         await trio.sleep(grace_period_s)
         assert count_holders(world) == 2
         await world.expect_eventually(
-            "three hold it again", lambda: count_holders(world) == 3, within_s=35
+            "three hold it again",
+            lambda: count_holders(world) == 3,
+            within_s=25 if is_crash else 70,
         )
 
     run_in_cluster(test, nodes=5, store=StoreConfig(repair_grace_period_s=60.0))
