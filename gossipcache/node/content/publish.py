@@ -286,7 +286,7 @@ class _PublishBatch:
         self._services = services
         self._items = items
         self._tracker = tracker
-        self._repaired: list[BlobId] = []
+        self._repaired: dict[BlobId, None] = {}
         """The blobs that were stored incompletely, possibly under other names."""
         self._held: list[Publication] = []
 
@@ -413,9 +413,9 @@ class _PublishBatch:
         }
         needed_bytes = sum(size for key, size in unwritten.items() if not index.find_blob(key))
         await evict_for(services, needed_bytes, is_wanted=bool(needed_bytes))
-        self._repaired += [
-            key for new in blobs if (key := new.info.blob_id) in index.incomplete_blobs
-        ]
+        self._repaired |= {
+            key: None for new in blobs if (key := new.info.blob_id) in index.incomplete_blobs
+        }
         references = [
             replace(
                 Reference.create(item.goal.signed, "unpublished", 0, services.records.epoch),

@@ -238,3 +238,18 @@ def test_batch_import_honors_if_digest() -> None:
             assert (await world.stat("n2", cid)).digest == digests[cid]
 
     run_in_cluster(test)
+
+
+def test_batch_import_announces_repaired_blob_once() -> None:
+    """Each announcement covers every name of the blob, so one per file would be quadratic."""
+
+    async def test(world: SimCluster) -> None:
+        services, path = world.node("n0").services, write_source(world, "n0", 0)
+        await import_all(world, "n0", [make_import_request(path, "first")])
+        (reference,) = services.store.index.iter_current()
+        services.store.index.incomplete_blobs[reference.blob_id] = None
+        with patch.object(services.reconciler, "announce_blob") as announce_blob:
+            await import_all(world, "n0", [make_import_request(path, f"{n}") for n in range(5)])
+        announce_blob.assert_called_once()
+
+    run_in_cluster(test, nodes=1)
