@@ -244,6 +244,10 @@ class RecordClient:
             self.set_leaving(False)
             raise
 
+    def expire_epoch(self) -> None:
+        """Accept lower epochs again, because the schedulers of the latest one may be excluded."""
+        self._epoch_expires_at = -inf
+
     def discard(self) -> None:
         """Forget every record and epoch that this node knows, so that the holders replay theirs."""
         self._cache.clear()

@@ -248,7 +248,9 @@ class Reconfigurer:
         ring, needed = self._acceptor.ring, self.list_needed_members()
         if members and all(node in responses or self._view.is_forgotten(node) for node in needed):
             survivors = tuple(sorted(node for node in responses if responses[node].ring.number))
-            epoch = create_epoch(ring.epoch, now_s, self._proposer.rng)
+            epoch = create_epoch(
+                max(ring.epoch, self._view.get_known_epoch()), now_s, self._proposer.rng
+            )
             earlier = (PreviousRing(ring.number, survivors, is_forced=True),)
             self._acceptor.adopt_ring(VersionedRing(ring.number + 1, epoch, members, earlier))
 

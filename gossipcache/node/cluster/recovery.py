@@ -333,6 +333,7 @@ def _install_credentials(services: NodeContext, issued: IssuedCredentials) -> No
     old = policy.credentials
     if old is None or policy.trust.signing_keys[0] != issued.policy.key:
         raise _make_concurrent_recovery_error()
+    services.records.expire_epoch()
     new = build_credentials(services.cluster, old.root, issued)
     is_volunteer = new.is_trusted and (old.is_volunteer or not old.is_trusted)
     policy.update_credentials(new._replace(code=old.code, is_volunteer=is_volunteer))

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from random import Random
 
+import trio
+
 from gossipcache.errors import Conflict, QuorumLost
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
@@ -12,6 +14,8 @@ from sim.cluster.cluster import SimCluster
 
 NAMES = ("model", "dataset", "counter")
 FILE_BYTES = 500
+ANNOUNCE_TIMEOUT_S = 15.0
+"""A holder announces its copies to a restarted scheduler after its next heartbeat."""
 
 
 async def write_on_side(
@@ -37,12 +41,16 @@ async def check_writes_survive(
     cluster: SimCluster, machine: str, writes: list[dict[str, list[str]]]
 ) -> None:
     """Check that each write is listed with a copy, under its name or as a conflict copy."""
-    listing = await cluster.run_on_node(machine, lambda node: node.list_cluster_tasks())
-    stored = {(task.cid, task.digest) for task in listing.tasks if task.copies}
-    for written in writes:
-        for cid, digests in written.items():
-            if any((cid, digest) not in stored for digest in digests):
-                cluster.report_violation(f"an acknowledged write of {cid!r} was lost")
+    expected = {(cid, digest) for item in writes for cid in item for digest in item[cid]}
+    deadline = trio.current_time() + ANNOUNCE_TIMEOUT_S
+    while True:
+        listing = await cluster.run_on_node(machine, lambda node: node.list_cluster_tasks())
+        missing = expected - {(task.cid, task.digest) for task in listing.tasks if task.copies}
+        if not missing or trio.current_time() >= deadline:
+            break
+        await trio.sleep(1.0)
+    for cid, _ in sorted(missing):
+        cluster.report_violation(f"an acknowledged write of {cid!r} was lost")
 
 
 def find_unrecovered(cluster: SimCluster, machines: list[str]) -> str | None:
