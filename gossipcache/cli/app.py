@@ -40,7 +40,7 @@ COMMAND_SECTIONS = {
     },
     "Cluster": {
         "cluster": "cluster:cluster_group",
-        "join": "cluster:join_command",
+        "join": "enrollment:join_command",
         "members": "cluster:members_command",
         "ring": "cluster:ring_command",
         "plan": "plan:plan_command",

@@ -1,0 +1,322 @@
+"""Commands that control which machines may be members: `invite`, `revoke` and `recover`."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from gossipcache.cli.node import (
+    format_task_names,
+)
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+)
+from gossipcache.cli.output import format_fields
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import (
+    GossipcacheError,
+    Interrupted,
+    UsageError,
+)
+from gossipcache.home.directory import (
+    read_key_seed,
+    write_private_file,
+)
+from gossipcache.model.ids import (
+    is_invite_id,
+    parse_node_id,
+    selector_matches_node,
+)
+from gossipcache.model.units import (
+    format_count,
+    format_truncated_list,
+    parse_duration_with_unit,
+)
+
+DEFAULT_INVITE_TTL = "30d"
+MAX_LISTED_NODES = 20
+MIN_RECOMMENDED_SCHEDULERS = 3
+"""Equal to the number of record replicas. With fewer, a single failure breaks the quorum."""
+SOLE_COPY_SEARCH_TIMEOUT_S = 5.0
+"""How long to search for files that a revocation would make unavailable."""
+_RECOVERY_HINT = "use the recovery file that was written when the cluster was created"
+
+
+@click.command(
+    "invite",
+    epilog=format_examples("cluster invite --ttl 30d", "cluster invite --write models/ --uses 8"),
+)
+@click.option("--role", type=click.Choice(("peer", "scheduler", "auto")), default="peer",
+              help="Role of the new nodes. Schedulers store metadata and admit nodes; a cluster"
+              " needs 3 to 15. With 'auto', nodes are trusted like schedulers, and act as one"
+              " whenever the cluster has fewer than five.",
+              show_default=True)  # fmt: skip
+@click.option("--ttl", default=DEFAULT_INVITE_TTL, metavar="DURATION",
+              help="Lifetime of the token, or 'none'.", show_default=True)  # fmt: skip
+@click.option("--address", "addresses", multiple=True, metavar="HOST:PORT",
+              help="Address or DNS name that new nodes contact (default: the current schedulers)."
+              " Can be repeated.")  # fmt: skip
+@click.option("--uses", type=click.IntRange(min=1), metavar="N",
+              help="Admit at most N machines (default: any number).")  # fmt: skip
+@click.option("--write", "prefixes", multiple=True, metavar="PREFIX",
+              help="Let the peers write every name that starts with PREFIX, and no others. Can be"
+              " repeated.")  # fmt: skip
+@click.option("--read-only", is_flag=True, help="Do not let the peers write any name.")
+@click.option("-O", "--output", "target", metavar="FILE",
+              help="Write the token to FILE, with mode 0600.")  # fmt: skip
+@global_options
+@pass_options
+def invite_command(
+    options: GlobalOptions,
+    role: str,
+    ttl: str,
+    addresses: tuple[str, ...],
+    uses: int | None,
+    prefixes: tuple[str, ...],
+    read_only: bool,
+    target: str | None,
+) -> None:
+    """Create an invite token for adding machines.
+
+    By default, the machines are peers, which may create names and change those that they published.
+    Expiry does not affect nodes that have already joined.
+    """
+    if prefixes and read_only:
+        raise click.UsageError("--write and --read-only cannot be combined")
+    ttl_s = 0.0 if ttl == "none" else parse_duration_with_unit(ttl)
+    client = ControlClient(options.home)
+    body: dict[str, object] = {"ttl_s": ttl_s, "addresses": addresses}
+    if role != "auto":
+        body["role"] = role
+    if uses is not None:
+        body["uses"] = uses
+    if prefixes or read_only:
+        body["write"] = prefixes
+    invite = client.call("POST", "/v1/invites", body=body)
+    if target is not None:
+        write_private_file(Path(target).absolute(), invite["code"].encode() + b"\n")
+        join_line = shlex.join(("gossipcache", "join", target))
+    else:
+        join_line = f"gossipcache join {invite['code']}"
+    options.print_result({**invite, "join": join_line}, lambda: [join_line])
+    if not options.is_json:
+        # This goes to stderr, so that stdout can be piped into `gossipcache join -`.
+        options.print_hint(f"run 'gossipcache cluster revoke {invite['invite']}' to revoke it")
+    if role == "peer":
+        _warn_if_few_schedulers(options, client)
+
+
+def _warn_if_few_schedulers(options: GlobalOptions, client: ControlClient) -> None:
+    members = client.call("GET", "/v1/members")["members"]
+    count = sum("scheduler" in node["roles"] and node["state"] == "alive" for node in members)
+    if count < MIN_RECOMMENDED_SCHEDULERS:
+        options.warn(
+            f"the cluster has only {format_count(count, 'live scheduler')}; at least"
+            f" {MIN_RECOMMENDED_SCHEDULERS} are needed to tolerate a failure",
+            "run 'gossipcache cluster invite --role auto' to add trusted machines as schedulers",
+        )
+
+
+@click.command("revoke", epilog=format_examples("cluster revoke build-7"))
+@click.argument("name", metavar="INVITE|NODE")
+@click.option("--with-nodes", is_flag=True, help="Also revoke the nodes that used the invite.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@global_options
+@pass_options
+def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: bool) -> None:
+    """Revoke an invite, or permanently remove a node.
+
+    Warns about files that would become unavailable and, on a terminal, prompts for confirmation.
+
+    The cluster keeps no list of invites or former members, so any well-formed ID is accepted, with
+    a warning if it matches no member.
+    """
+    client = ControlClient(options.home)
+    members = client.call("GET", "/v1/members")["members"]
+    leaving = {name}
+    if with_nodes:
+        leaving = {node["name"] for node in members if node["invite"] == name} or leaving
+    should_prompt = (
+        _warn_about_sole_copies(options, client, leaving) and not yes and sys.stdin.isatty()
+    )
+    if should_prompt and not click.confirm(
+        f"Revoke {', '.join(sorted(leaving))} anyway?", err=True
+    ):
+        raise Interrupted("revocation cancelled", "pass --yes to skip the prompt")
+    body = {"name": name, "with_nodes": with_nodes}
+    result = client.call("POST", "/v1/revocations", body=body)
+    options.print_result(result, lambda: [f"revoked {name}"])
+    _warn_if_unknown_id(options, name, members)
+    for node in members:
+        is_open = node["invite"] not in result["closed_invites"]
+        if is_open and selector_matches_node(name, node["id"], node["name"]):
+            _offer_to_close_invite(options, client, node, yes=yes)
+
+
+def _offer_to_close_invite(
+    options: GlobalOptions, client: ControlClient, node: dict[str, Any], *, yes: bool
+) -> None:
+    invite = node["invite"]
+    risk = f"{node['name']} can join again under a new ID, unless its invite {invite} has expired"
+    question = f"{risk}. Close the invite? Other nodes that used it stay."
+    if not yes and sys.stdin.isatty() and click.confirm(question, default=True, err=True):
+        client.call("POST", "/v1/revocations", body={"name": invite})
+    else:
+        options.warn(risk, f"run 'gossipcache cluster revoke {invite}' to close the invite")
+
+
+def _warn_if_unknown_id(options: GlobalOptions, name: str, members: list[dict[str, Any]]) -> None:
+    """Warn if `name` is an invite or node ID that matches no member, because it may be a typo."""
+    if is_invite_id(name) and not any(node["invite"] == name for node in members):
+        options.warn(
+            f"cannot verify that invite {name} exists: no known member joined with it, and the"
+            " cluster keeps no list of invites",
+            "compare the ID with the one that 'gossipcache cluster invite' printed; if it is"
+            " mistyped, the token is still valid",
+        )
+    elif parse_node_id(name) and not any(
+        selector_matches_node(name, node["id"]) for node in members
+    ):
+        options.warn(
+            f"cannot verify that node {name} exists: no known member has this ID",
+            "check the ID for typos; 'gossipcache members' lists nodes seen in the last day",
+        )
+
+
+def _matches_any_selector(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:
+    return any(selector_matches_node(selector, node_id_hex, name) for selector in selectors)
+
+
+def _warn_about_sole_copies(
+    options: GlobalOptions, client: ControlClient, leaving: set[str]
+) -> bool:
+    """Warn about tasks that only the nodes in `leaving` hold, and return whether any exist.
+
+    The search is best-effort, because an error or a slow listing must not delay a revocation.
+    """
+    lost: list[dict[str, Any]] = []
+    deadline = time.monotonic() + SOLE_COPY_SEARCH_TIMEOUT_S
+    with suppress(GossipcacheError):
+        for page in client.iter_cluster_task_pages():
+            for task in page["tasks"]:
+                leaving_holders = [
+                    node
+                    for node in task["holders"]
+                    if _matches_any_selector(leaving, node["node"], node["name"])
+                ]
+                if leaving_holders and len(leaving_holders) == task["copies"]:
+                    lost.append(task)
+            if time.monotonic() > deadline:
+                break
+    if lost:
+        options.warn(
+            f"{format_task_names(lost)} will become unavailable: the only copies are on"
+            f" {', '.join(sorted(leaving))}",
+            "run 'gossipcache node drain' on those machines first, or export the files here",
+        )
+    return bool(lost)
+
+
+@click.command(
+    "recover", epilog=format_examples("cluster recover recovery.key --without stolen-laptop")
+)
+@click.argument("file")
+@click.option("--trust", "trusted", multiple=True, metavar="ID",
+              help="Trust this member too. Can be repeated.")  # fmt: skip
+@click.option("--without", multiple=True, metavar="NODE", help="Exclude NODE. Can be repeated.")
+@click.option("--keep-grants", is_flag=True, help="Keep the prefixes that invites may write.")
+@click.option("--readmit-revoked", is_flag=True, help="Readmit recently revoked members as peers.")
+@click.option("--discard-records", is_flag=True,
+              help="Rebuild the records from the files that members hold, in case a scheduler has"
+              " corrupted them. Their history is lost.")  # fmt: skip
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@global_options
+@pass_options
+def recover_command(
+    options: GlobalOptions,
+    file: str,
+    trusted: tuple[str, ...],
+    without: tuple[str, ...],
+    keep_grants: bool,
+    readmit_revoked: bool,
+    discard_records: bool,
+    yes: bool,
+) -> None:
+    """Replace the cluster's signing key using the recovery FILE.
+
+    Run this on any member if a trusted machine was stolen, or if none is left. This node becomes
+    trusted, and the other online members become peers. Offline members must join again, and keep
+    their files. All invite tokens, revocations and cluster settings are discarded.
+
+    An attacker may have admitted machines of their own, so exclude any that you do not recognize.
+    Members choose their own names, so --trust takes the ID that 'gossipcache node status' shows on
+    the machine itself.
+    """
+    root_key = read_key_seed(Path(file), _RECOVERY_HINT).hex()
+    for node in trusted:
+        if parse_node_id(node) is None:
+            raise UsageError(
+                f"invalid node ID: {node!r}",
+                "run 'gossipcache node status' on the machine that you want to trust",
+            )
+    client = ControlClient(options.home)
+    if without:
+        _warn_about_sole_copies(options, client, set(without))
+    policy = client.call("GET", "/v1/cluster")
+    revoked = _format_names(
+        node
+        for node in policy["revoked_members"]
+        if not _matches_any_selector((*trusted, *without), node["node"], node["name"])
+    )
+    grants = ", ".join(f"{item['prefix']!r} ({item['invite']})" for item in policy["grants"])
+    if not yes and sys.stdin.isatty():
+        staying = _format_names(
+            node
+            for node in client.call("GET", "/v1/members")["members"]
+            if not _matches_any_selector(without, node["id"], node["name"])
+        )
+        if not click.confirm(f"These members stay, and can read every file: {staying}. Continue?"):
+            raise Interrupted("cancelled", "pass --without for each member to exclude")
+        if grants and not keep_grants:
+            keep_grants = click.confirm(f"Invites may write {grants}. Keep these grants?")
+        if revoked and not readmit_revoked:
+            readmit_revoked = click.confirm(f"These members were revoked: {revoked}. Readmit them?")
+    body = {"root_key": root_key, "trust": trusted, "without": without, "keep_grants": keep_grants,
+            "readmit_revoked": readmit_revoked, "discard_records": discard_records}  # fmt: skip
+    result = client.call("POST", "/v1/recovery", body=body)
+    fields = [(key, _format_names(result[key])) for key in ("trusted", "peers") if result[key]]
+    options.print_result(
+        result,
+        lambda: [
+            "replaced the signing key; existing invite tokens are void",
+            *format_fields(fields),
+        ],
+    )
+    for names, reason in (
+        (_format_names(result["offline"]), "offline"),
+        ("" if readmit_revoked else revoked, "revoked"),
+    ):
+        if names:
+            options.warn(
+                f"these members were {reason}, and must join again: {names}",
+                "run 'gossipcache cluster invite' to create a new token",
+            )
+    if grants and not keep_grants:
+        options.warn(
+            f"these write grants were discarded, so their peers are read-only: {grants}",
+            "have them join again with a token from 'gossipcache cluster invite --write PREFIX'",
+        )
+
+
+def _format_names(nodes: Iterable[dict[str, Any]]) -> str:
+    return format_truncated_list([node["name"] for node in nodes], MAX_LISTED_NODES)

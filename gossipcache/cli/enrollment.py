@@ -1,0 +1,377 @@
+"""Commands that make this machine create, join or leave a cluster."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from gossipcache.auth.credentials import Credentials
+from gossipcache.cli.node import (
+    check_restartable,
+    drain_and_stop,
+    force_drain_option,
+    format_drain_result,
+    start_and_save_settings,
+    stop_for_restart,
+)
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+    read_token_argument,
+)
+from gossipcache.client.api import ControlClient
+from gossipcache.client.autostart import read_settings
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    NodeUnreachable,
+    NotPermitted,
+    UsageError,
+    from_code,
+)
+from gossipcache.home.directory import (
+    KEY_SEED_BYTES,
+    Home,
+    RunningNode,
+    parse_ready_line,
+    write_private_file,
+)
+from gossipcache.model.ids import (
+    Address,
+    parse_address,
+)
+from gossipcache.model.units import (
+    format_count,
+)
+
+MEMBERS_TIMEOUT_S = 10.0
+INITIAL_INVITE_TTL_S = 3600.0
+DEFAULT_PORT = 7101
+_TRUST_NOTICE = "may write every name, admit machines and change the cluster's settings"
+
+listen_option = click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    help="Address to listen on (default: as configured, or port 7101 on all interfaces).",
+)
+advertise_option = click.option(
+    "--advertise",
+    metavar="HOST:PORT",
+    help="Address or host name that other nodes connect to, such as a container's published port.",
+)
+
+
+@click.command("init", epilog=format_examples("cluster init --listen 10.0.0.1:7101"))
+@listen_option
+@advertise_option
+@click.option(
+    "--recovery-file",
+    metavar="PATH",
+    help="Where to write the recovery key (default: recovery.key in the home directory).",
+)
+@global_options
+@pass_options
+def init_command(
+    options: GlobalOptions, listen: str | None, advertise: str | None, recovery_file: str | None
+) -> None:
+    """Create a cluster with this node as its first member.
+
+    Starts the node and prints the command that other machines run to join. Files that are already
+    cached stay available. The recovery file holds the cluster's root key: move it to a safe place
+    off this machine.
+    """
+    from gossipcache.auth.trust import create_cluster
+    from gossipcache.protocol.signing import Identity
+
+    home = _lock_home_for_enrollment(options)
+    if home.read_credentials() is not None:
+        raise Conflict(
+            f"cannot create a cluster: the node in {home.path} is already a member of one",
+            "run 'gossipcache cluster invite' to add machines to it",
+        )
+    recovery = Path(recovery_file or home.path / "recovery.key").absolute()
+    if recovery.exists():
+        raise Conflict(f"{recovery} already exists", "choose another path with --recovery-file")
+    check_restartable(home)
+    root_seed = os.urandom(KEY_SEED_BYTES)
+    credentials = create_cluster(
+        root_seed, os.urandom(KEY_SEED_BYTES), Identity(home.ensure_node_key_seed())
+    )
+    write_private_file(recovery, root_seed.hex().encode() + b"\n")
+    try:
+        ready = _restart_as_member(options, credentials, [], listen, advertise)
+    except (GossipcacheError, OSError):
+        if not home.credentials_path.exists():
+            recovery.unlink()
+        raise
+    body = {"ttl_s": INITIAL_INVITE_TTL_S}
+    invite = ControlClient(home).call("POST", "/v1/invites", body=body)
+    result = {
+        "cluster_id": credentials.cluster_id.hex(),
+        "listen": ready["listen"],
+        "join": f"gossipcache join {invite['code']}",
+        "recovery_file": str(recovery),
+        **invite,
+    }
+    options.print_result(
+        result,
+        lambda: [
+            f"created a cluster; this node is listening on {ready['listen']}",
+            f"wrote the recovery key to {recovery}; move it to a safe place off this machine",
+            f"a trusted machine {_TRUST_NOTICE}",
+            "to add one, run this command on it within an hour:",
+            f"  {result['join']}",
+        ],
+    )
+    if (address := parse_address(ready["listen"])).is_loopback:
+        options.warn(
+            "other machines cannot join because the node is listening on a loopback address",
+            f"run 'gossipcache node restart --listen 0.0.0.0:{address.port}' and then"
+            " 'gossipcache cluster invite'",
+        )
+
+
+@click.command("join", epilog=format_examples("join gc1-..."))
+@click.argument("code", metavar="[TOKEN]", required=False)
+@listen_option
+@advertise_option
+@global_options
+@pass_options
+def join_command(
+    options: GlobalOptions, code: str | None, listen: str | None, advertise: str | None
+) -> None:
+    """Join a cluster using an invite token.
+
+    TOKEN is the output of 'gossipcache cluster init' or 'gossipcache cluster invite', a file that
+    contains it, or - for stdin. Without it, the command prompts for the token, which keeps it out
+    of the shell's history. The command starts the node, and cached files stay available.
+
+    The exit code is 4 if no scheduler is reachable, and 10 if the token is rejected.
+    """
+    from gossipcache.auth.invites import parse_invite_token
+    from gossipcache.client.enroll import (
+        can_keep_credentials,
+        read_credentials_for_invite,
+        request_admission,
+    )
+    from gossipcache.protocol.signing import Identity
+
+    if code is None:
+        if not sys.stdin.isatty():
+            raise click.UsageError("missing argument TOKEN")
+        code = click.prompt("Invite token", hide_input=True, err=True)
+    invite = parse_invite_token(read_token_argument(code))
+    home = _lock_home_for_enrollment(options)
+    # Fail early with `Conflict` if the home belongs to another cluster.
+    read_credentials_for_invite(home, invite)
+    check_restartable(home)
+    credentials, seeds = request_admission(home, invite)
+    current_credentials, node = (
+        home.read_credentials(),
+        Identity(home.ensure_node_key_seed()).node_id,
+    )
+    if current_credentials is not None and can_keep_credentials(
+        credentials, current_credentials, node
+    ):
+        credentials = current_credentials
+    new_credentials = None if credentials is current_credentials else credentials
+    running = (
+        home.read_running_node()
+        if new_credentials is None and not (listen or advertise) and home.is_locked()
+        else None
+    )
+    if running is not None and _is_connected_to_cluster(home, running, seeds):
+        options.notify("this node is already a member of the cluster")
+        ready = parse_ready_line(running.ready)
+        result = ControlClient(home).call("GET", "/v1/members")
+    else:
+        ready = _restart_as_member(options, new_credentials, seeds, listen, advertise)
+        result = _wait_for_other_members(ControlClient(home))
+    count = _count_alive_members(result)
+    options.print_result(
+        {"members": count, "node": ready["node"], "listen": ready["listen"],
+         "cluster_id": credentials.cluster_id.hex(), "roles": list(credentials.roles)},
+        lambda: [f"joined a cluster of {format_count(count, 'node')};"
+                 f" this node is listening on {ready['listen']}"],
+    )  # fmt: skip
+    if credentials.is_trusted:
+        options.notify(f"as a trusted member, it {_TRUST_NOTICE}")
+    for problem in result["problems"]:
+        options.warn(problem["message"], problem["hint"])
+
+
+@click.command("leave", epilog=format_examples("cluster leave"))
+@force_drain_option
+@global_options
+@pass_options
+def leave_command(options: GlobalOptions, force: bool) -> None:
+    """Remove this machine from the cluster.
+
+    Drains the node like 'gossipcache node drain', has the other members forget it, and deletes its
+    credentials. Cached files stay on disk. To return, the machine needs an invite token.
+    """
+    from gossipcache.dht.records.wal import format_journal_name
+    from gossipcache.home.config_file import update_config
+
+    home = _lock_home_for_enrollment(options)
+    if (credentials := home.read_credentials()) is None:
+        raise Conflict(
+            f"cannot leave: the node in {home.path} is not a member of a cluster",
+            "run 'gossipcache node drain' to stop it safely",
+        )
+    result = drain_and_stop(options, force=force, leave=True)
+    home.credentials_path.unlink()
+    home.forget_members()
+    (home.path / format_journal_name(credentials.cluster_id)).unlink(missing_ok=True)
+    # Outside a cluster, a node may only use loopback addresses.
+    update_config(home, dict.fromkeys(("listen", "join", "advertise")))
+    options.print_result(result, lambda: [f"left the cluster: {format_drain_result(result)}"])
+
+
+def _lock_home_for_enrollment(options: GlobalOptions) -> Home:
+    """Lock and return the home directory, before it creates or joins a cluster.
+
+    Raises:
+        NotPermitted: The caller is using the system-wide node, which only its administrator can
+            enroll.
+        HomeInUse: Another host is using the home directory.
+    """
+    home = options.home
+    if home.is_default and not home.is_locked() and not home.credentials_path.exists():
+        client = ControlClient(home)
+        if client.is_node_listening() and client.uses_system_node:
+            raise NotPermitted(
+                "cannot change the cluster of the system-wide node while its service is running",
+                "ask its administrator, or add '--home ~/gossipcache' to run your own node",
+            )
+    return click.get_current_context().with_resource(options.lock_home(Home.lock_enrollment))
+
+
+def _is_connected_to_cluster(home: Home, running: RunningNode, seeds: list[str]) -> bool:
+    """Check whether the node sees other members, or is the scheduler that sent `seeds`."""
+    is_only_member = seeds[:1] == [parse_ready_line(running.ready)["listen"]]
+    return (
+        is_only_member or _count_alive_members(ControlClient(home).call("GET", "/v1/members")) > 1
+    )
+
+
+def _count_alive_members(result: dict[str, Any]) -> int:
+    return sum(member["state"] == "alive" for member in result["members"])
+
+
+def _wait_for_other_members(client: ControlClient) -> dict[str, Any]:
+    """Wait until another member is alive, and return the `/v1/members` response.
+
+    On timeout, raise the first problem that the node reports.
+    """
+    deadline = time.monotonic() + MEMBERS_TIMEOUT_S
+    while True:
+        result = client.call("GET", "/v1/members")
+        if _count_alive_members(result) > 1:
+            return result
+        if time.monotonic() >= deadline:
+            for problem in result["problems"]:
+                raise from_code(problem["code"], problem["message"], problem["hint"])
+            raise NodeUnreachable(
+                "cannot reach any other member", "run 'gossipcache node logs' for details"
+            )
+        time.sleep(0.05)
+
+
+def _restart_as_member(
+    options: GlobalOptions,
+    credentials: Credentials | None,
+    seeds: list[str],
+    listen: str | None,
+    advertise: str | None,
+) -> dict[str, str]:
+    """Restart the node as a cluster member, and return the fields of its ready line.
+
+    If the start fails, the node is restored to its previous state.
+
+    Args:
+        options: Supplies the home directory and prints warnings.
+        credentials: New credentials to install, or None to keep the current ones.
+        seeds: Addresses of members to join.
+        listen: The address to listen on. If neither this nor the configuration sets one, use
+            `DEFAULT_PORT`, or any free port if that is taken.
+        advertise: The address to announce instead of this machine's own.
+    """
+    home, current_credentials = options.home, options.home.read_credentials()
+    default_address: Address | None = None
+    settings = read_settings(home, {"advertise": advertise})
+    if listen is None and settings.origin("listen") == "default":
+        default_address = Address(
+            _choose_listen_host([parse_address(seed) for seed in seeds]), DEFAULT_PORT
+        )
+        listen = str(default_address)
+    changes: dict[str, object] = {} if listen is None else {"listen": listen}
+    flags: dict[str, object] = {"join": seeds, "advertise": advertise}
+    if advertise is not None:
+        changes["advertise"] = advertise
+    if settings["advertise"] is not None:
+        default_address = None  # The advertised port is forwarded to this one, so we cannot move.
+    if current_credentials is None and settings.origin("join") == "file":
+        # Saved loopback seeds predate the credentials, so they are not members of this cluster.
+        remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
+        changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
+    with stop_for_restart(options), home.lock_startup():
+        try:
+            if credentials is not None:
+                home.write_credentials(credentials)
+            home.write_seed_addresses(seeds)
+            try:
+                ready = start_and_save_settings(options, flags | {"listen": listen}, changes)
+            except UsageError:
+                if default_address is None or _can_bind(default_address):
+                    raise
+                any_port: dict[str, object] = {"listen": str(replace(default_address, port=0))}
+                ready = start_and_save_settings(options, flags | any_port, changes | any_port)
+        except (GossipcacheError, OSError):
+            # If the home is locked, the node is only slow to start and still needs its credentials.
+            if current_credentials is None and not home.is_locked():
+                home.credentials_path.unlink(missing_ok=True)
+            raise
+    ready_fields = parse_ready_line(ready)
+    port = ready_fields["listen"].rpartition(":")[2]
+    if default_address is not None and port != str(DEFAULT_PORT):
+        options.warn(
+            f"port {DEFAULT_PORT} is in use; listening on port {port} instead",
+            f"open port {port} in your firewall, or choose a different port with --listen",
+        )
+    return ready_fields
+
+
+def _choose_listen_host(seeds: list[Address]) -> str:
+    """Choose the host to listen on: loopback if all seeds are local, otherwise a wildcard.
+
+    A node uses either IPv4 or IPv6, never both.
+    """
+    from gossipcache.system.sockets import find_external_ip
+
+    if seeds:
+        is_ipv6 = all(":" in seed.host and not seed.is_dns for seed in seeds)
+    else:
+        is_ipv6 = not find_external_ip(socket.AF_INET) and bool(find_external_ip(socket.AF_INET6))
+    if seeds and all(seed.is_loopback for seed in seeds):
+        return "::1" if is_ipv6 else "127.0.0.1"
+    return "::" if is_ipv6 else "0.0.0.0"
+
+
+def _can_bind(address: Address) -> bool:
+    with socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((address.host, address.port))
+        except OSError:
+            return False
+        return True
