@@ -145,7 +145,7 @@ def test_cluster_works_within_a_minute_when_all_schedulers_die(tmp_path: Path) -
         assert fleet.read(third, "file-0")
 
         run(first, "cluster", "forget", *(machine.name for machine in schedulers))
-        wait_for(lambda: not fleet.read(second, "file-0"), "the holders have replayed")
+        assert not fleet.read(second, "file-0")
         run(second, "delete", "-i", "file-0")
         fleet.add()
         for machine in fleet.live:

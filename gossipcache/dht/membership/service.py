@@ -74,7 +74,8 @@ KEEPALIVE_TIMEOUT_S = 5.0
 NO_SCHEDULER_REACHABLE = JoinFailure(
     NodeUnreachable.code,
     "cannot reach any scheduler, so the member list may be out of date",
-    "check this machine's network connection and that the schedulers are running",
+    "check this machine's network connection and that the schedulers are running; if they are"
+    " gone for good, run 'gossipcache cluster recover FILE' with the recovery file",
 )
 M = TypeVar("M", bound=Message)
 

@@ -18,6 +18,8 @@ from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
 
 RECOVERY_TIMEOUT_S = 60.0
+REPLAY_TIMEOUT_S = 10.0
+"""A holder that needs longer continues in the background."""
 AUTO_FORGET_INTERVAL_S = 5.0
 
 
@@ -56,7 +58,7 @@ async def forget_members(services: NodeContext, names: Sequence[str]) -> ForgetR
 
 
 async def forget_and_wait(services: NodeContext, nodes: Collection[NodeId]) -> None:
-    """Have every member forget `nodes`, and wait until no record is degraded."""
+    """Have every member forget `nodes`, and wait until the records are complete again."""
     records, request = services.records, ForgetRequest(nodes=tuple(nodes))
     await broadcast_forget(services, nodes)
     with trio.move_on_after(RECOVERY_TIMEOUT_S):
@@ -65,6 +67,7 @@ async def forget_and_wait(services: NodeContext, nodes: Collection[NodeId]) -> N
             await trio.sleep(RPC_RETRY_INTERVAL_S)
             schedulers = services.membership.schedulers()
             await services.request_all(schedulers, request, ForgetResponse, RPC_TIMEOUT_S)
+        await broadcast_forget(services, nodes, replays=True)
         return
     raise TimedOut(
         "forgot the members, but the remaining schedulers are still copying records",
@@ -72,10 +75,13 @@ async def forget_and_wait(services: NodeContext, nodes: Collection[NodeId]) -> N
     )
 
 
-async def broadcast_forget(services: NodeContext, nodes: Collection[NodeId]) -> None:
+async def broadcast_forget(
+    services: NodeContext, nodes: Collection[NodeId], *, replays: bool = False
+) -> None:
     members = [services.node_id, *services.other_alive_members()]
-    request = ForgetRequest(nodes=tuple(nodes))
-    await services.request_all(members, request, ForgetResponse, RPC_TIMEOUT_S)
+    request = ForgetRequest(nodes=tuple(nodes), replays=replays)
+    timeout_s = REPLAY_TIMEOUT_S if replays else RPC_TIMEOUT_S
+    await services.request_all(members, request, ForgetResponse, timeout_s)
 
 
 async def auto_forget_loop(services: NodeContext) -> None:
@@ -121,4 +127,6 @@ async def handle_forget_request(
     if "scheduler" not in peer.roles and request.nodes != (peer.node_id,):
         raise NotPermitted("only schedulers may forget other members")
     services.membership.forget(map(NodeId, request.nodes))
+    if request.replays and "scheduler" in peer.roles:
+        await services.reconciler.confirm_references()
     return ForgetResponse()

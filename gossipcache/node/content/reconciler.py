@@ -471,6 +471,13 @@ class Reconciler:
                     break
                 batch_size = BATCH_SIZE
 
+    async def confirm_references(self) -> None:
+        """Reconcile every current reference that another epoch, or none, has confirmed."""
+        await self._records.sync_clock(BATCH_TIMEOUT_S)  # This also reveals the epoch.
+        outdated = await self._workers.run(partial(self._find_outside_epoch, self._records.epoch))
+        for start in range(0, len(outdated), BATCH_SIZE):
+            await self.reconcile(outdated[start : start + BATCH_SIZE])
+
     def _find_outside_epoch(self, epoch: int) -> list[TaskId]:
         return [item.task_id for item in self._index.iter_current() if item.epoch != epoch]
 

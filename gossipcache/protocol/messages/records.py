@@ -204,6 +204,8 @@ class ForgetRequest(Message, frozen=True, kw_only=True, tag="forget_members"):
     """A request to treat members as gone for good. A peer may name only itself, as it leaves."""
 
     nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=1000)]
+    replays: bool = False
+    """Whether to respond only after replaying the references that the current epoch may lack."""
 
 
 class ForgetResponse(Message, frozen=True, kw_only=True, tag="members_forgotten"):

@@ -90,8 +90,8 @@ def test_recover_works_on_peer_when_all_schedulers_are_gone() -> None:
             await world.kill(name)
         result = await recover(world, "n3")
         assert {node.name for node in result.offline} == {"n0", "n1", "n2"}
-        await assert_cluster_works(world, {"n3": True, "n4": False})
         await world.export("n3", "model")
+        await assert_cluster_works(world, {"n3": True, "n4": False})
         assert world.node("n3").services.records.epoch > old_epoch
 
     run_in_cluster(test, peers=2)
