@@ -25,6 +25,7 @@ from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 START_TIMEOUT_S = 60.0
 """How long a node may take to start. This is generous because test machines are often slow."""
 LOG_TAIL_BYTES = 2000
+REJOIN_TIMEOUT_S = 5.0
 CLEANUP_ATTEMPTS = 100
 
 
@@ -50,12 +51,18 @@ class LocalNode(Cache):
     def start(self) -> None:
         """Restart the node after `kill`, with the same files, address and members.
 
+        This waits a few seconds for the node to rejoin the others, because until then their writes
+        may be provisional.
+
         Raises:
             NodeUnreachable: If the node does not start.
         """
         self._spawn()
         self._send_flags()
         self._wait_until_ready()
+        deadline = time.monotonic() + REJOIN_TIMEOUT_S
+        while self.client.call("GET", "/v1/members")["problems"] and time.monotonic() < deadline:
+            time.sleep(0.02)
 
     def kill(self) -> None:
         """Kill the node with SIGKILL, to simulate a crash."""
