@@ -391,7 +391,9 @@ class ConnectionManager:
                 failed.set()
 
         async with trio.open_nursery() as nursery:
-            for address in addresses:
+            for position, address in enumerate(addresses):
+                if position:  # The previous address has failed, and may be a third party's.
+                    self._dial_limiter.charge(node, 1, trio.current_time())
                 tcp_done, failed = trio.Event(), trio.Event()
                 nursery.start_soon(try_dial, address, tcp_done, failed)
                 with trio.move_on_after(REVERSE_DIAL_DELAY_S / len(addresses)):

@@ -44,6 +44,8 @@ LOW_WATERMARK_TIMEOUT_S = 0.1
 """How long to wait for the low watermark before reading whatever is available."""
 MAX_UNSENT_BYTES = 4 << 20
 """TCP_NOTSENT_LOWAT for file transfers. The kernel queues page references, not copies."""
+MAX_DIAL_CANDIDATES = 8
+"""A member chooses the host name that it announces, and so the addresses that we dial."""
 CONNECT_FALLBACK_DELAY_S = 1.0
 """How long to try one of a hostname's addresses before moving on to the next."""
 MAX_DNS_THREADS = 16
@@ -344,12 +346,12 @@ class TrioNetwork:
         raise AssertionError("unreachable")
 
     async def dial(self, address: Address) -> TcpStream:
-        """Connect to `address`, trying each of its IP addresses in turn.
+        """Connect to `address`, trying up to `MAX_DIAL_CANDIDATES` of its IP addresses in turn.
 
         If all attempts fail, raises the last `OSError`.
         """
         failure: OSError | None = None
-        candidates = await resolve_host(address)
+        candidates = (await resolve_host(address))[:MAX_DIAL_CANDIDATES]
         for number, (family, host) in enumerate(candidates, 1):
             candidate = trio.socket.socket(family, socket.SOCK_STREAM)
             try:

@@ -20,6 +20,7 @@ from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.version import __version__
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.health_checks import MAX_FAILURE_MESSAGE_CHARS
+from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.diagnostics import (
     MAX_LISTED_CONFLICTS,
@@ -209,6 +210,10 @@ def _describe_usage(status: StatusResponse, age_s: float) -> MemberUsage:
         disk_free_bytes=status.disk_free_bytes,
         send_rates=status.send_rates,
         receive_rates=status.receive_rates,
-        conflicts=tuple((name.cid, name.tag) for name in status.conflicts),
+        conflicts=tuple(
+            (name.cid, name.tag)
+            for name in status.conflicts
+            if name.tag.startswith(CONFLICT_TAG_PREFIX)
+        ),
         conflict_count=status.conflict_count,
     )

@@ -210,9 +210,9 @@ async def request_copies(
             sent_at, responded_at, incomplete = responded_at, trio.current_time(), []
             retry_until = inf
             for at, copy in zip(positions, response.copies, strict=True):
-                if copy.done_bytes > done_bytes[at]:
-                    done_bytes[at] = min(copy.done_bytes, manifests[at].manifest.size)
-                    progressed_at = responded_at
+                reported_bytes = min(copy.done_bytes, manifests[at].manifest.size)
+                if reported_bytes > done_bytes[at]:
+                    done_bytes[at], progressed_at = reported_bytes, responded_at
                 if on_progress is not None:
                     on_progress(node, manifests[at], done_bytes[at])
                 if copy.code and not (wait and copy.code == Busy.code):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import takewhile
 from math import inf
 
@@ -16,6 +17,9 @@ GRACE_PERIOD_S = 3600.0
 """How long a new or renewed member is kept, because its index may be about to be published."""
 MAX_WAIT_S = 10.0
 MIN_REQUEST_INTERVAL_S = 60.0
+
+may_release: ContextVar[bool] = ContextVar("may_release", default=True)
+"""False for a confined gateway client, whose index may list the uploads of other clients."""
 
 
 class SweepQueue:
@@ -38,6 +42,8 @@ class SweepQueue:
 
         `versions` has the latest record version of each member that this index accounts for.
         """
+        if not may_release.get():
+            return
         now = trio.current_time()
         for digest, version in versions.items():
             _, earlier = self._released.pop(digest, (now, 0))
