@@ -23,6 +23,7 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_fields, format_record_health, format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
+    Conflict,
     GossipcacheError,
     HomeInUse,
     NodeUnreachable,
@@ -51,7 +52,7 @@ _FLAG_TO_SETTING_KEY = {
 STOP_TIMEOUT_S = 6.0
 KILL_TIMEOUT_S = 2.0
 MAX_NAMES_IN_WARNING = 10
-_NON_FATAL_PROBLEM_CODES = (NodeUnreachable.code, QuorumLost.code, "conflict")
+_NON_FATAL_PROBLEM_CODES = (NodeUnreachable.code, QuorumLost.code, Conflict.code)
 
 
 def _resolve_path_option(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import (
+    Conflict,
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
@@ -403,7 +404,7 @@ class Node:
                 f"writes were kept under another tag, because their names had changed: {listed}"
             )
             hint = "export or delete them; 'gossipcache ls --all' lists them"
-            problems.append(JoinFailure("conflict", message, hint))
+            problems.append(JoinFailure(Conflict.code, message, hint))
         return tuple(problems)
 
     async def collect_overview(self, *, schedulers_only: bool = False) -> ClusterOverview:

@@ -149,7 +149,7 @@ class TaskListPage:
 class RecordClient:
     """A node's interface to the task records.
 
-    On a scheduler this also owns the `RecordServer`, which stores its journal at `journal_path` and
+    If `is_scheduler`, this owns the `RecordServer`, which has its journal at `journal_path` and
     registers RPC handlers. Create the client before the transport starts serving.
     """
 
@@ -173,7 +173,7 @@ class RecordClient:
         self._metrics = metrics
         self._dependencies = dependencies
         self._server: RecordServer | None = None
-        """None on a peer, and on a scheduler that is on standby."""
+        """None while this node acts as a peer."""
         if is_scheduler:
             self._server = RecordServer(
                 env, me, cluster_id, rpc, metrics, dependencies, journal_path, lambda: self.epoch

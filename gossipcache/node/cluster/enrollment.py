@@ -65,7 +65,7 @@ class EnrollmentServer:
         self._pending_schedulers: dict[NodeId, float] = {}
         """Enrollment times of new schedulers, so that concurrent joins cannot exceed the limit."""
         self._rate_limiters: dict[bytes, TokenBucket] = {}
-        """Keyed by invite ID. Growth is bounded, because only schedulers can sign invites."""
+        """Keyed by invite ID. Growth is bounded, because only trusted members sign invites."""
 
     async def serve_connection(self, stream: ByteStream) -> None:
         """Handle a limited number of requests from one joining node."""

@@ -6,7 +6,7 @@
    records, if they can.
 3. Retire the old key on each of them, and forget the schedulers that are gone.
 
-No step depends on a scheduler, or on anything that the holder of the old key can change.
+No step needs a scheduler, and each has a timeout, so the old key's holder cannot block any.
 """
 
 from __future__ import annotations
