@@ -354,6 +354,8 @@ def test_verify_repairs_corruption_from_peers(a: Node, b: Node, tmp_path: Path, 
     source = random_file(tmp_path / "f", 5 * PIECE_BYTES)
     a.import_file(source, cid)
     b.export(cid, tmp_path / "out")
+    # Until the download is synced, a corrupt piece discards all the others too.
+    wait_until(lambda: sum(h["complete"] for h in a.stat(cid)["holders"]) == 2, "it is durable")
     path = data_file(b, source)
     stamp = path.stat()
     with path.open("r+b") as file:

@@ -288,7 +288,7 @@ def test_stat_qualifies_miss_when_isolated() -> None:
         stat = await capture_failure(
             lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
         )
-        assert "too few of them are online" in stat.text
+        assert "no quorum" in stat.text
         assert stat.code == 3
 
     run_in_cluster(test)

@@ -213,7 +213,7 @@ def test_repair_skips_grace_period_when_holder_is_gone(command: str) -> None:
         other = next(name for name in world.running_names() if name not in ("n0", holder))
         await world.stop(other)  # Another node's restart must not delay the repair.
         await world.start(other)
-        await world.kill(holder)
+        await world.stop(holder)
         await trio.sleep(30)
         assert count_holders(world) == 1
         if command == "forget":
