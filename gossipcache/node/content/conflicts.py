@@ -25,19 +25,20 @@ from gossipcache.transfer.store.rows import Reference
 
 CONFLICT_TAG_PREFIX = "conflict-"
 TAG_HASH_BYTES = 6
-RETRY_INTERVAL_S = 5.0
+MIN_RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S = 5.0, 300.0
 
 _log = logging.getLogger(__name__)
 
 
 async def conflict_loop(services: NodeContext) -> None:
     """Call `keep_conflicts` whenever there are any, until cancelled."""
-    reconciler = services.reconciler
+    reconciler, delay_s = services.reconciler, MIN_RETRY_INTERVAL_S
     while True:
         await keep_conflicts(services)
         is_unfinished = any(reconciler.conflicts.values())
-        retry_at = trio.current_time() + RETRY_INTERVAL_S if is_unfinished else None
-        await reconciler.conflict_found.wait_until(retry_at)
+        retry_at = trio.current_time() + delay_s if is_unfinished else None
+        has_more = await reconciler.conflict_found.wait_until(retry_at)
+        delay_s = MIN_RETRY_INTERVAL_S if has_more else min(2 * delay_s, MAX_RETRY_INTERVAL_S)
 
 
 async def keep_conflicts(services: NodeContext) -> None:
@@ -85,6 +86,8 @@ async def handle_conflict_copy_request(
     """Create a conflict copy for a holder, which may be malicious and have no permissions."""
     trust = services.policy.trust
     signed = verify_manifest(request.manifest, services.cluster.cluster_id)
+    if trust.cached_claims(signed.publisher) is None:
+        raise NotReady("the scheduler does not know the publisher")
     if not trust.is_trusted(signed.publisher):  # Our signature would exempt it from the quotas.
         raise NotPermitted("this node may not write the name, and the publisher is not trusted")
     if request.renewal is not None and trust.is_trusted(request.renewal.signer):
