@@ -97,8 +97,11 @@ class StoreConfig:
     """How long after its last verification content is checked again in the background."""
     repair_grace_period_s: Duration = 600.0
     """How long a node that was stopped may stay offline before its copies are created elsewhere.
-    It should cover a reboot. Set it on the schedulers. A node that has crashed gets at most 20
-    seconds, and one that was drained, forgotten or revoked gets none."""
+    It should cover a reboot. Set it on the schedulers. A node that was drained, forgotten or
+    revoked gets none."""
+    crash_grace_period_s: Duration = 20.0
+    """The same for a node that has crashed or is unreachable, up to `repair_grace_period_s`.
+    Raise it if machines reboot without stopping the node and always come back."""
 
 
 @dataclass(frozen=True, slots=True)

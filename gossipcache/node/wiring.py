@@ -90,8 +90,6 @@ STARTUP_RECOVERY_WAIT_S = 1.0
 """How long startup waits for interrupted imports to be recovered."""
 STARTUP_MIGRATION_WAIT_S = 5.0
 """How long startup waits for local tasks to be republished in a newly joined cluster."""
-CRASH_GRACE_PERIOD_S = 20.0
-"""Covers the restart of a process. A machine that vanishes without notice may never return."""
 ADDRESS_POLL_INTERVAL_S = 2.0
 """How often to check whether this machine's address has changed."""
 MAX_ROUTE_LOOKUPS = 16
@@ -166,7 +164,7 @@ class NodeServices:
         def list_restarting() -> set[NodeId]:
             period_s = config.store.repair_grace_period_s
             nodes = self._membership.list_recently_down(
-                period_s, min(period_s, CRASH_GRACE_PERIOD_S)
+                period_s, min(period_s, config.store.crash_grace_period_s)
             )
             return {
                 node

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 import trio
 
 from gossipcache.dht.membership.snapshot import MIN_WRITE_INTERVAL_S
+from gossipcache.model.config import StoreConfig
 from sim.cluster.cluster import PIECE_BYTES
 from sim.cluster.invariants import final_checks
 from sim.faults import (
@@ -145,8 +147,21 @@ async def rejoin_after_total_power_loss(ctx: ScenarioContext) -> None:
 @scenario("rolling-reboot", nodes=6, limit_s=1800.0)
 async def rolling_reboot(ctx: ScenarioContext) -> None:
     """Reboot every machine, one or two at a time; no file may be copied because of it."""
+    await ctx.cluster.start_cluster(ctx.nodes)
+    await _reboot_all_machines(ctx, (ctx.cluster.stop,))
+
+
+@scenario("rolling-hard-reboot", nodes=6, limit_s=1800.0)
+async def rolling_hard_reboot(ctx: ScenarioContext) -> None:
+    """Reboot machines with or without notice, within a raised grace period; nothing is copied."""
+    await ctx.cluster.start_cluster(ctx.nodes, store=StoreConfig(crash_grace_period_s=600.0))
+    await _reboot_all_machines(ctx, (ctx.cluster.stop, ctx.cluster.kill))
+
+
+async def _reboot_all_machines(
+    ctx: ScenarioContext, shutdowns: Sequence[Callable[[str], Awaitable[object]]]
+) -> None:
     cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
-    await cluster.start_cluster(ctx.nodes)
     names = list(cluster.machines)
     for number in range(20):
         await cluster.import_content(rng.choice(names), f"part-{number}", 100, copies=2)
@@ -156,7 +171,7 @@ async def rolling_reboot(ctx: ScenarioContext) -> None:
         return sum(len(cluster.node(name).list_tasks()) for name in names)
 
     async def reboot(name: str) -> None:
-        await rng.choice((cluster.stop, cluster.kill))(name)
+        await rng.choice(shutdowns)(name)
         await trio.sleep(rng.choice((0.5, 20.0, 120.0)))
         await cluster.start(name)
 
