@@ -108,7 +108,7 @@ install -d -m 755 -o $1 -g $1 /run/gossipcache
 """
 _EXPOSE_PATH = """
 set -e
-mkdir /run/kept
+mkdir -p /run/kept
 mount --bind "$2" /run/kept
 mount -t tmpfs -o mode=755 none "$1"
 mkdir -p "$2"
@@ -123,8 +123,9 @@ def shared(tmp_path: Path) -> Iterator[SharedMachine]:
         machine.run("sh", "-c", _SET_UP, "sh", *map(str, (NODE, ALICE, BOB, CAROL)))
         for needed in (
             Path(sys.base_prefix),
-            Path(sys.prefix),
+            # The checkout comes first: exposing a virtual environment inside it would hide it.
             Path(gossipcache.__file__).parents[1],
+            Path(sys.prefix),
         ):
             for folder in reversed(needed.parents):
                 if not machine.run("stat", "-c", "%a", folder).stdout.strip().endswith(("5", "7")):
