@@ -121,7 +121,7 @@ class NodeContext:
     recent_conflicts: deque[tuple[float, TaskName]] = field(
         default_factory=lambda: deque(maxlen=MAX_RECORDED_CONFLICTS)
     )
-    """The Trio time and the name of the latest conflict copies that this node made."""
+    """This node's recent conflict copies, as pairs of creation time (Trio clock) and name."""
     failed_exports: dict[TaskId, FailedExport] = field(default_factory=dict)
     """The most recent export failure of each task, oldest first."""
     _publish_locks: WeakValueDictionary[TaskId, trio.Lock] = field(

@@ -27,7 +27,7 @@ async def partition_writes(ctx: ScenarioContext) -> None:
 
 @scenario("partition-forget", nodes=5)
 async def partition_forget(ctx: ScenarioContext) -> None:
-    """Let the sides of a partition forget each other; one ring with every write must remain."""
+    """Run `cluster forget` on both sides of a partition; one ring must keep every write."""
     await _run_rounds(ctx, forget_probability=0.7)
 
 

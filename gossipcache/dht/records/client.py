@@ -80,9 +80,9 @@ from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
 READ_HEDGE_DELAY_S, WRITE_HEDGE_DELAY_S = 0.2, 0.5
-"""The least time that a request waits for one scheduler before it also tries the next."""
+"""The minimum delay before a request is hedged to the next scheduler."""
 READS_PER_HEDGE_DELAY = 32
-"""A batch of reads waits for one more delay for each this many records."""
+"""The hedge delay of a batch grows by `READ_HEDGE_DELAY_S` per this many records."""
 INITIAL_SYNC_TIMEOUT_S = 8.0
 """How long a listing waits for a starting scheduler to join the ring and load its records."""
 BATCH_TIMEOUT_S = 10.0

@@ -20,7 +20,7 @@ from gossipcache.node.context import NodeContext
 ROLE_CHANGE_DELAY_S = 30.0
 """Long enough for a scheduler to restart."""
 DELAY_PER_RANK_S = 5.0
-"""How long each volunteer leaves to those before it, which may be dead without our knowing."""
+"""The extra delay per rank, so that the next volunteer acts only if those before it fail to."""
 POLL_INTERVAL_S = 1.0
 STEP_DOWN_TIMEOUT_S = 1800.0
 
@@ -99,7 +99,7 @@ async def _step_down_when_surplus(services: NodeContext) -> None:
 
 
 async def _wait_for_turn(get_delay_s: Callable[[], float]) -> None:
-    """Return once `get_delay_s` has been finite for as long as it says."""
+    """Wait for the delay that `get_delay_s` returns. An infinite delay restarts the timer."""
     since = trio.current_time()
     while trio.current_time() < since + (delay_s := get_delay_s()):
         if delay_s == inf:
