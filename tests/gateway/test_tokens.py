@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import json
 import time
@@ -31,6 +30,7 @@ from tests.gateway.huggingface.test_api import (
     upload,
 )
 from tests.gateway.s3.test_api import create_upload, xml_texts
+from tests.gateway.test_oci import digest_of
 
 SECRET = "c" * 16
 OPTIONS = {
@@ -42,10 +42,6 @@ OPTIONS = {
     "expired": "expires=2020-01-01",
 }
 LAYER = b"the layer of another team"
-
-
-def compute_digest(data: bytes) -> str:
-    return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
 class TokenClient(GatewayClient):
@@ -67,12 +63,12 @@ class TokenClient(GatewayClient):
 
 
 def push_image(client: TokenClient, repository: str, layer: bytes) -> str:
-    digest = compute_digest(layer)
+    digest = digest_of(layer)
     assert client("POST", f"/v2/{repository}/blobs/uploads/?digest={digest}", layer).status == 201
     descriptor = {"mediaType": "text/plain", "digest": digest, "size": len(layer)}
     manifest = json.dumps({"schemaVersion": 2, "config": descriptor, "layers": []}).encode()
     assert client("PUT", f"/v2/{repository}/manifests/v1", manifest).status == 201
-    return compute_digest(manifest)
+    return digest_of(manifest)
 
 
 @pytest.fixture(scope="module")
@@ -217,9 +213,9 @@ def has_logged(node: LocalNode, text: str) -> bool:
         ("images", "DELETE", "/v2/other/app/manifests/v1", {}),
         ("images", "GET", "/v2/other/app/tags/list", {}),
         ("images", "POST", "/v2/other/app/blobs/uploads/", {}),
-        ("images", "GET", f"/v2/other/app/blobs/{compute_digest(LAYER)}", {}),
-        ("images", "GET", f"/v2/other/app/referrers/{compute_digest(LAYER)}", {}),
-        ("images", "DELETE", f"/v2/team/app/blobs/{compute_digest(LAYER)}", {}),
+        ("images", "GET", f"/v2/other/app/blobs/{digest_of(LAYER)}", {}),
+        ("images", "GET", f"/v2/other/app/referrers/{digest_of(LAYER)}", {}),
+        ("images", "DELETE", f"/v2/team/app/blobs/{digest_of(LAYER)}", {}),
         ("me", "GET", "/api/models/other/model", {}),
         ("me", "GET", f"/other/model/resolve/{'0' * 40}/file", {}),
         ("me", "POST", "/api/models/other/model/commit/main", {}),
@@ -290,10 +286,10 @@ def test_blob_is_mounted_only_when_source_is_inside_prefix(node: LocalNode) -> N
     images = TokenClient(node, "images")
     manifest = push_image(images, "team/base", b"own layer")
     mount = "/v2/team/app/blobs/uploads/?mount="
-    assert images("POST", f"{mount}{compute_digest(b'own layer')}&from=team/base").status == 201
-    assert images("POST", f"{mount}{compute_digest(LAYER)}&from=other/app").status == 202
-    assert images("POST", f"{mount}{compute_digest(LAYER)}").status == 202
-    assert images("GET", f"/v2/team/base/blobs/{compute_digest(b'own layer')}").status == 200
+    assert images("POST", f"{mount}{digest_of(b'own layer')}&from=team/base").status == 201
+    assert images("POST", f"{mount}{digest_of(LAYER)}&from=other/app").status == 202
+    assert images("POST", f"{mount}{digest_of(LAYER)}").status == 202
+    assert images("GET", f"/v2/team/base/blobs/{digest_of(b'own layer')}").status == 200
     assert images("DELETE", f"/v2/team/base/manifests/{manifest}").status == 202
     assert images("GET", "/v2/team/base/manifests/v1").status == 404
 
@@ -311,7 +307,7 @@ def test_upload_of_another_client_stays_when_confined_token_deletes_model_that_l
     root, digests = TokenClient(node, "root"), {}
     for label in ("me", "root"):
         client, data = TokenClient(node, label), f"listed by {label}".encode()
-        digests[label] = digest = compute_digest(data)
+        digests[label] = digest = digest_of(data)
         assert root("POST", f"/v2/other/app/blobs/uploads/?digest={digest}", data).status == 201
         create_repository(client, label)
         commit_id(commit(client, f"models/me/{label}", lfs_file("a", digest.partition(":")[2])))

@@ -24,7 +24,7 @@ from sim.storage.disk import SimDisk
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity
 from tests.fakes.links import FakeRpcNetwork
-from tests.fakes.manifests import manifest_for
+from tests.fakes.manifests import make_signed_manifest, manifest_for
 
 
 def make_write(signed: SignedManifest) -> ManifestWrite:
@@ -119,6 +119,14 @@ class Node:
             raise outcome
         assert outcome.record.manifest is not None
         return outcome.record.manifest
+
+    def make_manifests(self, count: int) -> list[SignedManifest]:
+        """Return manifests named `task 0`, `task 1` and so on, signed by this node."""
+        version = self.service.next_version()
+        return [
+            make_signed_manifest(f"task {number}", generation=version, publisher=self.identity)
+            for number in range(count)
+        ]
 
     async def publish_many(
         self, manifests: Sequence[SignedManifest]

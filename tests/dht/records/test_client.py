@@ -292,11 +292,7 @@ async def test_publish_batches_messages(
 ) -> None:
     async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
-        version = peer.service.next_version()
-        manifests = [
-            make_signed_manifest(f"task {number}", generation=version, publisher=peer.identity)
-            for number in range(40)
-        ]
+        manifests = peer.make_manifests(40)
         before = len(cluster.board.sent)
         published = await peer.publish_many(manifests)
         assert len(published) == 40

@@ -16,7 +16,6 @@ from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import PaxosAcceptRequest, PaxosPrepareRequest
 from gossipcache.protocol.messages.records import WriteRecordsRequest
 from tests.dht.records.harness import open_cluster
-from tests.fakes.manifests import make_signed_manifest
 
 
 async def handle_slowly(
@@ -32,11 +31,8 @@ async def test_batch_is_sent_once_when_replicas_are_slow(autojump_clock: MockClo
         for node in cluster.nodes[:3]:
             for kind in (PaxosPrepareRequest, PaxosAcceptRequest):
                 node.links.handlers[kind] = partial(handle_slowly, node.links.handlers[kind])
-        version, before = peer.service.next_version(), len(cluster.board.sent)
-        manifests = [
-            make_signed_manifest(f"task {n}", generation=version, publisher=peer.identity)
-            for n in range(20)
-        ]
+        before = len(cluster.board.sent)
+        manifests = peer.make_manifests(20)
         assert len(await peer.publish_many(manifests)) == 20
         sent = Counter(type(message) for _, _, message in cluster.board.sent[before:])
         assert (sent[WriteRecordsRequest], sent[PaxosAcceptRequest]) == (1, 2)
@@ -47,11 +43,7 @@ async def test_batch_fails_over_when_its_scheduler_is_declared_dead(
 ) -> None:
     async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
-        version = peer.service.next_version()
-        manifests = [
-            make_signed_manifest(f"task {n}", generation=version, publisher=peer.identity)
-            for n in range(2)
-        ]
+        manifests = peer.make_manifests(2)
         owner, *others = Ring(cluster.live).replicas(manifests[0].task_id)
         cluster.board.silence(owner)
         async with trio.open_nursery() as nursery:
