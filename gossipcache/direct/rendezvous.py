@@ -48,7 +48,8 @@ from gossipcache.system.concurrency import run_with_background, unwrap_single_er
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.system.real_env import create_real_env
-from gossipcache.system.sockets import TcpStream, advertised_address, iter_interface_addresses
+from gossipcache.system.sockets import advertised_address, iter_interface_addresses
+from gossipcache.system.tcp_stream import TcpStream
 
 DEFAULT_PORT = 7111
 """The default listening port. If it is in use, an ephemeral port is chosen."""
@@ -196,28 +197,35 @@ class PeerConnection:
 
     async def receive_bytes(self, size: int) -> bytes:
         """Receive exactly `size` bytes."""
-        data = bytearray(size)
-        await self.receive_into(memoryview(data))
-        return bytes(data)
+        data = b""
+        with self._translate_errors():
+            while len(data) < size:
+                with trio.move_on_after(IDLE_TIMEOUT_S) as timeout:
+                    part = await self.stream.receive_some(size - len(data))
+                if timeout.cancelled_caught:
+                    raise self._make_timeout_error()
+                if not part:
+                    raise self._make_connection_lost_error()
+                data += part
+        return data
 
     async def receive_into(self, buffer: memoryview) -> None:
         """Fill `buffer`. Raises `ConnectionLost`."""
-        idle_s = 0.0
-        with self._translate_errors():
-            while buffer:
-                undecrypted_bytes = self.stream.undecrypted_bytes
-                with trio.move_on_after(HEARTBEAT_INTERVAL_S) as poll:
-                    count = await self.stream.receive_into(buffer)
-                    if not count:
-                        raise self._make_connection_lost_error()
-                    buffer = buffer[count:]
-                # On a slow link, one encrypted record can take longer than the timeout.
-                is_idle = (
-                    poll.cancelled_caught and self.stream.undecrypted_bytes == undecrypted_bytes
-                )
-                idle_s = idle_s + HEARTBEAT_INTERVAL_S if is_idle else 0.0
-                if idle_s >= IDLE_TIMEOUT_S:
-                    raise self._make_timeout_error()
+
+        def consume(chunk: memoryview) -> None:
+            buffer[:] = chunk
+
+        async def cancel_when_idle() -> None:
+            progress, before = self.stream.progress, -1
+            while progress.size_bytes != before:
+                before = progress.size_bytes
+                await trio.sleep(IDLE_TIMEOUT_S)
+            scope.cancel()
+
+        receive = partial(self.stream.receive_chunks, len(buffer), max(1, len(buffer)), consume)
+        with self._translate_errors(), trio.CancelScope() as scope:
+            return await run_with_background(cancel_when_idle, receive)
+        raise self._make_timeout_error()
 
 
 def make_progress_event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:

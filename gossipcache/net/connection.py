@@ -24,10 +24,10 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.frames import MASK_BYTES, is_piece_message
+from gossipcache.net.frames import MASK_BYTES
 from gossipcache.net.interface import (
     Peer,
-    PieceCallback,
+    PieceSink,
     SecureSession,
     Throttle,
     TransportSecurity,
@@ -219,6 +219,10 @@ class WebSocketPieceChannel:
     def received_bytes(self) -> int:
         return self._stream.received_bytes
 
+    @property
+    def is_writing(self) -> bool:
+        return self._stream.is_writing
+
     async def send(self, message: Message) -> None:
         await self._connection.send(_encode_channel_message(message))
 
@@ -229,15 +233,11 @@ class WebSocketPieceChannel:
         await self._connection.flush()
 
     async def receive(self) -> Message:
-        while True:
-            data = await self._connection.receive()
-            if not is_piece_message(data):
-                message: Message = decode(data, _CHANNEL_MESSAGE_TYPES)
-                return message
-            self._stream.deliver_small_piece(data)
+        message: Message = decode(await self._connection.receive(), _CHANNEL_MESSAGE_TYPES)
+        return message
 
-    def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
-        self._stream.expect_piece(request_id, buffer, on_received)
+    def expect_piece(self, request_id: int, sink: PieceSink) -> None:
+        self._stream.expect_piece(request_id, sink)
 
     def cancel_piece(self, request_id: int) -> None:
         self._stream.cancel_piece(request_id)

@@ -2,7 +2,7 @@
 
 The scanner sits below trio-websocket and enforces limits that the library lacks: frame rate, ping
 rate, fragment count and a deadline for partial messages. It reassembles messages and detects piece
-frames, so that their payload can be received directly into the destination buffer. The HTTP
+frames, so that their payload can be received without passing through the scanner. The HTTP
 handshake and control frames pass through to the library unchanged.
 
 As with h11, pass bytes to `FrameScanner.feed` and then call `FrameScanner.next_event`.
@@ -23,10 +23,10 @@ _HTTP_HEAD_END = b"\r\n\r\n"
 MAX_FRAME_HEADER_BYTES = 14
 MASK_BYTES = 4
 
-_PIECE_MARKER = b"\x83\x65piece"
+PIECE_MARKER = b"\x83\x65piece"
 _CBOR_UINT, _CBOR_BYTES = 0, 2
 _CBOR_ARGUMENT_WIDTHS = {24: 1, 25: 2, 26: 4, 27: 8}
-MAX_PIECE_PREFIX_BYTES = len(_PIECE_MARKER) + 9 + 9
+MAX_PIECE_PREFIX_BYTES = len(PIECE_MARKER) + 9 + 9
 
 
 class FrameError(Exception):
@@ -66,13 +66,15 @@ class MessageReceived(Struct, frozen=True):
 
 
 class PieceStarted(Struct, frozen=True):
-    """The next `size` bytes are the body of a piece.
+    """The start of a piece body of `size` bytes.
 
-    Consume them with `FrameScanner.read_buffered_body` and `FrameScanner.advance_body`.
+    `head` is the part that was already buffered. Read the rest from the stream before feeding the
+    scanner again.
     """
 
     request_id: int
     size: int
+    head: bytes
 
 
 class _FrameHeader(NamedTuple):
@@ -87,13 +89,11 @@ class FrameScanner:
     """The parser for the incoming side of one connection, starting at the HTTP head.
 
     Args:
-        allow_pieces: Treat unmasked frames above the message size limit as pieces, not as errors.
+        allow_pieces: Whether to recognize pieces, to which the message size limit does not apply.
         expect_masked: Whether the peer is a client, which must mask its frames. A server must not.
     """
 
     def __init__(self, *, allow_pieces: bool, expect_masked: bool, limits: FrameLimits) -> None:
-        self.body_remaining_bytes = 0
-        """Bytes of the current piece that have not been consumed yet."""
         self._allow_pieces, self._expect_masked, self._limits = allow_pieces, expect_masked, limits
         self._buffer = bytearray()
         self._in_handshake, self._close_received = True, False
@@ -118,9 +118,9 @@ class FrameScanner:
         if self._in_handshake:
             return self._scan_http_head(now)
         while (header := self._pending_header or self._parse_header()) is not None:
-            if header.payload_size > self._limits.max_message_bytes:
-                return self._start_piece(header, now)
             if self._pending_header is None:
+                if self._may_be_piece(header):
+                    return self._start_piece(header, now)
                 self._validate_frame(header, now)
                 self._pending_header = header
             frame_size = header.size + header.payload_size
@@ -139,16 +139,6 @@ class FrameScanner:
                 return MessageReceived(message)
         self._update_message_timer(now)
         return None
-
-    def read_buffered_body(self) -> bytes:
-        """Consume and return the part of the current piece that is already buffered."""
-        data = self._consume_bytes(self.body_remaining_bytes)
-        self.body_remaining_bytes -= len(data)
-        return data
-
-    def advance_body(self, count: int) -> None:
-        """Record that the caller read `count` bytes of the current piece from the socket."""
-        self.body_remaining_bytes -= count
 
     def charge_rate_limits(self, byte_count: int, now: float) -> float:
         """Charge non-piece traffic to the rate limits, and return the seconds to pause reading."""
@@ -222,27 +212,37 @@ class FrameScanner:
             bool(buffer[0] & _FIN_BIT), buffer[0] & 0x0F, is_masked, size, payload_size
         )
 
-    def _start_piece(self, header: _FrameHeader, now: float) -> PieceStarted | None:
+    def _may_be_piece(self, header: _FrameHeader) -> bool:
+        """Return whether a frame is a piece, as far as the buffered part of its payload shows."""
         is_unfragmented = header.final and header.opcode == BINARY and not self._fragment_count
-        if not self._allow_pieces or header.masked or not is_unfragmented:
-            raise FrameError("too_large", f"frame too large: {header.payload_size} bytes")
+        start = self._buffer[header.size : header.size + len(PIECE_MARKER)]
+        return (
+            self._allow_pieces
+            and is_unfragmented
+            and not header.masked
+            and header.payload_size > len(PIECE_MARKER)
+            and PIECE_MARKER.startswith(start)
+        )
+
+    def _start_piece(self, header: _FrameHeader, now: float) -> PieceStarted | None:
         try:
             head = self._buffer[header.size : header.size + MAX_PIECE_PREFIX_BYTES]
             prefix = parse_piece_prefix(head)
         except ValueError as error:
-            raise FrameError("piece", f"oversized frame is not a valid piece: {error}") from error
+            raise FrameError("piece", f"invalid piece: {error}") from error
         if prefix is None:
             self._update_message_timer(now)
             return None
         if prefix.prefix_size + prefix.size != header.payload_size:
             raise FrameError("piece", "piece length does not match frame length")
         del self._buffer[: header.size + prefix.prefix_size]
-        self.body_remaining_bytes = prefix.size
         self._message_started_at = None
-        return PieceStarted(prefix.request_id, prefix.size)
+        return PieceStarted(prefix.request_id, prefix.size, self._consume_bytes(prefix.size))
 
     def _validate_frame(self, header: _FrameHeader, now: float) -> None:
         self._uncharged_frames += 1
+        if header.payload_size > self._limits.max_message_bytes:
+            raise FrameError("too_large", f"frame too large: {header.payload_size} bytes")
         if header.masked != self._expect_masked:
             raise FrameError("mask", "client frames must be masked and server frames must not be")
         if header.opcode in (CLOSE, PING, PONG):
@@ -289,7 +289,7 @@ class PiecePrefix(NamedTuple):
     """The CBOR bytes that precede the body in a `["piece", request_id, body]` message.
 
     Because the body comes last, a sender can write the prefix and then stream the file, and a
-    receiver can pick the destination buffer before reading the body. The complete message is still
+    receiver can pick the destination before reading the body. The complete message is still
     valid CBOR in core deterministic encoding (RFC 8949).
     """
 
@@ -302,15 +302,10 @@ class PiecePrefix(NamedTuple):
 
 def encode_piece_prefix(request_id: int, size: int) -> bytes:
     return (
-        _PIECE_MARKER
+        PIECE_MARKER
         + _encode_cbor_head(_CBOR_UINT, request_id)
         + _encode_cbor_head(_CBOR_BYTES, size)
     )
-
-
-def is_piece_message(message: bytes) -> bool:
-    """Return whether `message` starts like a piece, without validating the rest."""
-    return message.startswith(_PIECE_MARKER)
 
 
 def parse_piece_prefix(data: bytes | bytearray) -> PiecePrefix | None:
@@ -318,9 +313,9 @@ def parse_piece_prefix(data: bytes | bytearray) -> PiecePrefix | None:
 
     Raises `ValueError` if `data` does not start with a canonically encoded prefix.
     """
-    if data[: len(_PIECE_MARKER)] != _PIECE_MARKER[: len(data)]:
+    if data[: len(PIECE_MARKER)] != PIECE_MARKER[: len(data)]:
         raise ValueError("invalid piece prefix")
-    request = _decode_cbor_head(data, len(_PIECE_MARKER), _CBOR_UINT)
+    request = _decode_cbor_head(data, len(PIECE_MARKER), _CBOR_UINT)
     if request is None:
         return None
     request_id, position = request

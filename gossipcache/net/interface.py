@@ -83,8 +83,17 @@ Throttle = Callable[[int], Awaitable[None]]
 """A function that waits until the rate limit allows sending the given number of bytes."""
 
 
-PieceCallback = Callable[[], None]
-"""Called on the event loop once a piece has been fully received into its buffer."""
+class PieceSink(Protocol):
+    """The destination of one incoming piece."""
+
+    size: int
+    chunk_size: int
+
+    def write(self, chunk: memoryview) -> None:
+        """Consume the next `chunk_size` bytes in the receiving thread. Must not raise."""
+
+    def finish(self) -> None:
+        """Handle the end of the piece on the event loop. Must not raise."""
 
 
 class PieceChannel(Protocol):
@@ -98,6 +107,10 @@ class PieceChannel(Protocol):
 
         This includes partial pieces, so that a slow peer can be distinguished from a stalled one.
         """
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a `PieceSink` is busy, so that the channel is not reading from the peer."""
 
     async def send(self, message: Message) -> None:
         """Send a message, which must encode to at most 66 KiB."""
@@ -117,19 +130,17 @@ class PieceChannel(Protocol):
             ProtocolError: The peer sent invalid data.
         """
 
-    def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
-        """Register the buffer that will receive the piece for `request_id`.
+    def expect_piece(self, request_id: int, sink: PieceSink) -> None:
+        """Register the sink that will receive the piece for `request_id`.
 
-        `on_received` is called before `receive` returns any message that was sent after the piece.
-        A piece with an unregistered ID, or whose length differs from the buffer's, is a
-        `ProtocolError`.
+        The sink is finished before `receive` returns any message that was sent after the piece. A
+        piece with an unregistered ID, or whose size differs from the sink's, is a `ProtocolError`.
         """
 
     def cancel_piece(self, request_id: int) -> None:
         """Stop waiting for a piece, and discard it if it arrives later.
 
-        If the piece is partly received, a read in progress may still write to its buffer after this
-        method returns.
+        Its sink is never finished, but a `PieceSink.write` that is in progress runs to completion.
         """
 
     async def send_piece(
@@ -140,7 +151,7 @@ class PieceChannel(Protocol):
         count: int,
         throttle: Throttle | None = None,
     ) -> None:
-        """Send `count` bytes of `file` as the piece for `request_id`, using sendfile if possible.
+        """Send `count` bytes of `file` as the piece for `request_id`.
 
         Only the parent's side of a channel can send pieces. If `throttle` is given, the piece is
         sent in slices and `throttle` is awaited before each one.

@@ -29,7 +29,7 @@ from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import create_memory_file
 from gossipcache.system.env import ByteStream, Env
-from gossipcache.system.sockets import TcpStream
+from gossipcache.system.tcp_stream import TcpStream
 
 Side = Literal["dialler", "acceptor"]
 _KEY_MATERIAL_BYTES = 32
@@ -192,6 +192,7 @@ class TlsStream(ByteStream):
     def __init__(self, ssl_stream: trio.SSLStream[ByteStream], raw: ByteStream) -> None:
         self.local: Address = raw.local
         self.remote: Address = raw.remote
+        self.progress = raw.progress
         self._ssl_stream, self._raw = ssl_stream, raw
 
     def __del__(self) -> None:

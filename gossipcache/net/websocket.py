@@ -1,9 +1,9 @@
 """A fast path for WebSocket data frames that bypasses trio-websocket.
 
 trio-websocket sees an ordinary `trio.abc.Stream` and handles only the opening handshake, pings and
-close frames. We frame messages and pieces ourselves. An incoming piece is received directly into
-the buffer registered for it, and an outgoing piece is sent as a single frame straight from its
-file.
+close frames. We frame messages and pieces ourselves. A piece is a single frame, whose body
+bypasses the event loop: a blocking thread sends it from its file, and another passes it to its
+`PieceSink`.
 """
 
 from __future__ import annotations
@@ -36,9 +36,8 @@ from gossipcache.net.frames import (
     PieceStarted,
     apply_mask,
     encode_piece_prefix,
-    parse_piece_prefix,
 )
-from gossipcache.net.interface import PieceCallback, Throttle
+from gossipcache.net.interface import PieceSink, Throttle
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
@@ -52,9 +51,7 @@ RECEIVE_BUFFER_BYTES = 32 * 1024
 MESSAGE_QUEUE_SIZE = 8
 """We stop reading from the socket while this many messages are waiting to be consumed."""
 MAX_CANCELLED_PIECES = 4096
-_READ_AHEAD_BYTES = 2 * 1024
-"""Extra bytes to read with the end of a piece, to pick up the next piece's header."""
-_DISCARD_BUFFER_BYTES = 64 * 1024
+_DISCARD_CHUNK_BYTES = 2**20
 _FIN_BIT = 0x80
 
 
@@ -89,16 +86,21 @@ class WebSocketStream(trio.abc.Stream):
         self._send_lock = _SendLock(self)
         self._send_buffer = bytearray()
         """Frames buffered by `send_nowait`, which the next send writes first."""
-        self._read_ahead = memoryview(bytearray(_READ_AHEAD_BYTES))
         self._close_sent = False
-        self._expected: dict[int, tuple[memoryview, PieceCallback]] = {}
+        self._expected: dict[int, PieceSink] = {}
         self._cancelled: OrderedDict[int, int] = OrderedDict()
-        self._current_piece: tuple[int, trio.CancelScope] | None = None
+        self._current_request_id: int | None = None
+        """The piece whose body is arriving, unless it was cancelled."""
 
     @property
     def received_bytes(self) -> int:
-        """Total bytes received, including those of a record that is not decrypted yet."""
-        return self._received_bytes + self._stream.undecrypted_bytes
+        """Total bytes received, including those of a partial piece."""
+        return self._received_bytes + self._stream.progress.size_bytes
+
+    @property
+    def is_writing(self) -> bool:
+        """See `PieceChannel.is_writing`."""
+        return self._stream.progress.is_consuming
 
     async def open(
         self, nursery: trio.Nursery, handshake_scope: trio.CancelScope
@@ -214,44 +216,25 @@ class WebSocketStream(trio.abc.Stream):
 
     # Incoming pieces
 
-    def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
-        """Register the destination buffer for a piece; see `PieceChannel.expect_piece`."""
+    def expect_piece(self, request_id: int, sink: PieceSink) -> None:
+        """Register the destination of a piece; see `PieceChannel.expect_piece`."""
         if request_id in self._expected:
             raise ValueError(f"piece request {request_id} is already registered")
-        self._expected[request_id] = buffer, on_received
+        self._expected[request_id] = sink
 
     def cancel_piece(self, request_id: int) -> None:
         """Discard an expected piece; see `PieceChannel.cancel_piece`."""
-        expected = self._expected.pop(request_id, None)
-        if expected is not None:
-            self._cancelled[request_id] = len(expected[0])
+        if (sink := self._expected.pop(request_id, None)) is not None:
+            self._cancelled[request_id] = sink.size
             if len(self._cancelled) > MAX_CANCELLED_PIECES:
                 self._cancelled.popitem(last=False)
-        elif self._current_piece is not None and self._current_piece[0] == request_id:
-            self._current_piece[1].cancel()
+        elif self._current_request_id == request_id:
+            self._current_request_id = None
 
     def cancel_all_pieces(self) -> None:
         for request_id in list(self._expected):
             self.cancel_piece(request_id)
-        if self._current_piece is not None:
-            self._current_piece[1].cancel()
-
-    def deliver_small_piece(self, message: bytes) -> None:
-        """Deliver a piece that was small enough to arrive as an ordinary message.
-
-        Raises `ProtocolError` if it is malformed or was not requested.
-        """
-        try:
-            prefix = parse_piece_prefix(message)
-            if prefix is None or prefix.prefix_size + prefix.size != len(message):
-                raise ValueError("piece length does not match message length")
-            expected = self._pop_expected_piece(prefix.request_id, prefix.size)
-        except (ValueError, FrameError) as error:
-            raise ProtocolError(f"invalid piece: {error}") from error
-        if expected is not None:
-            buffer, on_received = expected
-            buffer[:] = message[prefix.prefix_size :]
-            on_received()
+        self._current_request_id = None
 
     # Outgoing pieces
 
@@ -350,62 +333,32 @@ class WebSocketStream(trio.abc.Stream):
             self._metrics.count("connections_throttled")
             await trio.sleep(delay_s)
 
-    async def _receive_piece(self, head: PieceStarted) -> None:
-        """Receive a piece into its buffer, discarding the data if the piece is cancelled midway."""
-        expected = self._pop_expected_piece(head.request_id, head.size)
-        if expected is not None:
-            buffer, on_received = expected
-            with trio.CancelScope() as scope:
-                self._current_piece = (head.request_id, scope)
-                await self._receive_piece_body(buffer)
-            if not scope.cancel_called:
-                on_received()
-                return
-        await self._discard_piece_body()
+    async def _receive_piece(self, piece: PieceStarted) -> None:
+        """Pass a piece to its sink, discarding the rest of it if it is cancelled midway."""
+        sink = self._start_piece(piece.request_id, piece.size)
 
-    def _pop_expected_piece(
-        self, request_id: int, size: int
-    ) -> tuple[memoryview, PieceCallback] | None:
-        """Remove and return the buffer and callback for a piece, or None if it was cancelled."""
+        def consume(chunk: memoryview) -> None:
+            if sink is not None and self._current_request_id is not None:
+                sink.write(chunk)
+
+        chunk_size = _DISCARD_CHUNK_BYTES if sink is None else sink.chunk_size
+        await self._stream.receive_chunks(piece.size, chunk_size, consume, piece.head)
+        if sink is not None and self._current_request_id is not None:
+            self._current_request_id = None
+            sink.finish()
+
+    def _start_piece(self, request_id: int, size: int) -> PieceSink | None:
+        """Make a piece the current one and return its sink, or return None if it was cancelled."""
         if self._cancelled.get(request_id) == size:
             del self._cancelled[request_id]
             return None
-        expected = self._expected.get(request_id)
-        if expected is None:
+        sink = self._expected.pop(request_id, None)
+        if sink is None:
             raise FrameError("piece", f"unsolicited piece: request ID {request_id}")
-        if len(expected[0]) != size:
-            raise FrameError(
-                "piece", f"invalid piece size: expected {len(expected[0])} bytes, got {size}"
-            )
-        return self._expected.pop(request_id)
-
-    async def _receive_piece_body(self, buffer: memoryview) -> None:
-        scanner = self._scanner
-        position = len(buffered := scanner.read_buffered_body())
-        buffer[:position] = buffered
-        while scanner.body_remaining_bytes:
-            count = await self._stream.receive_into(buffer[position:], self._read_ahead)
-            extra = max(0, count - scanner.body_remaining_bytes)
-            position += count
-            self._advance_piece_body(count - extra)
-            if extra:
-                self._received_bytes += extra
-                scanner.feed(self._read_ahead[:extra])
-
-    async def _discard_piece_body(self) -> None:
-        scanner = self._scanner
-        scanner.read_buffered_body()
-        scratch = memoryview(bytearray(min(scanner.body_remaining_bytes, _DISCARD_BUFFER_BYTES)))
-        while scanner.body_remaining_bytes:
-            self._advance_piece_body(
-                await self._stream.receive_into(scratch[: scanner.body_remaining_bytes])
-            )
-
-    def _advance_piece_body(self, count: int) -> None:
-        if not count:
-            raise trio.BrokenResourceError("connection closed in the middle of a piece")
-        self._scanner.advance_body(count)
-        self._received_bytes += count
+        if sink.size != size:
+            raise FrameError("piece", f"invalid piece size: expected {sink.size} bytes, got {size}")
+        self._current_request_id = request_id
+        return sink
 
     async def _close_with_error(self, error: FrameError) -> None:
         self._metrics.count("connections_rejected", reason=error.reason)

@@ -228,7 +228,7 @@ class NodeServices:
             on_changed=lambda task_ids: reconciler.schedule(task_ids),
             on_unknown=lambda task_ids: reconciler.on_unknown(task_ids),
         )
-        limits = TransferLimits(config.transfer)
+        limits = TransferLimits(config.transfer, env.cpu_count)
         downloader = Downloader(
             env,
             config.transfer,

@@ -249,17 +249,29 @@ class Wakeup:
         return was_notified
 
 
-async def run_in_thread(work: Callable[[], R]) -> R:
+async def run_in_thread(work: Callable[[], R], interrupt: Callable[[], None] | None = None) -> R:
     """Run `work` in a thread, deferring cancellation until it finishes.
 
     This is `trio.to_thread.run_sync` without the capacity limiter, thread naming and context
     copying. For short jobs, those cause more GIL handoffs than the job does.
+
+    On cancellation, `interrupt` is called to make `work` fail early, and `Cancelled` is raised.
     """
     task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
 
     def deliver(result: Any) -> None:
         token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 
+    def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
+        if interrupt is not None:
+            interrupt()
+        return trio.lowlevel.Abort.FAILED
+
     trio.lowlevel.start_thread_soon(work, deliver)
-    value: R = await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+    try:
+        value: R = await trio.lowlevel.wait_task_rescheduled(abort)
+    except Exception:
+        if interrupt is not None:
+            await trio.lowlevel.checkpoint_if_cancelled()
+        raise
     return value

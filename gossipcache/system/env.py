@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import errno
 import random
-from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -26,8 +25,20 @@ from gossipcache.system.filesystem import Disk, DiskFile
 R = TypeVar("R")
 
 
-EMPTY_BUFFER = memoryview(bytearray())
 MAX_CONNECTIONS = 2**15
+
+ChunkConsumer = Callable[[memoryview], None]
+"""A blocking function that processes received data. The view is valid only during the call."""
+
+
+@dataclass(slots=True)
+class ReceiveProgress:
+    """The activity of `ByteStream.receive_chunks`, which tells a slow peer from a stalled one."""
+
+    size_bytes: int = 0
+    """The total number of bytes read, including those of a partial chunk."""
+    is_consuming: bool = False
+    """Whether the stream is waiting for its consumer rather than for the peer."""
 
 
 class ByteStream(trio.abc.HalfCloseableStream):
@@ -35,14 +46,18 @@ class ByteStream(trio.abc.HalfCloseableStream):
 
     local: Address
     remote: Address
-    undecrypted_bytes = 0
-    """The number of buffered bytes that belong to an incomplete encrypted record."""
+    progress: ReceiveProgress
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        """Receive directly into `buffer` and return the byte count, or 0 at EOF.
+    async def receive_chunks(
+        self, count: int, chunk_size: int, consume: ChunkConsumer, head: bytes = b""
+    ) -> None:
+        """Receive `count` bytes off the event loop, and pass each `chunk_size` to `consume`.
 
-        This may wait briefly for more data, to avoid a wakeup per packet. Data that is already
-        available beyond `buffer` may be written to `spare`, and is included in the count.
+        `head` is the start of those bytes, if the caller has already read it. Cancelling this call
+        leaves the stream unusable.
+
+        Raises:
+            trio.BrokenResourceError: The connection failed or was closed early.
         """
         raise NotImplementedError
 
@@ -54,9 +69,10 @@ class ByteStream(trio.abc.HalfCloseableStream):
         return 0
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-        """Send `head`, then `count` bytes of `file` from `offset`, using sendfile(2) if possible.
+        """Send `head`, then `count` bytes of `file` from `offset`, off the event loop.
 
-        Raises `OSError` if the file is too short, which leaves the stream unusable.
+        Raises `OSError` if the file is too short. Like cancellation, that leaves the stream
+        unusable.
         """
         raise NotImplementedError
 
@@ -141,18 +157,6 @@ class WorkerPool(Protocol):
     async def run(self, work: Callable[[], R]) -> R:
         """Run `work` off the event loop, deferring cancellation until it finishes."""
 
-    async def drain_queue(
-        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
-    ) -> None:
-        """Run the jobs in `queue` back to back, off the event loop.
-
-        Jobs that are appended in the meantime run too. Returns when the queue is empty or other
-        work is waiting for a worker. `on_result` is called on the event loop with each result
-        before this method returns, and must not raise.
-
-        If a job raises, the exception propagates and the remaining jobs stay in the queue.
-        """
-
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         """Create a `SerialWorker`. Exiting the context waits for its last job."""
 
@@ -172,3 +176,5 @@ class Env:
     """Randomness for jitter and sampling. Not suitable for secrets."""
     max_connections: int = MAX_CONNECTIONS
     """The maximum number of connections to other nodes."""
+    cpu_count: int = 2
+    """The number of usable CPUs, with which the concurrency of transfers scales."""

@@ -7,7 +7,6 @@ import random
 import resource
 import sys
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -29,43 +28,18 @@ class ThreadWorkerPool:
     """A `WorkerPool` that runs at most `limit` threads at a time."""
 
     def __init__(self, limit: int | None = None) -> None:
-        self._waiting = 0
-        """The number of tasks that are waiting for a thread."""
-        self._limiter = trio.CapacityLimiter(
-            limit or max(MIN_WORKER_THREADS, 2 * (os.cpu_count() or 1))
-        )
+        self._limiter = trio.CapacityLimiter(limit or max(MIN_WORKER_THREADS, 2 * _count_cpus()))
 
     async def run(self, work: Callable[[], R]) -> R:
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             self._limiter.acquire_nowait()  # acquire() would always yield to the event loop.
         except trio.WouldBlock:
-            self._waiting += 1
-            try:
-                await self._limiter.acquire()
-            finally:
-                self._waiting -= 1
+            await self._limiter.acquire()
         try:
             return await run_in_thread(work)
         finally:
             self._limiter.release()
-
-    async def drain_queue(
-        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
-    ) -> None:
-        token = trio.lowlevel.current_trio_token()
-
-        def work() -> None:
-            while True:
-                try:
-                    step = queue.popleft()
-                except IndexError:
-                    return
-                token.run_sync_soon(on_result, step())
-                if self._waiting:
-                    return
-
-        await self.run(work)
 
     @contextmanager
     def serial_worker(self) -> Iterator[SerialWorker]:
@@ -105,7 +79,12 @@ def create_real_env() -> Env:
         rng=random.Random(os.urandom(32)),
         # Leave half of the file descriptors for the store.
         max_connections=min(MAX_CONNECTIONS, _get_open_file_limit() // 2),
+        cpu_count=_count_cpus(),
     )
+
+
+def _count_cpus() -> int:
+    return len(os.sched_getaffinity(0))
 
 
 def _get_open_file_limit() -> int:

@@ -6,44 +6,22 @@ import errno
 import fcntl
 import ipaddress
 import math
-import operator
 import os
 import re
 import socket
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import TypeVar
 
 import trio
 
 from gossipcache.model.ids import Address, is_ip_address
-from gossipcache.system.concurrency import run_in_thread
-from gossipcache.system.env import EMPTY_BUFFER, ByteStream, DatagramRefused, DatagramSocket
-from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.env import DatagramRefused, DatagramSocket
 from gossipcache.system.fork_safety import close_in_forked_children
-from gossipcache.system.segmented_file import split_range
+from gossipcache.system.tcp_stream import ClosedSocketTranslator, TcpStream, sockaddr_to_address
 
-R = TypeVar("R")
-_TCP_NOTSENT_LOWAT = 25
-"""Missing from the socket module in conda's Python; see tcp(7)."""
-SENDFILE_CHUNK_BYTES = 4 << 20
-"""Maximum bytes per sendfile(2) call. The page cache is checked once per chunk."""
-READ_CHUNK_BYTES = 1 << 20
-"""The read size when sendfile(2) is unavailable, and the stride for read-ahead."""
-RECEIVE_LOW_WATERMARK_BYTES = 4 << 20
-"""Maximum amount of data to wait for before reading into a large buffer.
-
-An event loop iteration per packet would cost more than copying the data.
-"""
-THREADED_RECEIVE_MIN_BYTES = 1 << 20
-"""Reads of at least this size run in a thread. For smaller ones, the switch is not worth it."""
-LOW_WATERMARK_TIMEOUT_S = 0.1
-"""How long to wait for the low watermark before reading whatever is available."""
-MAX_UNSENT_BYTES = 4 << 20
-"""TCP_NOTSENT_LOWAT for file transfers. The kernel queues page references, not copies."""
 MAX_DIAL_CANDIDATES = 8
 """A member chooses the host name that it announces, and so the addresses that we dial."""
 CONNECT_FALLBACK_DELAY_S = 1.0
@@ -52,14 +30,12 @@ MAX_DNS_THREADS = 16
 """Separate from Trio's default limit, so that a member's slow name server cannot block file I/O."""
 _dns_limiter = trio.lowlevel.RunVar[trio.CapacityLimiter]("dns_limiter")
 
-_DEFAULT_RECEIVE_BYTES = 64 << 10
 _SIOCGIFADDR = 0x8915
 _CONTAINER_INTERFACE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|kube-|lx[cd]br|virbr")
 """Matched by name, because a bridge such as `br0` can also be a machine's main interface."""
 _LISTEN_BACKLOG = 1024
 _MAX_BIND_ATTEMPTS = 64
 _ACCEPT_RETRY_DELAY_S = 0.1
-_SENDFILE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _RESOURCE_EXHAUSTED_ERRNOS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
 # accept(2) reports these when the client has already disconnected.
 _TRANSIENT_ACCEPT_ERRNOS = frozenset(
@@ -92,187 +68,6 @@ _RECVERR_CMSG_TYPES = frozenset(
     ((socket.IPPROTO_IP, _IP_RECVERR), (socket.IPPROTO_IPV6, _IPV6_RECVERR))
 )
 _ICMP_ORIGINS = frozenset((2, 3))  # linux/errqueue.h: SO_EE_ORIGIN_ICMP, SO_EE_ORIGIN_ICMP6
-
-
-class TcpStream(ByteStream):
-    """A connected TCP socket.
-
-    Like Trio's streams, it raises `BrokenResourceError` if the connection fails,
-    `ClosedResourceError` after `aclose`, and `BusyResourceError` for concurrent sends or concurrent
-    receives.
-    """
-
-    def __init__(self, connected: trio.socket.SocketType) -> None:
-        self._socket = connected
-        close_in_forked_children(connected)
-        # Sets TCP_NODELAY, and keeps the kernel's unsent backlog small.
-        self._stream = trio.SocketStream(connected)
-        self.local = sockaddr_to_address(connected.getsockname())
-        self.remote = sockaddr_to_address(connected.getpeername())
-        self._receive_guard = ConflictDetector("receiving from this stream")
-        self._send_guard = ConflictDetector("sending to this stream")
-        self._fd: int = connected.fileno()
-        self._active_threads = 0
-        """The number of threads that are using the descriptor."""
-        self._threads_idle = trio.Event()
-        self._threads_idle.set()
-        self._receive_low_watermark = 1
-        self._unsent_limit_bytes = 0
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        with self._send_guard:
-            await self._stream.send_all(data)
-
-    async def wait_send_all_might_not_block(self) -> None:
-        with self._send_guard:
-            await self._stream.wait_send_all_might_not_block()
-
-    async def send_eof(self) -> None:
-        with self._send_guard:
-            await self._stream.send_eof()
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        limit = _DEFAULT_RECEIVE_BYTES if max_bytes is None else operator.index(max_bytes)
-        if limit < 1:
-            raise ValueError("max_bytes must be at least 1")
-        with self._receive_guard, _StreamErrorTranslator():
-            self.set_receive_low_watermark(1)
-            while True:
-                # Waiting first serves as the checkpoint and avoids a read that returns EAGAIN.
-                await trio.lowlevel.wait_readable(self._require_fd())
-                try:
-                    return os.read(self._require_fd(), limit)
-                except BlockingIOError:
-                    continue
-
-    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        if not buffer:
-            raise ValueError("buffer must not be empty")
-        with self._receive_guard, _StreamErrorTranslator():
-            self.set_receive_low_watermark(min(len(buffer), RECEIVE_LOW_WATERMARK_BYTES))
-            with trio.move_on_after(LOW_WATERMARK_TIMEOUT_S):
-                await trio.lowlevel.wait_readable(self._require_fd())
-            buffers = (
-                [buffer, spare]
-                if len(buffer) <= RECEIVE_LOW_WATERMARK_BYTES
-                else [buffer[:RECEIVE_LOW_WATERMARK_BYTES]]
-            )
-            while True:
-                try:
-                    if len(buffer) < THREADED_RECEIVE_MIN_BYTES:
-                        return os.readv(self._require_fd(), buffers)
-                    return await self.run_with_fd(lambda fd: os.readv(fd, buffers))
-                except BlockingIOError:
-                    self.set_receive_low_watermark(1)
-                    await trio.lowlevel.wait_readable(self._require_fd())
-
-    async def wait_readable(self) -> None:
-        """Wait until the receive low watermark is reached or the stream ends."""
-        with _StreamErrorTranslator():
-            await trio.lowlevel.wait_readable(self._require_fd())
-
-    async def run_with_fd(self, work: Callable[[int], R]) -> R:
-        """Call `work` in a thread with the socket's non-blocking descriptor.
-
-        Cancellation and closing the socket are both deferred until `work` returns.
-        """
-        fd = self._require_fd()
-        if not self._active_threads:
-            self._threads_idle = trio.Event()
-        self._active_threads += 1
-        try:
-            return await run_in_thread(lambda: work(fd))
-        finally:
-            self._active_threads -= 1
-            if not self._active_threads:
-                self._threads_idle.set()
-
-    def set_receive_low_watermark(self, size_bytes: int) -> None:
-        """Set SO_RCVLOWAT, the number of bytes that make the socket readable.
-
-        EOF and errors always make it readable.
-        """
-        if size_bytes != self._receive_low_watermark:
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
-            self._receive_low_watermark = size_bytes
-
-    def _require_fd(self) -> int:
-        if self._fd < 0:
-            raise trio.ClosedResourceError("this stream is closed")
-        return self._fd
-
-    async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-        with self._send_guard:
-            await trio.lowlevel.checkpoint_if_cancelled()
-            self.set_unsent_limit(MAX_UNSENT_BYTES)
-            if head and (unsent_head := head[self._write_nonblocking(head) :]):
-                await self._stream.send_all(unsent_head)
-            for source, start, size in split_range(file, offset, count):
-                await self._send_range(source, start, start + size)
-
-    async def _send_range(self, file: DiskFile, offset: int, end: int) -> None:
-        if (descriptor := file.fileno()) is not None:
-            offset = await self._sendfile(descriptor, offset, end)
-        while offset < end:
-            chunk = await trio.to_thread.run_sync(
-                file.read_at, offset, min(READ_CHUNK_BYTES, end - offset)
-            )
-            if not chunk:
-                raise _make_unexpected_eof_error(offset, end)
-            await self._stream.send_all(chunk)
-            offset += len(chunk)
-
-    def send_nowait(self, data: bytes | bytearray) -> int:
-        with self._send_guard:
-            return self._write_nonblocking(data)
-
-    def _write_nonblocking(self, data: bytes | bytearray) -> int:
-        with _StreamErrorTranslator():
-            try:
-                return os.write(self._require_fd(), data)
-            except BlockingIOError:
-                return 0
-
-    def set_unsent_limit(self, size_bytes: int) -> None:
-        """Set TCP_NOTSENT_LOWAT, which limits the unsent data that the kernel accepts."""
-        if size_bytes != self._unsent_limit_bytes:
-            self._unsent_limit_bytes = size_bytes
-            self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
-
-    async def _sendfile(self, descriptor: int, offset: int, end: int) -> int:
-        """Send the file up to offset `end` with sendfile(2), and return the offset reached.
-
-        The result is less than `end` only if sendfile is not supported.
-        """
-        checked_until = offset
-        while offset < end:
-            if offset >= checked_until:
-                checked_until = min(end, offset + SENDFILE_CHUNK_BYTES)
-                if not _is_in_page_cache(descriptor, offset, checked_until):
-                    # sendfile would block the event loop on disk I/O.
-                    await trio.to_thread.run_sync(_load_into_page_cache, descriptor, offset, end)
-            count = min(SENDFILE_CHUNK_BYTES, end - offset)
-            try:
-                sent = os.sendfile(self._require_fd(), descriptor, offset, count)
-            except BlockingIOError:
-                await trio.lowlevel.wait_writable(self._require_fd())
-                continue
-            except OSError as error:
-                if error.errno in _SENDFILE_UNSUPPORTED_ERRNOS:
-                    return offset
-                if error.errno == errno.EIO:  # The disk failed, not the connection.
-                    raise
-                raise trio.BrokenResourceError(f"connection lost: {error}") from error
-            if sent == 0:
-                raise _make_unexpected_eof_error(offset, end)
-            offset += sent
-        return offset
-
-    async def aclose(self) -> None:
-        self._fd = -1
-        with trio.CancelScope(shield=True):
-            await self._threads_idle.wait()  # A thread must not see the descriptor being reused.
-        await self._stream.aclose()
 
 
 class TrioPort:
@@ -399,74 +194,6 @@ def _bind_tcp_and_udp(family: int, host: str, port: int) -> TrioPort:
         datagram.close()
         raise
     return TrioPort(trio.socket.from_stdlib_socket(stream), UdpSocket(datagram))
-
-
-def _is_in_page_cache(descriptor: int, start: int, end: int) -> bool:
-    """Return whether the first and last bytes of a range are cached (RWF_NOWAIT)."""
-    if not hasattr(os, "RWF_NOWAIT"):  # Missing in conda's Python.
-        return False
-    try:
-        for offset in (start, end - 1):
-            os.preadv(descriptor, [bytearray(1)], offset, os.RWF_NOWAIT)
-    except BlockingIOError:
-        return False
-    except OSError:  # Either RWF_NOWAIT is unsupported, or sendfile will report the error.
-        return True
-    return True
-
-
-def _load_into_page_cache(descriptor: int, start: int, end: int) -> None:
-    """Load a range into the page cache without copying it to user space."""
-    os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_WILLNEED)
-    for offset in (*range(start, end, READ_CHUNK_BYTES), end - 1):
-        os.pread(descriptor, 1, offset)
-
-
-def _make_unexpected_eof_error(offset: int, end: int) -> OSError:
-    return OSError(errno.EIO, f"unexpected end of file: {end - offset} bytes missing")
-
-
-class ConflictDetector:
-    """A context manager that raises `BusyResourceError` if it is entered concurrently."""
-
-    def __init__(self, activity: str) -> None:
-        self._activity = activity
-        self._held = False
-
-    def __enter__(self) -> None:
-        if self._held:
-            raise trio.BusyResourceError(f"another task is already {self._activity}")
-        self._held = True
-
-    def __exit__(self, *exc_info: object) -> None:
-        self._held = False
-
-
-class ClosedSocketTranslator:
-    """A context manager that converts EBADF to `ClosedResourceError`.
-
-    This is a class because `contextlib.contextmanager` is three times slower.
-    """
-
-    __slots__ = ()
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if isinstance(error, OSError) and error.errno == errno.EBADF:
-            raise trio.ClosedResourceError("this socket is closed") from None
-
-
-class _StreamErrorTranslator(ClosedSocketTranslator):
-    """A context manager that converts socket errors to Trio's stream exceptions."""
-
-    __slots__ = ()
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, OSError):
-            super().__exit__(kind, error, trace)
-            raise trio.BrokenResourceError(f"connection lost: {error}") from error
 
 
 async def resolve_host(address: Address) -> list[tuple[int, str]]:
@@ -611,10 +338,6 @@ def configure_udp_socket(datagram: socket.socket) -> None:
         datagram.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
     else:
         datagram.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
-
-
-def sockaddr_to_address(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
-    return Address(sockaddr[0], sockaddr[1])
 
 
 @lru_cache(maxsize=4096)

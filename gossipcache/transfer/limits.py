@@ -17,6 +17,8 @@ from gossipcache.requests import LimitsChange, TaskLimitsChange
 from gossipcache.system.rate_limit import BandwidthLimiter, RateLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
+MAX_TRANSFER_THREADS = 16
+"""At about 10 Gbit/s each, more would only contend for the GIL."""
 QUEUED_NOTICE_INTERVAL_S = 2.0
 """Interval between notices to a child that its request is still queued.
 
@@ -30,10 +32,12 @@ QueueNotifier = Callable[[bool], Awaitable[None]]
 class TransferLimits:
     """Node-wide transfer limits, shared by `PieceServer` and `Downloader`."""
 
-    def __init__(self, config: TransferConfig) -> None:
+    def __init__(self, config: TransferConfig, cpu_count: int = 2) -> None:
+        self.thread_count = min(max(2, cpu_count // 2), MAX_TRANSFER_THREADS)
+        """How many threads it takes to use the CPUs, in each direction."""
         self.upload = BandwidthLimiter(config.upload_rate, config.task_upload_rate)
         self.download = BandwidthLimiter(config.download_rate, config.task_download_rate)
-        self.slots: UploadSlots[trio.Event] = UploadSlots(config.max_uploads)
+        self.slots: UploadSlots[trio.Event] = UploadSlots(config.max_uploads, self.thread_count)
         self._changed = trio.Event()
 
     async def wait_for_change(self) -> None:

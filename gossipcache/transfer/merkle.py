@@ -120,21 +120,12 @@ class DigestTree:
         start, stop = leaves.start * DIGEST_BYTES, leaves.stop * DIGEST_BYTES
         return self.digests.count(_hash_zeros(blob.leaf_size), start, stop)
 
-    def verify_piece(self, blob: BlobInfo, index: int, data: Buffer) -> bool:
-        """Return whether `data` matches the leaf digests of piece `index`."""
-        leaves = blob.get_leaves(index)
-        expected = self.digests[leaves.start * DIGEST_BYTES : leaves.stop * DIGEST_BYTES]
-        return _hash_each_leaf(data, blob.leaf_size) == expected
-
 
 def hash_leaves(data: Buffer, leaf_size: int) -> DigestTree:
     """Build the tree of content that is in memory."""
-    return DigestTree(_hash_each_leaf(data, leaf_size))
-
-
-def _hash_each_leaf(data: Buffer, leaf_size: int) -> bytes:
     view = memoryview(data)
-    return b"".join(hash_leaf(view[at : at + leaf_size]) for at in range(0, len(view), leaf_size))
+    leaves = (view[at : at + leaf_size] for at in range(0, len(view), leaf_size))
+    return DigestTree(b"".join(map(hash_leaf, leaves)))
 
 
 class DigestTreeBuilder:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import trio
 
 from gossipcache.errors import ProtocolError
 from gossipcache.net.frames import FrameError, FrameLimits
-from gossipcache.net.interface import PieceCallback, Throttle
+from gossipcache.net.interface import PieceSink, Throttle
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
@@ -53,10 +53,10 @@ class PieceFragment(WeightedSegment):
 class _IncomingPiece:
     """The state of a partially received piece."""
 
-    request_id: int
-    destination: tuple[memoryview, PieceCallback] | None
-    """None if the request was cancelled."""
+    sink: PieceSink | None
+    """None if the request was cancelled before the piece started."""
     received_bytes: int = 0
+    unwritten: bytearray = field(default_factory=bytearray)
 
 
 class MessageStream(WebSocketStream):
@@ -80,11 +80,12 @@ class MessageStream(WebSocketStream):
         self.closed: CloseFrame | None = None
         """The peer's close frame, if it closed the connection gracefully."""
         self._metrics = metrics
-        self._segments = stream
+        self._stream = self._segments = stream
         self._unsent: deque[bytes] = deque()
         """Messages waiting for space in the send window."""
         self._pong = trio.Event()
-        self._expected: dict[int, tuple[memoryview, PieceCallback]] = {}
+        self._expected: dict[int, PieceSink] = {}
+        self._current_request_id: int | None = None
         self._cancelled: OrderedDict[int, int] = OrderedDict()
         self._piece: _IncomingPiece | None = None
 
@@ -136,7 +137,7 @@ class MessageStream(WebSocketStream):
                 break
             self.received_bytes += len(segment)
             if isinstance(segment, PieceFragment):
-                self._receive_fragment(segment)
+                await self._receive_fragment(segment)
             elif segment and not isinstance(segment, ControlFrame):
                 return segment
             elif segment is _PING:
@@ -149,35 +150,29 @@ class MessageStream(WebSocketStream):
         self.ended.set()
         raise trio.EndOfChannel
 
-    def _receive_fragment(self, part: PieceFragment) -> None:
+    async def _receive_fragment(self, part: PieceFragment) -> None:
         self._metrics.count("piece_arrived_bytes", len(part))
         try:
             piece = self._piece or _IncomingPiece(
-                part.request_id, self._pop_expected_piece(part.request_id, part.piece_bytes)
+                self._start_piece(part.request_id, part.piece_bytes)
             )
         except FrameError as error:
             self.failure = ProtocolError(str(error))
             self.ended.set()
             return
-        start, piece.received_bytes = piece.received_bytes, piece.received_bytes + len(part)
-        if piece.destination is not None:
-            piece.destination[0][start : piece.received_bytes] = part
-        self._piece = None if piece.received_bytes == part.piece_bytes else piece
-        if self._piece is None and piece.destination is not None:
-            piece.destination[1]()
-
-    def cancel_piece(self, request_id: int) -> None:
-        """Stop expecting a piece and discard any of its remaining fragments."""
-        if self._piece is not None and self._piece.request_id == request_id:
-            self._piece.destination = None
-        else:
-            super().cancel_piece(request_id)
-
-    def cancel_all_pieces(self) -> None:
-        """Stop expecting all outstanding pieces."""
-        self._expected.clear()
-        if self._piece is not None:
-            self._piece.destination = None
+        piece.received_bytes += len(part)
+        piece.unwritten += part
+        is_last, sink = piece.received_bytes == part.piece_bytes, piece.sink
+        self._piece = None if is_last else piece
+        while sink is not None and self._current_request_id is not None:
+            if is_last and not piece.unwritten:
+                self._current_request_id = None
+                sink.finish()
+            elif is_last or len(piece.unwritten) >= sink.chunk_size:
+                await self._segments.consume_chunk(sink.write, piece.unwritten[: sink.chunk_size])
+                del piece.unwritten[: sink.chunk_size]
+            else:
+                break
 
     async def send_piece(
         self,

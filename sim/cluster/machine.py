@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
@@ -55,13 +54,6 @@ class SimWorkers:
         finally:
             with trio.CancelScope(shield=True):
                 await trio.sleep(self._disk.pop_elapsed_io_s())
-
-    async def drain_queue(
-        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
-    ) -> None:
-        """Run the jobs in `queue` in order, passing each result to `on_result`."""
-        while queue:
-            on_result(await self.run(queue.popleft()))
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         """Return a worker that runs jobs inline."""
@@ -271,6 +263,7 @@ class SimMachine:
             entropy=stream.randbytes,
             rng=random.Random(stream.getrandbits(128)),
         )
+        host.run_blocking = env.workers.run
         security = self.security_factory or (LightSecurity if self.is_light else PlainSecurity)
         credentials = self._load_credentials()
         services = MembershipOnlyServices if self.members_only else NodeServices

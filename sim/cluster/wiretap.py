@@ -14,7 +14,7 @@ import cbor2
 
 from gossipcache.errors import ProtocolError
 from gossipcache.model.ids import NodeId
-from gossipcache.net.frames import is_piece_message
+from gossipcache.net.frames import PIECE_MARKER
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.messages.diagnostics import DialBackDatagram
 from gossipcache.protocol.messages.membership import (
@@ -160,7 +160,7 @@ def _describe_segment(segment: bytes) -> tuple[str, int, str, bool]:
 
 
 def _describe_message(payload: bytes) -> tuple[str, int, str, bool]:
-    if is_piece_message(payload):
+    if payload.startswith(PIECE_MARKER):
         return "piece", len(payload), "", True
     try:
         value = cbor2.loads(payload)

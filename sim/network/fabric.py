@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
 import trio
@@ -248,6 +248,10 @@ class Fabric:
         return found
 
 
+async def _run_inline(work: Callable[[], None]) -> None:
+    work()
+
+
 class SimHost:
     """A host's network stack, implementing `gossipcache.system.env.Network`."""
 
@@ -266,6 +270,8 @@ class SimHost:
         """Number of packets dropped, refused or reset because the process was dead."""
         self.on_serve: Callable[[DiskFile, int, bytes], None] = lambda file, offset, data: None
         """Called with (file, offset, data) for bytes sent directly from a file."""
+        self.run_blocking: Callable[[Callable[[], None]], Awaitable[None]] = _run_inline
+        """Runs the work that a real node would do in the thread of a connection."""
         self.tamperers: list[Callable[[bytes], bytes]] = []
         """Transformations that a Byzantine node applies, in order, to the file data it serves."""
         self.sent_bytes: dict[Carrier, int] = {"datagram": 0, "stream": 0}

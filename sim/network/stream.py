@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import trio
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import EMPTY_BUFFER, ByteStream
+from gossipcache.system.env import ByteStream, ChunkConsumer, ReceiveProgress
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.sockets import ConflictDetector
+from gossipcache.system.tcp_stream import ConflictDetector
 from sim.network.pipe import SEGMENT_BYTES, Pipe
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ class SimStream(ByteStream):
     ) -> None:
         self.local = local
         self.remote = remote
+        self.progress = ReceiveProgress()
         self._host = host
         self._outbound = outbound
         self._inbound = inbound
@@ -122,11 +123,22 @@ class SimStream(ByteStream):
             self._check_not_reset()
         return segment
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        """Receive into `buffer` and return the number of bytes, or 0 at EOF."""
-        data = await self.receive_some(len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
+    async def receive_chunks(
+        self, count: int, chunk_size: int, consume: ChunkConsumer, head: bytes = b""
+    ) -> None:
+        """Receive `count` bytes, of which `head` is the start, and consume them in chunks."""
+        buffered = bytearray(head)
+        for start in range(0, count, chunk_size):
+            chunk = await receive_chunk(self, buffered, min(chunk_size, count - start))
+            await self.consume_chunk(consume, chunk)
+
+    async def consume_chunk(self, consume: ChunkConsumer, chunk: bytearray) -> None:
+        """Call `consume`, and wait for the disk time that it takes."""
+        self.progress.is_consuming = True
+        try:
+            await self._host.run_blocking(lambda: consume(memoryview(chunk)))
+        finally:
+            self.progress.is_consuming = False
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
         """Send `head` followed by `count` bytes of `file`, starting at `offset`."""
@@ -224,3 +236,15 @@ class SimStream(ByteStream):
         if self._inbound.is_reset:
             raise trio.BrokenResourceError("the simulated connection was reset")
         self._host.check_alive()
+
+
+async def receive_chunk(stream: ByteStream, buffered: bytearray, size: int) -> bytearray:
+    """Return `size` bytes, taken from `buffered` and then from `stream`."""
+    while len(buffered) < size:
+        if not (data := await stream.receive_some(size - len(buffered))):
+            raise trio.BrokenResourceError("connection closed in the middle of a transfer")
+        buffered += data
+        stream.progress.size_bytes += len(data)
+    chunk = buffered[:size]
+    del buffered[:size]
+    return chunk

@@ -9,13 +9,11 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from unittest import mock
 
 import trio
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ExportResult
-from gossipcache.transfer.download import runner
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
 from sim.faults import Kill
@@ -28,8 +26,6 @@ PIECE_BYTES = 1024
 PIECE_WEIGHT = 4096
 """Scale factor that makes one piece take as long to send as 4 MiB."""
 PIECE_COUNT = 256
-BUFFERED_PIECES = 16
-"""The number of 4 MiB pieces that fit in a download's buffers."""
 LINK_BYTES_PER_S = 125e6
 """The default upload and download rate of each link: 1 Gbit/s."""
 GIGABIT_LINK = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
@@ -178,12 +174,11 @@ class _BroadcastTrial:
         await cluster.import_content(SEED_NODE, CID, self._size)
         await trio.sleep(WARMUP_S)
         self._started_at = cluster.clock.now
-        with mock.patch.object(runner, "MAX_BUFFERS_PER_DOWNLOAD", BUFFERED_PIECES):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(during)
-                for name in self._children:
-                    nursery.start_soon(self._run_timed_export, name)
-                    await trio.sleep(stagger_s)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(during)
+            for name in self._children:
+                nursery.start_soon(self._run_timed_export, name)
+                await trio.sleep(stagger_s)
         self._record_metrics()
 
     async def _run_timed_export(self, name: str) -> None:

@@ -18,7 +18,7 @@ from gossipcache.model.ids import Address
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import BoundPort, ByteStream, DatagramRefused, Network
 from gossipcache.system.filesystem import Disk
-from gossipcache.system.sockets import LOW_WATERMARK_TIMEOUT_S, TrioNetwork
+from gossipcache.system.sockets import TrioNetwork
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
@@ -126,32 +126,37 @@ async def test_stream_reports_local_and_remote_addresses(hosts: HostPair) -> Non
 
 
 @on_all_networks
-async def test_receive_into_fills_buffer(hosts: HostPair) -> None:
+async def test_receive_chunks_splits_head_and_data_into_chunks(hosts: HostPair) -> None:
     one, other = await hosts.connect()
-    await one.send_all(b"abcdef")
-    await one.send_eof()
-    buffer = bytearray(10)
-    done = 0
-    while count := await other.receive_into(memoryview(buffer)[done:]):
-        done += count
-    assert bytes(buffer[:done]) == b"abcdef"
+    chunks: list[bytes] = []
+    await one.send_all(b"efgnext")
+    await other.receive_chunks(7, 3, lambda chunk: chunks.append(bytes(chunk)), b"abcd")
+    assert chunks == [b"abc", b"def", b"g"]
+    assert other.progress.size_bytes == 3
+    assert await other.receive_some() == b"next"
     await one.aclose()
     await other.aclose()
-    with pytest.raises(trio.ClosedResourceError):
-        await other.receive_into(memoryview(buffer))
 
 
 @on_all_networks
-async def test_receive_into_counts_bytes_in_overflow_buffer(hosts: HostPair) -> None:
+async def test_receive_chunks_drops_partial_chunk_when_peer_closes(hosts: HostPair) -> None:
     one, other = await hosts.connect()
-    await one.send_all(b"piecehead")
-    await one.send_eof()
-    buffer, spare = memoryview(bytearray(5)), memoryview(bytearray(2))
     received = bytearray()
-    while count := await other.receive_into(buffer, spare):
-        received += buffer[: min(count, 5)]
-        received += spare[: max(0, count - 5)]
-    assert received == b"piecehead"
+    await one.send_all(b"abcde")
+    await one.send_eof()
+    with pytest.raises(trio.BrokenResourceError):
+        await other.receive_chunks(6, 3, received.extend)
+    assert received == b"abc"
+    await one.aclose()
+    await other.aclose()
+
+
+@on_all_networks
+async def test_receive_chunks_is_cancellable_when_peer_stalls(hosts: HostPair) -> None:
+    one, other = await hosts.connect()
+    with trio.move_on_after(0.01) as scope:
+        await other.receive_chunks(6, 3, bytearray().extend)
+    assert scope.cancelled_caught
     await one.aclose()
     await other.aclose()
 
@@ -186,74 +191,6 @@ async def test_send_nowait_does_not_block_when_peer_stops_reading(hosts: HostPai
 
 
 @on_all_networks
-async def test_receive_into_loses_no_data_when_cancelled(hosts: HostPair) -> None:
-    one, other = await hosts.connect()
-    buffer = memoryview(bytearray(10))
-    with trio.move_on_after(0.01) as scope:
-        await other.receive_into(buffer)
-    assert scope.cancelled_caught
-    await one.send_all(b"x")
-    assert await other.receive_into(buffer) == 1
-    await one.aclose()
-    await other.aclose()
-
-
-@on_all_networks
-async def test_bulk_receive_loses_no_data_when_repeatedly_cancelled(hosts: HostPair) -> None:
-    one, other = await hosts.connect()
-    content = bytes(range(256)) * 16_384
-    buffer, done = memoryview(bytearray(len(content))), 0
-
-    async def send() -> None:
-        for start in range(0, len(content), 700_000):
-            await one.send_all(content[start : start + 700_000])
-            await trio.sleep(0.01)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(send)
-        while done < len(content):
-            with trio.move_on_after(0.005):
-                done += await other.receive_into(buffer[done:])
-    assert buffer == content
-    await one.aclose()
-    await other.aclose()
-
-
-@on_all_networks
-async def test_receive_into_returns_short_reads_promptly(hosts: HostPair) -> None:
-    one, other = await hosts.connect()
-    buffer = memoryview(bytearray(1 << 20))
-    with trio.fail_after(5):
-        await one.send_all(b"piece")
-        assert await other.receive_into(buffer) == 5
-        await one.send_all(b"word")
-        assert await other.receive_some() == b"word"
-        await one.send_all(b"last")
-        await one.send_eof()
-        assert await other.receive_into(buffer) == 4
-        assert await other.receive_into(buffer) == 0
-    await one.aclose()
-    await other.aclose()
-
-
-@on_all_networks
-async def test_receive_into_returns_single_byte_after_idle_period(hosts: HostPair) -> None:
-    one, other = await hosts.connect()
-
-    async def send_late() -> None:
-        await trio.sleep(2 * LOW_WATERMARK_TIMEOUT_S)
-        await one.send_all(b"x")
-
-    for size in (100, 1 << 20):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(send_late)
-            with trio.fail_after(5):
-                assert await other.receive_into(memoryview(bytearray(size))) == 1
-    await one.aclose()
-    await other.aclose()
-
-
-@on_all_networks
 async def test_aclose_interrupts_bulk_send_and_receive(hosts: HostPair) -> None:
     file = hosts.disk.open(hosts.home / "file", "create")
     file.write_at(0, bytes(8 << 20))
@@ -268,10 +205,9 @@ async def test_aclose_interrupts_bulk_send_and_receive(hosts: HostPair) -> None:
         except (trio.ClosedResourceError, trio.BrokenResourceError):
             ends.append(name)
 
-    buffer = memoryview(bytearray(1 << 20))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(move, lambda: one.send_file(file, 0, 8 << 20), "sender")
-        nursery.start_soon(move, lambda: one.receive_into(buffer), "receiver")
+        nursery.start_soon(move, lambda: one.receive_chunks(10, 10, bytearray().extend), "receiver")
         await trio.testing.wait_all_tasks_blocked(0.05)
         await one.aclose()
     assert sorted(ends) == ["receiver", "sender"]
@@ -311,7 +247,7 @@ async def test_send_file_fails_when_file_is_too_short(hosts: HostPair) -> None:
     file = hosts.disk.open(hosts.home / "file", "create")
     file.write_at(0, b"short")
     one, other = await hosts.connect()
-    with pytest.raises(OSError, match="5 bytes missing"):
+    with pytest.raises(OSError, match="end of file"):
         await one.send_file(file, 0, 10)
     file.close()
     await one.aclose()

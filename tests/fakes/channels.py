@@ -11,7 +11,7 @@ import trio
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.interface import Peer, PieceCallback, Throttle
+from gossipcache.net.interface import Peer, PieceSink, Throttle
 from gossipcache.protocol.codec import Message, decode, encode_unchecked
 from gossipcache.protocol.messages.transfer import PieceMessage
 from gossipcache.system.filesystem import DiskFile
@@ -24,10 +24,29 @@ Item = bytes | tuple[int, bytes]
 
 @dataclass(frozen=True)
 class PieceArrived:
-    """The result of `FakeChannel.receive` for a piece that was expected without a callback."""
+    """The result of `FakeChannel.receive` for a piece whose `BufferSink` has no callback."""
 
     request_id: int
     size: int
+
+
+class BufferSink:
+    """A `PieceSink` that fills `buffer`."""
+
+    chunk_size = 65_536
+
+    def __init__(self, buffer: bytearray, on_finished: Callable[[], None] | None = None) -> None:
+        self.size = len(buffer)
+        self.on_finished = on_finished
+        self._unfilled = memoryview(buffer)
+
+    def write(self, chunk: memoryview) -> None:
+        self._unfilled[: len(chunk)] = chunk
+        self._unfilled = self._unfilled[len(chunk) :]
+
+    def finish(self) -> None:
+        if self.on_finished is not None:
+            self.on_finished()
 
 
 @dataclass
@@ -57,13 +76,14 @@ class FakeChannel:
     ) -> None:
         self.peer = peer
         self.received_bytes = 0
+        self.is_writing = False
         self.sent: list[Message] = []
         self.pieces_sent: list[int] = []
         """The request IDs of the pieces sent, in order."""
         self._wire = wire
         self._outgoing = outgoing
         self._incoming = incoming
-        self._expected: dict[int, tuple[memoryview, PieceCallback | None]] = {}
+        self._expected: dict[int, PieceSink] = {}
         self._cancelled: set[int] = set()
         self._queued: list[Message] = []
         self._sending = trio.Lock()
@@ -106,19 +126,17 @@ class FakeChannel:
         if request_id in self._cancelled:
             self._cancelled.remove(request_id)
             return None
-        buffer, arrived = self._expected.pop(request_id, (b"", None))
-        if not isinstance(buffer, memoryview) or len(buffer) != len(data):
+        sink = self._expected.pop(request_id, None)
+        if sink is None or sink.size != len(data):
             raise ProtocolError("unsolicited piece")
-        buffer[:] = data
-        if arrived is None:
-            return PieceArrived(request_id, len(data))
-        arrived()
-        return None
+        for start in range(0, len(data), sink.chunk_size):
+            sink.write(memoryview(data)[start : start + sink.chunk_size])
+        sink.finish()
+        is_reported = isinstance(sink, BufferSink) and sink.on_finished is None
+        return PieceArrived(request_id, len(data)) if is_reported else None
 
-    def expect_piece(
-        self, request_id: int, buffer: memoryview, on_received: PieceCallback | None = None
-    ) -> None:
-        self._expected[request_id] = buffer, on_received
+    def expect_piece(self, request_id: int, sink: PieceSink) -> None:
+        self._expected[request_id] = sink
 
     def cancel_piece(self, request_id: int) -> None:
         if self._expected.pop(request_id, None) is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
@@ -25,12 +24,6 @@ class InlineWorkers:
     async def run(self, work: Callable[[], R]) -> R:
         await trio.lowlevel.checkpoint()
         return work()
-
-    async def drain_queue(
-        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
-    ) -> None:
-        while queue:
-            on_result(await self.run(queue.popleft()))
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         return inline_worker()

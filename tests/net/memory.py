@@ -8,8 +8,9 @@ import trio
 from trio.testing import MemoryReceiveStream, MemorySendStream, memory_stream_pair
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import EMPTY_BUFFER, ByteStream, DatagramSocket
+from gossipcache.system.env import ByteStream, ChunkConsumer, DatagramSocket, ReceiveProgress
 from gossipcache.system.filesystem import DiskFile
+from sim.network.stream import receive_chunk
 
 
 class MemoryStream(ByteStream):
@@ -17,6 +18,7 @@ class MemoryStream(ByteStream):
 
     def __init__(self, stream: trio.StapledStream[MemorySendStream, MemoryReceiveStream]) -> None:
         self.local = self.remote = Address("127.0.0.1", 1)
+        self.progress = ReceiveProgress()
         self.frozen = False
         self.sent = bytearray()
         self.writes = 0
@@ -34,10 +36,12 @@ class MemoryStream(ByteStream):
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         return await self._stream.receive_some(max_bytes)
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        data = await self._stream.receive_some(len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
+    async def receive_chunks(
+        self, count: int, chunk_size: int, consume: ChunkConsumer, head: bytes = b""
+    ) -> None:
+        buffered = bytearray(head)
+        for start in range(0, count, chunk_size):
+            consume(memoryview(await receive_chunk(self, buffered, min(chunk_size, count - start))))
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
         data = file.read_at(offset, count)

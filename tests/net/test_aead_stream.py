@@ -3,51 +3,35 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import trio
 import trio.testing
 
-from gossipcache.model.ids import Address
 from gossipcache.net import aead_stream
 from gossipcache.net.aead_stream import MAX_RECORD_BYTES, AeadStream
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.sockets import TcpStream, TrioNetwork
+from gossipcache.system.tcp_stream import TcpStream
+from tests.fakes.tcp import tcp_pair
 
 SECRET_A, SECRET_B = b"1" * 32, b"2" * 32
 Tamper = Callable[[list[bytes]], list[bytes]]
-
-
-@asynccontextmanager
-async def tcp_pair() -> AsyncIterator[tuple[TcpStream, TcpStream]]:
-    """Yield both ends of a loopback TCP connection."""
-    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    near = await TrioNetwork().dial(port.address)
-    far = await port.accept()
-    try:
-        yield near, far
-    finally:
-        for resource in (near, far, port):
-            await resource.aclose()
 
 
 def make_aead_pair(near: TcpStream, far: TcpStream) -> tuple[AeadStream, AeadStream]:
     return AeadStream(near, SECRET_A, SECRET_B), AeadStream(far, SECRET_B, SECRET_A)
 
 
-async def receive_up_to(stream: AeadStream, size: int) -> bytes:
-    """Receive `size` bytes with `receive_into`, or fewer at EOF."""
-    buffer = memoryview(bytearray(size))
-    done = 0
-    while done < size:
-        count = await stream.receive_into(buffer[done:])
-        if not count:
-            break
-        done += count
-    return bytes(buffer[:done])
+async def receive_exactly(stream: AeadStream, size: int) -> bytes:
+    """Receive `size` bytes: on the event loop if they are few, and otherwise in a thread."""
+    received = bytearray()
+    if size > 1000:
+        await stream.receive_chunks(size, MAX_RECORD_BYTES, received.extend)
+    while len(received) < size:
+        received += await stream.receive_some(size - len(received))
+    return bytes(received)
 
 
 @pytest.mark.parametrize(
@@ -69,56 +53,14 @@ async def test_send_file_round_trips(tmp_path: Path, size: int) -> None:
         sender, receiver = make_aead_pair(*streams)
         nursery.start_soon(sender.send_file, file, 7, size, b"head")
         assert await receiver.receive_some(4) == b"head"
-        assert await receive_up_to(receiver, size) == content[7:]
+        assert await receive_exactly(receiver, size) == content[7:]
         await receiver.send_all(b"thanks")
         assert await sender.receive_some() == b"thanks"
     file.close()
 
 
-async def test_receive_into_returns_available_data_without_filling_buffer(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(aead_stream, "_THREAD_TIME_SLICE_S", 0.0)
-    received: list[int] = []
-    async with tcp_pair() as streams:
-        sender, receiver = make_aead_pair(*streams)
-
-        async def receive() -> None:
-            received.append(await receiver.receive_into(memoryview(bytearray(300_000))))
-
-        with trio.fail_after(10):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(receive)
-                await trio.testing.wait_all_tasks_blocked()
-                await sender.send_all(bytes(100_000))
-    assert received == [100_000]
-
-
-async def test_send_file_handles_short_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    content, write = os.urandom(MAX_RECORD_BYTES + 100_000), os.write
-    (tmp_path / "file").write_bytes(content)
-    file = OsDisk().open(tmp_path / "file", "read")
-    async with tcp_pair() as streams, trio.open_nursery() as nursery:
-        sender, receiver = make_aead_pair(*streams)
-        monkeypatch.setattr(os, "write", lambda number, data: write(number, data[:50_000]))
-
-        async def send() -> None:
-            await sender.send_file(file, 0, len(content))
-            await sender.send_all(b"word")
-            await sender.aclose()
-
-        nursery.start_soon(send)
-        with trio.fail_after(10):
-            assert await receive_up_to(receiver, len(content)) == content
-            assert await receiver.receive_some() == b"word"
-            assert await receiver.receive_some() == b""
-    file.close()
-
-
 @pytest.mark.parametrize("buffer_bytes", [1000, 65_536, 100_000, 1_000_000])
-async def test_receive_into_splits_record_across_buffers(buffer_bytes: int) -> None:
+async def test_receive_splits_record_across_buffers(buffer_bytes: int) -> None:
     parts = [os.urandom(size) for size in (10, 70_000, 100_000, 200_000)]
     content, received = b"".join(parts), b""
     async with tcp_pair() as streams, trio.open_nursery() as nursery:
@@ -130,7 +72,7 @@ async def test_receive_into_splits_record_across_buffers(buffer_bytes: int) -> N
 
         nursery.start_soon(send)
         while len(received) < len(content):
-            received += await receive_up_to(
+            received += await receive_exactly(
                 receiver, min(buffer_bytes, len(content) - len(received))
             )
     assert received == content
@@ -142,39 +84,6 @@ async def test_send_file_raises_when_file_is_truncated(tmp_path: Path) -> None:
     async with tcp_pair() as streams:
         with pytest.raises(OSError, match="end of file"):
             await make_aead_pair(*streams)[0].send_file(file, 0, 6)
-    file.close()
-
-
-async def test_receive_into_wakes_as_soon_as_record_completes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(aead_stream, "_PROGRESS_INTERVAL_S", 60)
-    async with tcp_pair() as (near, tap), tcp_pair() as (wire, far):
-        receiver, record = AeadStream(far, SECRET_B, SECRET_A), b""
-        await AeadStream(near, SECRET_A, SECRET_B).send_all(bytes(100_000))
-        while len(record) < 100_020:
-            record += await tap.receive_some(100_020 - len(record))
-        with trio.fail_after(10):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(receiver.receive_into, memoryview(bytearray(100_000)))
-                for part in (record[:60_000], record[60_000:]):
-                    await wire.send_all(part)
-                    await trio.testing.wait_all_tasks_blocked(0.05)
-
-
-async def test_send_buffer_pool_is_bounded(tmp_path: Path) -> None:
-    size = 8 * 2**20
-    (tmp_path / "file").write_bytes(bytes(size))
-    file = OsDisk().open(tmp_path / "file", "read")
-    async with AsyncExitStack() as stack:
-        pairs = [make_aead_pair(*await stack.enter_async_context(tcp_pair())) for _ in range(6)]
-        async with trio.open_nursery() as nursery:
-            for sender, _ in pairs:
-                nursery.start_soon(sender.send_file, file, 0, size)
-            await trio.testing.wait_all_tasks_blocked(0.05)
-            for _, receiver in pairs:
-                assert len(await receive_up_to(receiver, size)) == size
-    assert len(aead_stream._buffer_pool) <= 4
     file.close()
 
 
@@ -227,9 +136,9 @@ async def test_tampered_record_breaks_stream(change: Tamper, size: int) -> None:
                 await wire.send_eof()
 
             nursery.start_soon(relay)
-            assert await receive_up_to(receiver, size) == parts[0]
+            assert await receive_exactly(receiver, size) == parts[0]
             with pytest.raises(trio.BrokenResourceError):
-                await receive_up_to(receiver, size)
+                await receive_exactly(receiver, size)
             nursery.cancel_scope.cancel()
 
 
@@ -239,7 +148,7 @@ async def test_empty_record_is_rejected() -> None:
         await streams[0].send_all(sender._encrypt_record(memoryview(b"")))
         for size in (100, 100_000):
             with pytest.raises(trio.BrokenResourceError, match="length"):
-                await receive_up_to(receiver, size)
+                await receive_exactly(receiver, size)
 
 
 async def test_cipher_rekeys_after_record_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -263,3 +172,15 @@ async def test_send_file_is_cancellable_when_receiver_stalls(tmp_path: Path) -> 
             await sender.send_file(file, 0, 64 * 2**20)
         assert scope.cancelled_caught
     file.close()
+
+
+async def test_progress_includes_partial_record() -> None:
+    """Otherwise a child on a slow link would conclude that its parents have stalled."""
+    async with tcp_pair() as (near, far), trio.open_nursery() as nursery:
+        sender, receiver = make_aead_pair(near, far)
+        nursery.start_soon(receive_exactly, receiver, 100_000)
+        await near.send_all(sender._encrypt_record(memoryview(bytes(100_000)))[:50_000])
+        with trio.fail_after(10):
+            while receiver.progress.size_bytes < 50_000:
+                await trio.testing.wait_all_tasks_blocked(0.01)
+        nursery.cancel_scope.cancel()

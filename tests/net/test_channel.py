@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import struct
-import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -18,7 +16,6 @@ import trio
 from trio_websocket import wrap_client_stream, wrap_server_stream
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
-from gossipcache.net import aead_stream
 from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.interface import PieceChannel
 from gossipcache.net.websocket import WEBSOCKET_PATH
@@ -29,8 +26,10 @@ from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import BoundPort, ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
-from gossipcache.system.sockets import TcpStream, TrioNetwork
+from gossipcache.system.sockets import TrioNetwork
+from gossipcache.system.tcp_stream import TcpStream
 from tests.fakes.authority import FakeCluster
+from tests.fakes.channels import BufferSink
 from tests.net.harness import (
     LOCALHOST,
     RpcNode,
@@ -76,7 +75,7 @@ async def fetch_piece(
 ) -> bytes:
     buffer = bytearray(size)
     arrived = trio.Event()
-    channel.expect_piece(request_id, memoryview(buffer), arrived.set)
+    channel.expect_piece(request_id, BufferSink(buffer, arrived.set))
     await channel.send(PieceRequest(request_id=request_id, index=index))
     assert await channel.receive() == Have(first=0, bits=b"\x80")
     assert arrived.is_set()
@@ -104,7 +103,7 @@ async def test_piece_requests_can_be_pipelined(file: DiskFile) -> None:
         buffers = [bytearray(PIECE_BYTES) for _ in range(3)]
         arrived: list[int] = []
         for index, buffer in enumerate(buffers):
-            channel.expect_piece(index + 1, memoryview(buffer), partial(arrived.append, index))
+            channel.expect_piece(index + 1, BufferSink(buffer, partial(arrived.append, index)))
             await channel.send(PieceRequest(request_id=index + 1, index=index))
         for _ in buffers:
             assert isinstance(await channel.receive(), Have)
@@ -165,7 +164,7 @@ async def test_cancelled_piece_is_discarded_and_channel_stays_usable(file: DiskF
         channel = await child.pool.open_channel(parent.node_id)
         for size in (PIECE_BYTES, PIECE_BYTES, PIECE_BYTES):
             buffer = bytearray(size)
-            channel.expect_piece(1, memoryview(buffer), fail_on_piece)
+            channel.expect_piece(1, BufferSink(buffer, fail_on_piece))
             await channel.send(PieceRequest(request_id=1, index=0))
             channel.cancel_piece(1)
             assert isinstance(await channel.receive(), Have)
@@ -206,7 +205,7 @@ async def test_cancel_piece_stops_writes_to_buffer_mid_transfer() -> None:
     async with run_nodes(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
         buffer = bytearray(PIECE_BYTES)
-        channel.expect_piece(1, memoryview(buffer), fail_on_piece)
+        channel.expect_piece(1, BufferSink(buffer, fail_on_piece))
         await channel.send(PieceRequest(request_id=1, index=0))
         await half_sent.wait()
         await trio.testing.wait_all_tasks_blocked()
@@ -227,7 +226,7 @@ async def test_unsolicited_or_wrong_size_piece_is_protocol_error(
     async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         if registered is not None:
-            channel.expect_piece(1, memoryview(bytearray(registered)), fail_on_piece)
+            channel.expect_piece(1, BufferSink(bytearray(registered), fail_on_piece))
         await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(ProtocolError):
             await channel.receive()
@@ -255,7 +254,7 @@ async def test_cancelling_send_piece_aborts_channel() -> None:
     parent.pool.register_channel_handler(serve)
     async with run_nodes(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect_piece(1, memoryview(bytearray(PIECE_BYTES)), fail_on_piece)
+        channel.expect_piece(1, BufferSink(bytearray(PIECE_BYTES), fail_on_piece))
         await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
@@ -266,7 +265,7 @@ async def test_truncated_file_aborts_only_its_channel(file: DiskFile) -> None:
     serve_pieces(parent, file)
     async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect_piece(1, memoryview(bytearray(PIECE_BYTES)), fail_on_piece)
+        channel.expect_piece(1, BufferSink(bytearray(PIECE_BYTES), fail_on_piece))
         await channel.send(PieceRequest(request_id=1, index=3))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
@@ -342,7 +341,7 @@ async def test_piece_callback_is_not_called_while_channel_closes(
     parent.pool.register_channel_handler(serve)
     async with run_nodes(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect_piece(1, memoryview(bytearray(PIECE_BYTES)), arrived.set)
+        channel.expect_piece(1, BufferSink(bytearray(PIECE_BYTES), arrived.set))
         await channel.send(PieceRequest(request_id=1, index=0))
         await trio.testing.wait_all_tasks_blocked()
         monkeypatch.setattr(network.streams[-1][0], "send_all", slow_close)
@@ -435,31 +434,6 @@ async def test_send_piece_awaits_throttle_before_each_slice(
         assert await fetch_piece(channel, 1, 0) == CONTENT[7:][:PIECE_BYTES]
     assert sum(slice_sizes) == PIECE_BYTES
     assert max(slice_sizes) == THROTTLED_SLICE_BYTES
-
-
-async def test_received_bytes_includes_partial_record(
-    file: DiskFile, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise a child on a slow link would conclude that its parents have stalled."""
-    monkeypatch.setattr(aead_stream, "_PROGRESS_INTERVAL_S", 0.01)
-    resume, write = threading.Event(), os.write
-
-    def write_in_parts(socket: int, data: memoryview) -> int:
-        if PIECE_BYTES // 2 < len(data) < PIECE_BYTES:
-            resume.wait(10)
-        return write(socket, data[: PIECE_BYTES // 2])
-
-    cluster = FakeCluster()
-    parent, child = make_node(1, cluster=cluster), make_node(2, cluster=cluster)
-    serve_pieces(parent, file)
-    async with run_nodes(parent, child), trio.open_nursery() as nursery:
-        channel = await child.pool.open_channel(parent.node_id)
-        monkeypatch.setattr(os, "write", write_in_parts)
-        nursery.start_soon(fetch_piece, channel, 1, 0)
-        with trio.fail_after(10):
-            while channel.received_bytes < PIECE_BYTES // 2:
-                await trio.testing.wait_all_tasks_blocked(0.001)
-        resume.set()
 
 
 @pytest.mark.parametrize(

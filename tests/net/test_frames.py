@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossipcache.net.frames import (
+    PIECE_MARKER,
     FrameError,
     FrameLimits,
     FrameScanner,
@@ -59,16 +60,13 @@ def scan(found: FrameScanner, chunks: list[bytes]) -> ScanResult:
     """Feed `chunks` to the scanner and collect its output."""
     scanned, body, head = ScanResult(), bytearray(), None
     for chunk in chunks:
-        found.feed(chunk)
-        while True:
-            if found.body_remaining_bytes:
-                body += found.read_buffered_body()
-                if found.body_remaining_bytes:
-                    break
+        missing = 0 if head is None else head.size - len(body)
+        body += chunk[:missing]
+        found.feed(chunk[missing:])
+        while head is None or len(body) == head.size:
             if head is not None:
                 scanned.pieces.append((head.request_id, len(scanned.messages), bytes(body)))
                 head = None
-                body.clear()
             event = found.next_event(0.0)
             if event is None:
                 break
@@ -78,7 +76,7 @@ def scan(found: FrameScanner, chunks: list[bytes]) -> ScanResult:
                 case MessageReceived(data):
                     scanned.messages.append(data)
                 case PieceStarted():
-                    head = event
+                    head, body = event, bytearray(event.head)
     return scanned
 
 
@@ -151,7 +149,8 @@ INVALID_FRAMES = {
     "length of 8 bytes": bytes((0x82, 127)) + (2**16 - 1).to_bytes(8, "big"),
     "mask": make_frame(b"x", mask=b"mask"),
     "too_large": make_frame(OVERSIZED_PAYLOAD, mask=b"mask"),
-    "piece": make_frame(OVERSIZED_PAYLOAD),
+    "too_large and unmasked": make_frame(OVERSIZED_PAYLOAD),
+    "piece": make_frame(PIECE_MARKER + OVERSIZED_PAYLOAD),
     "control_frame": make_frame(bytes(126), 0x89),
     "text": make_frame(b"text", 0x81),
     "opcode": make_frame(b"", 0x83),
@@ -247,13 +246,12 @@ def test_pings_beyond_burst_limit_are_rejected() -> None:
 
 
 def test_piece_starts_as_soon_as_prefix_arrives() -> None:
-    """This lets the entire body be received directly into the piece's buffer."""
+    """This lets the entire body bypass the event loop."""
     found, head = make_scanner(), make_piece_frame(7, OVERSIZED_PAYLOAD)[: -len(OVERSIZED_PAYLOAD)]
     found.feed(head[:-1])
     assert found.next_event(0.0) is None
     found.feed(head[-1:])
-    assert found.next_event(0.0) == PieceStarted(7, len(OVERSIZED_PAYLOAD))
-    assert found.body_remaining_bytes == len(OVERSIZED_PAYLOAD)
+    assert found.next_event(0.0) == PieceStarted(7, len(OVERSIZED_PAYLOAD), b"")
 
 
 def test_piece_body_is_exempt_from_message_deadline() -> None:
@@ -261,8 +259,7 @@ def test_piece_body_is_exempt_from_message_deadline() -> None:
     found.feed(sent[:2])
     assert found.next_event(0.0) is None
     found.feed(sent[2:])
-    assert found.next_event(1.0) == PieceStarted(7, len(OVERSIZED_PAYLOAD))
-    found.read_buffered_body()
+    assert found.next_event(1.0) == PieceStarted(7, len(OVERSIZED_PAYLOAD), OVERSIZED_PAYLOAD)
     assert found.message_deadline() is None
 
 

@@ -27,7 +27,8 @@ from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import ByteStream
 from gossipcache.system.real_env import create_real_env
-from gossipcache.system.sockets import TcpStream, TrioNetwork
+from gossipcache.system.sockets import TrioNetwork
+from gossipcache.system.tcp_stream import TcpStream
 from tests.net.harness import (
     LOCALHOST,
     EchoRequest,

@@ -9,6 +9,7 @@ import trio.testing
 from gossipcache.net.frames import FrameLimits, encode_piece_prefix
 from gossipcache.net.websocket import WebSocketStream, encode_frame, encode_frame_header
 from gossipcache.system.metrics import Metrics
+from tests.fakes.channels import BufferSink
 from tests.net.memory import stream_pair
 
 HEAD = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
@@ -40,7 +41,7 @@ async def test_cancelling_other_piece_does_not_affect_current_piece() -> None:
     await far.send_all(HEAD)
     assert await stream.receive_some() == HEAD
     buffer, arrived = bytearray(2**17), trio.Event()
-    stream.expect_piece(2, memoryview(buffer), arrived.set)
+    stream.expect_piece(2, BufferSink(buffer, arrived.set))
     prefix = encode_piece_prefix(2, len(buffer))
     piece = encode_frame_header(len(prefix) + len(buffer)) + prefix + b"x" * len(buffer)
     async with trio.open_nursery() as nursery:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import resource
 import threading
-from collections import deque
-from collections.abc import Callable
 
 import pytest
 import trio
-import trio.testing
 
 from gossipcache.system.real_env import ThreadWorkerPool, create_real_env
 
@@ -54,53 +51,6 @@ async def test_cancellation_waits_for_running_work() -> None:
         nursery.cancel_scope.cancel()
         released.set()
     assert done == ["done"]
-
-
-async def test_drain_queue_reports_each_result_on_event_loop() -> None:
-    released = threading.Event()
-    loop, results = threading.get_ident(), []
-    queue: deque[Callable[[], int]] = deque((threading.get_ident, threading.get_ident))
-
-    def done(thread: int) -> None:
-        assert threading.get_ident() == loop
-        results.append(thread)
-        if len(results) == 1:
-            queue.append(lambda: -1)
-            released.set()
-
-    queue.append(lambda: int(released.wait(10)))
-    await ThreadWorkerPool().drain_queue(queue, done)
-    assert results[0] == results[1] != loop
-    assert results[2:] == [True, -1]
-
-
-async def test_drain_queue_yields_to_waiting_work() -> None:
-    workers, released = ThreadWorkerPool(limit=1), threading.Event()
-    results: list[str] = []
-
-    def step() -> str:
-        released.wait(10)
-        return "step"
-
-    async def other() -> None:
-        results.append(await workers.run(lambda: "other"))
-
-    queue: deque[Callable[[], str]] = deque((step, step))
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(workers.drain_queue, queue, results.append)
-        await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(other)
-        await trio.testing.wait_all_tasks_blocked()
-        released.set()
-    assert (results, len(queue)) == (["step", "other"], 1)
-
-
-async def test_drain_queue_keeps_remaining_steps_after_failure() -> None:
-    results: list[float] = []
-    queue: deque[Callable[[], float]] = deque((lambda: 1, lambda: 1 / 0, lambda: 2))
-    with pytest.raises(ZeroDivisionError):
-        await ThreadWorkerPool().drain_queue(queue, results.append)
-    assert (results, len(queue)) == ([1], 1)
 
 
 def test_serial_worker_runs_steps_in_order_in_background() -> None:

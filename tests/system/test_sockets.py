@@ -6,198 +6,19 @@ import errno
 import os
 import socket
 import struct
-import threading
-from collections.abc import Sequence
-from contextlib import aclosing, closing, nullcontext
+from contextlib import aclosing, nullcontext
 from ipaddress import IPv4Address
-from pathlib import Path
 
 import pytest
 import trio
-import trio.testing
 
 from gossipcache.model.ids import Address
 from gossipcache.system import sockets
-from gossipcache.system.disk import OsDisk
-from gossipcache.system.filesystem import Disk
 from gossipcache.system.sockets import (
-    READ_CHUNK_BYTES,
-    SENDFILE_CHUNK_BYTES,
-    THREADED_RECEIVE_MIN_BYTES,
     TrioNetwork,
     TrioPort,
 )
-from sim.storage.disk import SimDisk
 from tests.fakes.forked import forked_child
-
-
-async def test_aclose_keeps_descriptor_open_during_threaded_read(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    started, released = threading.Event(), threading.Event()
-    fd_was_open: list[bool] = []
-
-    def slow_readv(descriptor: int, buffers: Sequence[memoryview]) -> int:
-        started.set()
-        released.wait(10)
-        fd_was_open.append(os.path.exists(f"/proc/self/fd/{descriptor}"))
-        return os.preadv(descriptor, buffers, -1)
-
-    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    sender = await TrioNetwork().dial(port.address)
-    receiver = await port.accept()
-    monkeypatch.setattr(os, "readv", slow_readv)
-    received: list[int] = []
-
-    async def receive() -> None:
-        received.append(
-            await receiver.receive_into(memoryview(bytearray(THREADED_RECEIVE_MIN_BYTES)))
-        )
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(receive)
-        await sender.send_all(b"piece")
-        await trio.to_thread.run_sync(started.wait)
-        nursery.start_soon(receiver.aclose)
-        await trio.testing.wait_all_tasks_blocked()
-        released.set()
-    assert (fd_was_open, received) == ([True], [5])
-    await sender.aclose()
-    await port.aclose()
-
-
-async def test_aclose_waits_for_all_threads_using_descriptor() -> None:
-    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    stream = await TrioNetwork().dial(port.address)
-    released = threading.Event()
-    found: list[bool] = []
-
-    def check_fd_later(descriptor: int) -> None:
-        released.wait(10)
-        found.append(os.path.exists(f"/proc/self/fd/{descriptor}"))
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(stream.run_with_fd, check_fd_later)
-        await stream.run_with_fd(lambda _descriptor: None)
-        nursery.start_soon(stream.aclose)
-        await trio.testing.wait_all_tasks_blocked()
-        released.set()
-    assert found == [True]
-    await port.aclose()
-
-
-async def test_send_file_fallback_fails_when_file_is_too_short(tmp_path: Path) -> None:
-    disk = SimDisk()
-    disk.make_dirs(tmp_path)
-    with closing(disk.open(tmp_path / "file", "create")) as file:
-        file.write_at(0, b"short")
-    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    stream = await TrioNetwork().dial(port.address)
-    file = disk.open(tmp_path / "file", "read")
-    with closing(file), pytest.raises(OSError, match="1 bytes missing"):
-        await stream.send_file(file, 0, 6)
-    for end in (stream, port):
-        await end.aclose()
-
-
-async def test_receiver_wakes_once_for_fragmented_piece(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(sockets, "LOW_WATERMARK_TIMEOUT_S", 60)
-    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    sender = await TrioNetwork().dial(port.address)
-    receiver = await port.accept()
-    piece, received = memoryview(bytearray(2**18)), []
-
-    async def receive() -> None:
-        received.append(await receiver.receive_into(piece))
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(receive)
-        for _ in range(16):
-            await trio.testing.wait_all_tasks_blocked()
-            await sender.send_all(bytes(len(piece) // 16))
-    assert received == [len(piece)]
-    for end in (sender, receiver, port):
-        await end.aclose()
-
-
-@pytest.mark.parametrize("has_descriptor", [False, True])
-async def test_send_file_falls_back_when_sendfile_is_unavailable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_descriptor: bool
-) -> None:
-    def refuse(*_arguments: int) -> int:
-        raise OSError(errno.EINVAL, "this file system has no sendfile")
-
-    monkeypatch.setattr(os, "sendfile", refuse)
-    disk: Disk = OsDisk() if has_descriptor else SimDisk()
-    path = tmp_path / "file"
-    disk.make_dirs(tmp_path)
-    data = bytes(range(256)) * (2 * READ_CHUNK_BYTES // 256) + b"end"
-    with closing(disk.open(path, "create")) as file:
-        file.write_at(0, data)
-    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    sender = await TrioNetwork().dial(port.address)
-    receiver, received = await port.accept(), b""
-    with closing(disk.open(path, "read")) as file:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(sender.send_file, file, 1, len(data) - 1, b"head")
-            while len(received) < len(data) + 3:
-                received += await receiver.receive_some(65536)
-    assert received == b"head" + data[1:]
-    for end in (sender, receiver, port):
-        await end.aclose()
-
-
-async def test_send_file_completes_header_after_partial_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "file").write_bytes(b"piece")
-    port, write = await TrioNetwork().bind(Address("127.0.0.1", 0)), os.write
-    sender = await TrioNetwork().dial(port.address)
-    receiver, received = await port.accept(), b""
-    monkeypatch.setattr(os, "write", lambda number, data: write(number, data[:3]))
-    with closing(OsDisk().open(tmp_path / "file", "read")) as file:
-        await sender.send_file(file, 0, 5, b"head ")
-    while len(received) < 10:
-        received += await receiver.receive_some()
-    assert received == b"head piece"
-    for end in (sender, receiver, port):
-        await end.aclose()
-
-
-async def test_send_file_reads_uncached_pages_in_thread(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    data = os.urandom(2 * SENDFILE_CHUNK_BYTES + 1000)
-    (tmp_path / "file").write_bytes(data)
-    file, pread = OsDisk().open(tmp_path / "file", "read"), os.pread
-    read: list[int] = []
-
-    def fake_preadv(_descriptor: int, _buffers: object, offset: int, _flags: int) -> int:
-        if not any(start <= offset < start + READ_CHUNK_BYTES for start in read):
-            raise BlockingIOError
-        return 1
-
-    def fake_pread(descriptor: int, count: int, offset: int) -> bytes:
-        assert threading.current_thread() is not threading.main_thread()
-        read.append(offset)
-        return pread(descriptor, count, offset)
-
-    monkeypatch.setattr(os, "preadv", fake_preadv)
-    monkeypatch.setattr(os, "pread", fake_pread)
-    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    sender = await TrioNetwork().dial(port.address)
-    receiver, received = await port.accept(), bytearray()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(sender.send_file, file, 500, len(data) - 500)
-        while len(received) < len(data) - 500:
-            received += await receiver.receive_some()
-    assert received == data[500:]
-    assert set(read) == {*range(500, len(data), READ_CHUNK_BYTES), len(data) - 1}
-    for end in (sender, receiver, port):
-        await end.aclose()
-    file.close()
 
 
 async def test_dial_tries_next_address_when_first_hangs(

@@ -26,12 +26,11 @@ from gossipcache.transfer.download.events import (
     ParentLost,
     ParentRefused,
     ParentsAssigned,
-    PieceChecked,
     PieceReceived,
+    RecordPiece,
     RequestQueued,
     RequestRejected,
     StoreReady,
-    VerifyPiece,
 )
 from gossipcache.transfer.limits import QUEUED_NOTICE_INTERVAL_S
 from tests.fakes.manifests import PIECE, manifest_for, random_content
@@ -154,12 +153,9 @@ class SwarmSimulation:
                     self._open(node, connections)
                 case FetchPiece(node, slot, index, request_id):
                     self._fetch(node, slot, index, request_id)
-                case VerifyPiece(node, index, request_id):
-                    valid = not self.parents[node].sends_corrupt_pieces
-                    if valid:
-                        self.present |= 1 << index
-                        self.fetched.append(index)
-                    self.at(self.now + 0.001, PieceChecked(request_id, valid))
+                case RecordPiece(index=index):
+                    self.present |= 1 << index
+                    self.fetched.append(index)
                 case CancelPieceRequest(node, _, request_id):
                     del self._pending[request_id]
                     del self.parents[node].requests[request_id]
@@ -208,7 +204,7 @@ class SwarmSimulation:
         parent.free_at = turn_at + parent.piece_s
         if parent.queue_s:
             self._schedule_queue_notices(node, request_id, turn_at)
-        self.at(parent.free_at, PieceReceived(request_id))
+        self.at(parent.free_at, PieceReceived(request_id, not parent.sends_corrupt_pieces))
 
     def _schedule_queue_notices(self, node: NodeId, request_id: int, turn_at: float) -> None:
         """Schedule the queue notices that a parent sends until `turn_at`."""

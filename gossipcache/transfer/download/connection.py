@@ -8,7 +8,7 @@ import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TimedOut
 from gossipcache.model.ids import NodeId
-from gossipcache.net.interface import PieceChannel, RpcTransport
+from gossipcache.net.interface import PieceChannel, PieceSink, RpcTransport
 from gossipcache.protocol.bitmap import decode_have, full_bitmap, make_have_messages
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.codec import Message
@@ -32,7 +32,6 @@ from gossipcache.transfer.download.events import (
     ParentHasPieces,
     ParentLost,
     ParentRefused,
-    PieceReceived,
     RequestQueued,
     RequestRejected,
     SuperSeedingAnnounced,
@@ -152,6 +151,11 @@ class ParentConnection:
         self._seen_bytes = 0
         self._scope = trio.CancelScope()
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a channel is waiting for our disk."""
+        return any(slot.channel.is_writing for slot in self._channels.values())
+
     def poll_received_bytes(self) -> int:
         """Return the number of bytes received on all channels since the previous call."""
         before = self._seen_bytes
@@ -185,15 +189,14 @@ class ParentConnection:
         """Stop `run` without emitting a final event."""
         self._scope.cancel()
 
-    def request_piece(self, slot: int, request_id: int, index: int, buffer: memoryview) -> None:
-        """Request piece `index`, and receive it directly into `buffer`."""
+    def request_piece(self, slot: int, request_id: int, index: int, sink: PieceSink) -> None:
+        """Request piece `index`, and pass it to `sink` as it arrives."""
         buffered = self._channels[slot]
-        received = PieceReceived(request_id)
-        buffered.channel.expect_piece(request_id, buffer, lambda: self._emit(received))
+        buffered.channel.expect_piece(request_id, sink)
         buffered.send_or_queue(PieceRequest(request_id=request_id, index=index))
 
     def cancel_request(self, slot: int, request_id: int) -> None:
-        """Cancel a request. Data in flight may still be written to its buffer."""
+        """Cancel a request, and discard whatever is still to arrive of its piece."""
         buffered = self._channels[slot]
         buffered.channel.cancel_piece(request_id)
         buffered.send_or_queue(PieceCancel(request_id=request_id))

@@ -35,6 +35,7 @@ from gossipcache.transfer.download.events import (
     DemandChanged,
     DiagnoseStall,
     DigestTreeReady,
+    DiskBusy,
     DropParent,
     Effect,
     Event,
@@ -44,14 +45,13 @@ from gossipcache.transfer.download.events import (
     ParentLost,
     ParentRefused,
     ParentsAssigned,
-    PieceChecked,
     PieceReceived,
+    RecordPiece,
     RequestQueued,
     RequestRejected,
     SendHave,
     StoreReady,
     SuperSeedingAnnounced,
-    VerifyPiece,
 )
 from gossipcache.transfer.download.picker import PiecePicker
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
@@ -59,7 +59,6 @@ from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 
 PIPELINE_DEPTH = 4
 """Piece requests in flight per connection."""
-CONNECTIONS_PER_PARENT = 2
 MAX_ACTIVE_PARENTS = 5
 PARENT_STALL_TIMEOUT_S = 5.0
 """If a parent sends nothing for this long, its pieces are requested from other parents."""
@@ -85,8 +84,6 @@ _PARENT_OPEN_GRACE_S = 1.0
 """A parent that has not opened the blob within this time is reported as unresponsive."""
 _MAX_PRIORITY_DELAY_S = 0.02
 """The longest that other requests may delay a priority piece before we cancel them."""
-_MAX_VERIFY_BACKLOG = 4
-"""Stop requesting when more pieces than this await verification, since we are the bottleneck."""
 _PARTIAL_PARENT_INITIAL_WINDOW = 2
 """The request window of a partial parent that has not delivered a piece yet.
 
@@ -280,14 +277,16 @@ class DownloadCore:
         rng: random.Random,
         limiter: RateLimiter | None = None,
         now: float = 0.0,
+        receiver_threads: int = 2,
     ) -> None:
         """Start a download at time `now`.
 
-        At most `budget` pieces may be in flight or awaiting verification. `limiter` throttles new
-        requests.
+        At most `budget` requests may be in flight, and `limiter` throttles new ones. Each
+        connection is served by one thread, so `receiver_threads` are spread over the parents.
         """
         self._blob = blob
         self._budget = budget
+        self._receiver_threads = receiver_threads
         self._rng = rng
         self._limiter = limiter or RateLimiter()
         self._throttled_until: float | None = None
@@ -302,8 +301,6 @@ class DownloadCore:
         self._faults: dict[NodeId, ParentFault] = {}
         self._in_flight: dict[int, InFlightRequest] = {}
         """Requests by ID, oldest first."""
-        self._verifying: dict[int, InFlightRequest] = {}
-        """Requests whose pieces have arrived and await verification."""
         self._last_request_id = 0
         self._idle_since: float | None = None
         """When the last parent stopped delivering while pieces were still needed."""
@@ -369,10 +366,13 @@ class DownloadCore:
                 node, request_id
             ):
                 effects += self._on_piece_queued(self._in_flight[request_id], is_dequeued, now)
-            case PieceReceived(request_id) if request_id in self._in_flight:
+            case DiskBusy(node) if node in parents:
+                self._on_parent_activity(parents[node], now)
+                self._stall_detector.record_progress(now)
+            case PieceReceived(request_id, is_valid=True) if request_id in self._in_flight:
                 effects += self._on_piece_received(self._in_flight[request_id], now)
-            case PieceChecked(request_id, valid) if request_id in self._verifying:
-                effects += self._on_piece_checked(self._verifying.pop(request_id), valid, now)
+            case PieceReceived(request_id) if request_id in self._in_flight:
+                effects += self._on_piece_corrupt(self._in_flight[request_id], now)
             case RequestRejected(node, request_id) if self._is_in_flight(node, request_id):
                 effects += self._on_piece_refused(self._in_flight[request_id], now)
             case ParentRefused(node, code) if node in parents:
@@ -466,10 +466,11 @@ class DownloadCore:
         surplus = len(self._parents) + len(wanted) - self._max_parents
         for parent in former[: max(0, surplus)]:
             effects += self._drop_parent(parent)
-        # Two connections get the best throughput from a single parent. In a swarm, parents have
-        # other children too, and extra connections on an uplink only make each piece slower.
-        use_one_connection = self.missing_piece_count <= PIPELINE_DEPTH or len(self._assigned) > 1
-        connections = 1 if use_one_connection else CONNECTIONS_PER_PARENT
+        # In a swarm, parents have other children too, and more connections than our CPUs need
+        # would only make each piece slower.
+        connections = max(1, self._receiver_threads // max(1, len(self._assigned)))
+        if self.missing_piece_count <= PIPELINE_DEPTH:
+            connections = 1
         for node in wanted:
             window = PIPELINE_DEPTH * connections
             self._parents[node] = ParentState(node, window, last_progress_at=now)
@@ -501,7 +502,7 @@ class DownloadCore:
         return [DropParent(parent.node, fault)]
 
     def _remove_parent(self, node: NodeId) -> None:
-        """Forget a parent and release its requests. Pieces awaiting verification are kept."""
+        """Forget a parent and release its requests."""
         parent = self._parents.pop(node)
         for request in parent.requests.values():
             del self._in_flight[request.request_id]
@@ -610,10 +611,7 @@ class DownloadCore:
             in_flight = [
                 other for other in self._in_flight.values() if other.index == request.index
             ]
-            verifying = [
-                other for other in self._verifying.values() if other.index == request.index
-            ]
-            if not verifying and all(other.is_hedgeable for other in in_flight):
+            if all(other.is_hedgeable for other in in_flight):
                 self._picker.release_piece(
                     request.index, is_in_flight=bool(in_flight) and not is_late
                 )
@@ -660,27 +658,17 @@ class DownloadCore:
         self._stall_detector.record_progress(now)
         self._stop_hedging(parent.requests.values())
         self._backoffs.pop(parent.node, None)
-        self._verifying[request.request_id] = request
-        self._picker.reclaim_piece(request.index)
-        check = VerifyPiece(parent.node, request.index, request.request_id, elapsed_s)
-        return [
-            check,
-            *(self._cancel_request(other) for other in self._find_duplicate_requests(request)),
-        ]
+        self._faults.pop(parent.node, None)
+        cancellations = map(self._cancel_request, self._find_duplicate_requests(request))
+        effects: list[Effect] = [RecordPiece(parent.node, request.index, elapsed_s), *cancellations]
+        self._picker.mark_present(1 << request.index)
+        return effects
 
-    def _on_piece_checked(self, request: InFlightRequest, valid: bool, now: float) -> list[Effect]:
-        node = request.parent.node
-        if valid:
-            self._picker.mark_present(1 << request.index)
-            if node not in self._banned:
-                self._faults.pop(node, None)
-            return []
-        self._allow_hedging(request)
-        self._penalize_parent(node, "damaged", now)
-        self._banned.add(node)
-        parent = self._parents.get(node)
-        fault = f"digest mismatch for piece {request.index}"
-        return [] if parent is None else self._drop_parent(parent, fault)
+    def _on_piece_corrupt(self, request: InFlightRequest, now: float) -> list[Effect]:
+        parent = request.parent
+        self._penalize_parent(parent.node, "damaged", now)
+        self._banned.add(parent.node)
+        return self._drop_parent(parent, f"digest mismatch for piece {request.index}")
 
     def _on_piece_refused(self, request: InFlightRequest, now: float) -> list[Effect]:
         parent = request.parent
@@ -691,15 +679,12 @@ class DownloadCore:
             self._penalize_parent(parent.node, "missing", now)
             return self._drop_parent(parent, "rejected a request for an advertised piece")
         self._picker.remove_parent_piece(parent.node, request.index)
-        return [
-            CancelPieceRequest(parent.node, request.slot, request.request_id)
-        ]  # Frees the buffer.
+        return [CancelPieceRequest(parent.node, request.slot, request.request_id)]
 
     # Requesting pieces
 
     def _has_buffer_budget(self) -> bool:
-        is_full = len(self._in_flight) + len(self._verifying) >= self._budget
-        return not is_full and len(self._verifying) <= _MAX_VERIFY_BACKLOG
+        return len(self._in_flight) < self._budget
 
     def _check_request_limits(self, now: float) -> bool:
         """Return whether the buffer budget and the rate limit allow another request.
@@ -784,8 +769,7 @@ class DownloadCore:
 
     def _preempt_requests(self, parent: ParentState) -> list[Effect]:
         """Cancel the pipelined requests that would delay a priority piece."""
-        requests = len(self._in_flight) + len(self._verifying)
-        if self._has_short_pipeline(parent) and requests < self._budget:
+        if self._has_short_pipeline(parent) and self._has_buffer_budget():
             return []
         priority = self._picker.priority
         behind = [
@@ -893,7 +877,7 @@ class DownloadCore:
     def _is_stall_check_suspended(self) -> bool:
         """Whether stall checks are paused because this node is busy or needs no pieces."""
         wants_any = self._fetch_all or self._picker.priority & self._picker.missing
-        return self._is_opening_store or bool(self._verifying) or not wants_any
+        return self._is_opening_store or not wants_any
 
     @property
     def _next_stall_check_at(self) -> float:

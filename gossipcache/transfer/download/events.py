@@ -71,16 +71,16 @@ class RequestQueued(Struct, frozen=True):
 
 
 class PieceReceived(Struct, frozen=True):
-    """A requested piece arrived and has not been verified yet."""
+    """A requested piece arrived. If it is valid, it has been written."""
 
     request_id: int
+    is_valid: bool = True
 
 
-class PieceChecked(Struct, frozen=True):
-    """A piece was verified and written, or failed verification."""
+class DiskBusy(Struct, frozen=True):
+    """Data from a parent is waiting for our disk, so the parent is not to blame for a delay."""
 
-    request_id: int
-    valid: bool
+    parent: NodeId
 
 
 class RequestRejected(Struct, frozen=True):
@@ -112,7 +112,7 @@ class ParentLost(Struct, frozen=True):
 
 
 class BufferBudgetChanged(Struct, frozen=True):
-    """The limit on pieces in flight or awaiting verification changed."""
+    """The limit on requests in flight changed."""
 
     pieces: int
 
@@ -142,7 +142,7 @@ Event = (
     | BytesReceived
     | RequestQueued
     | PieceReceived
-    | PieceChecked
+    | DiskBusy
     | RequestRejected
     | ParentRefused
     | ParentLost
@@ -168,12 +168,11 @@ class FetchPiece(Struct, frozen=True):
     request_id: int
 
 
-class VerifyPiece(Struct, frozen=True):
-    """Verify and write a piece whose transfer took `elapsed_s`."""
+class RecordPiece(Struct, frozen=True):
+    """Make available a piece that has been written, and whose transfer took `elapsed_s`."""
 
     parent: NodeId
     index: int
-    request_id: int
     elapsed_s: float
 
 
@@ -215,7 +214,7 @@ class FinishDownload(Struct, frozen=True):
 Effect = (
     ConnectToParent
     | FetchPiece
-    | VerifyPiece
+    | RecordPiece
     | CancelPieceRequest
     | DropParent
     | SendHave

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -32,6 +31,7 @@ from gossipcache.transfer.download.events import (
     DemandChanged,
     DiagnoseStall,
     DigestTreeReady,
+    DiskBusy,
     DropParent,
     Effect,
     Event,
@@ -40,11 +40,11 @@ from gossipcache.transfer.download.events import (
     ParentLost,
     ParentRefused,
     ParentsAssigned,
-    PieceChecked,
+    PieceReceived,
     RateLimitChanged,
+    RecordPiece,
     SendHave,
     StoreReady,
-    VerifyPiece,
 )
 from gossipcache.transfer.download.progress import (
     DownloadProgress,
@@ -55,16 +55,16 @@ from gossipcache.transfer.download.progress import (
     StallDiagnoser,
     StallVerdict,
 )
-from gossipcache.transfer.download.writer import WRITER_THREADS, PieceCheckResult, PieceWriter
+from gossipcache.transfer.download.writer import IncomingPiece, PieceWriter
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
 PIECE_REPORT_INTERVAL_S = 0.25
-BUFFER_POOL_BYTES = 40 * 2**20
-"""Memory for in-flight pieces, shared by all downloads of a node."""
-MAX_BUFFERS_PER_DOWNLOAD = 32
+REQUESTS_PER_THREAD = 16
+BUFFER_BYTES_PER_THREAD = 40 * 2**20
+"""Bounds the requests of all downloads. Each may occupy a connection, which buffers two leaves."""
 
 StallJudge = Callable[[Sequence[ParentFault], float, bool], Awaitable[StallVerdict]]
 """A `StallDiagnoser` for a whole download, which may serve several manifests."""
@@ -164,52 +164,6 @@ class LivePieces:
             event.set()
 
 
-class PieceBufferPool:
-    """A pool of receive buffers, keyed by size. Not thread-safe.
-
-    Page faults make a new buffer more expensive than hashing its contents, so we reuse buffers for
-    as long as any download is running.
-    """
-
-    def __init__(self, limit_bytes: int = BUFFER_POOL_BYTES) -> None:
-        self._limit_bytes = limit_bytes
-        self._download_count = 0
-        self._free: dict[int, list[memoryview]] = {}
-
-    @contextmanager
-    def track_download(self) -> Iterator[None]:
-        """Register a running download for the duration of the block.
-
-        The pool is emptied when the last download exits.
-        """
-        self._download_count += 1
-        try:
-            yield
-        finally:
-            self._download_count -= 1
-            if not self._download_count:
-                self._free.clear()
-
-    def max_buffers_per_download(self, piece_size: int) -> int:
-        """Return how many buffers each running download may hold, which is at least one."""
-        share_bytes = self._limit_bytes // max(1, self._download_count)
-        return max(1, min(MAX_BUFFERS_PER_DOWNLOAD, share_bytes // piece_size))
-
-    def acquire(self, piece_size: int) -> memoryview:
-        """Return a buffer of `piece_size` bytes with arbitrary contents.
-
-        Buffers are reused in LIFO order, since the most recent may still be in the CPU cache.
-        """
-        free = self._free.get(piece_size)
-        return free.pop() if free else memoryview(bytearray(piece_size))
-
-    def release(self, buffer: memoryview) -> None:
-        """Return a buffer to the pool. Nothing may write to it afterwards."""
-        free = self._free.setdefault(len(buffer), [])
-        if len(free) < self.max_buffers_per_download(len(buffer)):
-            free.append(buffer)
-
-
 @dataclass(slots=True)
 class _ParentTransferStats:
     """The pieces and failures of one parent since the last report to the scheduler."""
@@ -296,7 +250,13 @@ class Downloader:
         self.diagnose_stall = diagnose_stall
         self.live_pieces = LivePieces()
         """The pieces written so far, shared with `PieceServer` so that it can serve them early."""
-        self.buffers = PieceBufferPool()
+        self._running_count = 0
+
+    def compute_request_budget(self, blob: BlobInfo) -> int:
+        """Return how many requests a running download may have in flight, which is at least one."""
+        share_bytes = self.limits.thread_count * BUFFER_BYTES_PER_THREAD // self._running_count
+        limit = self.limits.thread_count * REQUESTS_PER_THREAD
+        return max(1, min(limit, share_bytes // (2 * blob.leaf_size)))
 
     async def download(
         self,
@@ -330,9 +290,13 @@ class Downloader:
         """
         demand = demand or PieceDemand()
         judge_stall = judge_stall or partial(self.diagnose_stall, signed)
-        with self.store.lease(signed.blob_id), self.buffers.track_download():
-            runner = _DownloadRunner(self, signed, swarm, demand, references, into, judge_stall)
-            return await runner.run()
+        self._running_count += 1
+        try:
+            with self.store.lease(signed.blob_id):
+                runner = _DownloadRunner(self, signed, swarm, demand, references, into, judge_stall)
+                return await runner.run()
+        finally:
+            self._running_count -= 1
 
 
 class _DownloadRunner:
@@ -363,23 +327,24 @@ class _DownloadRunner:
         self._signed = signed
         self._blob = signed.manifest.blob
         self._parent_source = swarm
-        self._buffers = downloader.buffers
-        self._budget = self._buffers.max_buffers_per_download(self._blob.piece_size)
+        self._budget = downloader.compute_request_budget(self._blob)
         limiter = downloader.limits.download.create_limiter(signed.task_id)
         rng = downloader.env.rng
         self._core = DownloadCore(
-            self._config, self._blob, self._budget, rng, limiter, trio.current_time()
+            self._config,
+            self._blob,
+            self._budget,
+            rng,
+            limiter,
+            trio.current_time(),
+            downloader.limits.thread_count,
         )
         self._digest_tree = SharedDigestTree(self._blob)
         self._stats = DownloadStats(self._blob)
-        self._writer = PieceWriter(
-            self._workers, downloader.store, self._blob, into, self._on_piece_checked
-        )
+        self._writer = PieceWriter(self._workers, downloader.store, self._blob, into)
         self._is_cached = into is None
         self._live_pieces = downloader.live_pieces if self._is_cached else LivePieces()
         self._connections: dict[NodeId, ParentConnection] = {}
-        self._receiving: dict[int, tuple[NodeId, memoryview]] = {}
-        """The parent and receive buffer of each request in flight."""
         self._is_copying = False
         """Whether pieces are still being copied from other local blobs."""
         self._timer_scope = trio.CancelScope()
@@ -411,8 +376,6 @@ class _DownloadRunner:
             self._spawn(self._watch_demand)
             self._spawn(self._open_store_and_deduplicate)
             self._spawn(self._report_loop)
-            for _ in range(WRITER_THREADS):
-                self._spawn(self._writer.run)
             self._spawn(self._timer_loop)
         if self._error is None:
             await self._finalize()
@@ -436,7 +399,6 @@ class _DownloadRunner:
         self._stop()
 
     def _stop(self) -> None:
-        self._writer.clear_queue()
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
 
@@ -476,6 +438,8 @@ class _DownloadRunner:
         self._stats.record_resumed(resumed)
         self._live_pieces.register(self._signed.blob_id, resumed)
         self._notify_progress()
+        if self._demand.compute_digest is not None:
+            self._spawn(self._hash_loop)
         if not resumed.complete and self._blob.leaf_count > 1:
             dedup = await self._workers.run(self._find_local_duplicates)
             self._is_copying = dedup.may_share_files or bool(dedup.copyable_pieces)
@@ -484,11 +448,19 @@ class _DownloadRunner:
         if self._is_copying:
             await self._copy_local_duplicates(dedup)
 
-    # Deduplication
+    async def _hash_loop(self) -> None:
+        while True:
+            if not await self._writer.hash_next_piece(self._present_pieces):
+                await self._live_pieces.wait_for_change(self._signed.blob_id)
+
+    @property
+    def _present_pieces(self) -> int:
+        return self._live_pieces.get_bitmap(self._signed.blob_id) or 0
 
     def _has_piece(self, index: int) -> bool:
-        pieces = self._live_pieces.get_bitmap(self._signed.blob_id)
-        return pieces is not None and bool(pieces >> index & 1)
+        return bool(self._present_pieces >> index & 1)
+
+    # Deduplication
 
     @property
     def _listing_pieces(self) -> int:
@@ -508,7 +480,7 @@ class _DownloadRunner:
 
         def copy() -> bool:
             piece = dedup.read_piece(index)
-            return piece is not None and self._writer.verify_and_write(index, piece)
+            return piece is not None and self._writer.write_piece(index, piece)
 
         while not self._demand.fetch_all:
             await self._demand.wait_for_change()
@@ -520,6 +492,7 @@ class _DownloadRunner:
             is_copied = not self._has_piece(index) and await self._workers.run(copy)
             if is_copied and not self._has_piece(index):
                 self._stats.record_copied(index)
+                self._writer.record_piece(index)
                 self._live_pieces.add(self._signed.blob_id, index)
                 self._parent_source.report_pieces((index,) if self._is_cached else (), ())
                 self._notify_progress()
@@ -556,7 +529,7 @@ class _DownloadRunner:
     def _handle_event(self, event: Event, now: float) -> list[Effect]:
         if isinstance(event, ParentLost | ParentRefused):
             self._on_parent_lost(event)
-        budget = self._buffers.max_buffers_per_download(self._blob.piece_size)
+        budget = self._downloader.compute_request_budget(self._blob)
         if budget == self._budget:
             return self._core.handle_event(event, now)
         self._budget = budget
@@ -574,6 +547,8 @@ class _DownloadRunner:
         for node, connection in self._connections.items():
             if received_bytes := connection.poll_received_bytes():
                 effects += self._core.handle_event(BytesReceived(node, received_bytes), now)
+            if connection.is_writing:
+                effects += self._core.handle_event(DiskBusy(node), now)
         return effects + self._core.handle_timeout(now)
 
     def _apply_effect(self, effect: Effect) -> None:
@@ -581,18 +556,12 @@ class _DownloadRunner:
             case ConnectToParent(parent, connections):
                 self._connect_to_parent(parent, connections)
             case FetchPiece(parent, slot, index, request_id):
-                buffer = self._buffers.acquire(self._blob.piece_size)
-                self._receiving[request_id] = (parent, buffer)
-                view = buffer[: self._blob.piece_length(index)]
-                self._connections[parent].request_piece(slot, request_id, index, view)
-            case VerifyPiece(request_id=request_id):
-                _, buffer = self._receiving.pop(request_id)
-                length = self._blob.piece_length(effect.index)
-                is_awaited = bool(self._demand.priority_pieces >> effect.index & 1)
-                self._writer.enqueue(effect, buffer, length, is_priority=is_awaited)
+                on_finished = partial(self._on_piece_finished, request_id)
+                sink = IncomingPiece(self._writer, self._blob, index, on_finished)
+                self._connections[parent].request_piece(slot, request_id, index, sink)
+            case RecordPiece():
+                self._record_piece(effect)
             case CancelPieceRequest(parent, slot, request_id):
-                # Do not return the buffer to the pool, because data may still be written to it.
-                del self._receiving[request_id]
                 self._connections[parent].cancel_request(slot, request_id)
             case SendHave(parent, pieces):
                 self._connections[parent].send_have(pieces)
@@ -613,7 +582,6 @@ class _DownloadRunner:
 
     def _on_parent_lost(self, event: ParentLost | ParentRefused) -> None:
         self._connections.pop(event.parent, None)
-        self._discard_receive_buffers(event.parent)
         match event:
             case ParentRefused(code="busy") | ParentLost(graceful=True):
                 return
@@ -628,15 +596,10 @@ class _DownloadRunner:
 
     def _disconnect_from_parent(self, node: NodeId, fault: str | None) -> None:
         self._connections.pop(node).close()
-        self._discard_receive_buffers(node)
         if fault is not None:
             self._metrics.count("parents_dropped")
             self._stats.record_failure(node)
             self._parent_source.report_failure(node, fault)
-
-    def _discard_receive_buffers(self, node: NodeId) -> None:
-        for request_id in [key for key, value in self._receiving.items() if value[0] == node]:
-            del self._receiving[request_id]
 
     async def _diagnose_stall(self, effect: DiagnoseStall) -> None:
         """Report the reason for a stall to callers, or raise an error if it is fatal."""
@@ -652,35 +615,32 @@ class _DownloadRunner:
 
     # Pieces
 
-    def _on_piece_checked(self, checked: PieceCheckResult) -> None:
-        check = checked.check
-        self._buffers.release(checked.buffer)
-        try:
-            if checked.valid:
-                self._record_piece(check)
-            else:
-                self._metrics.count("pieces_rejected")
-        except Exception as error:
-            self._fail(error)
-        self._dispatch_event(PieceChecked(check.request_id, checked.valid))
+    def _on_piece_finished(self, request_id: int, piece: IncomingPiece) -> None:
+        if piece.error is not None:
+            self._fail(piece.error)
+            return
+        if not piece.is_valid:
+            self._metrics.count("pieces_rejected")
+        self._dispatch_event(PieceReceived(request_id, piece.is_valid))
 
-    def _record_piece(self, check: VerifyPiece) -> None:
-        if self._has_piece(check.index):
+    def _record_piece(self, piece: RecordPiece) -> None:
+        if self._has_piece(piece.index):
             return  # Already copied from a local blob.
-        length = self._blob.piece_length(check.index)
+        length = self._blob.piece_length(piece.index)
         self._metrics.count("pieces_received")
         self._metrics.count("piece_received_bytes", length)
         self._metrics.received.add(length)
         is_first = not self._stats.done_bytes
         self._stall_reason = ""
-        self._stats.record_received(check.parent, check.index, check.elapsed_s)
-        self._live_pieces.add(self._signed.blob_id, check.index)
+        self._stats.record_received(piece.parent, piece.index, piece.elapsed_s)
+        self._writer.record_piece(piece.index)
+        self._live_pieces.add(self._signed.blob_id, piece.index)
         if is_first:
             self._report_to_scheduler()
         self._notify_progress()
 
     def _notify_progress(self) -> None:
-        self._demand.present_pieces = self._live_pieces.get_bitmap(self._signed.blob_id) or 0
+        self._demand.present_pieces = self._present_pieces
         if self._demand.on_progress is not None:
             self._demand.on_progress(
                 replace(self._stats.build_progress(), waits_for=self._stall_reason)

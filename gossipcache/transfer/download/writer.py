@@ -1,12 +1,15 @@
-"""Verify downloaded pieces and write them to disk in worker threads."""
+"""Verify downloaded pieces and write them to disk.
+
+Each leaf is verified and written by the thread that received it, while it is still in the CPU
+cache, so a piece is never held in memory. Only verified leaves are written, which makes it safe for
+several parents to deliver the same piece concurrently.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import threading
-from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 
 import trio
@@ -17,29 +20,43 @@ from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.download.events import VerifyPiece
-from gossipcache.transfer.files.chunks import write_sparse
-from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.files.chunks import CHUNK_BYTES, read_chunks, write_sparse
+from gossipcache.transfer.merkle import DigestTree, hash_leaf
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
-WRITER_THREADS = 2
-"""One thread can hash while the other writes. More threads would only contend for the file."""
-_MAX_DEFERRED_HASHES_PER_FEED = 4
-"""The maximum number of deferred pieces to hash whenever a new piece arrives."""
-_REORDER_BUFFER_BYTES = 8 * 2**20
-"""Memory for out-of-order pieces. With two connections, most are only one position early."""
-_REORDER_WINDOW_PIECES = 16
-"""Pieces further ahead of the hash position than this are read back from the file later."""
 
+class IncomingPiece:
+    """The `PieceSink` for one request.
 
-@dataclass(frozen=True, slots=True)
-class PieceCheckResult:
-    """The outcome of verifying one piece. `buffer` may now be reused."""
+    Attributes:
+        is_valid: False once a leaf has failed verification.
+        error: The exception that a write raised, if any.
+    """
 
-    check: VerifyPiece
-    buffer: memoryview
-    valid: bool
+    def __init__(
+        self,
+        writer: PieceWriter,
+        blob: BlobInfo,
+        index: int,
+        on_finished: Callable[[IncomingPiece], None],
+    ) -> None:
+        self.size, self.chunk_size = blob.piece_length(index), blob.leaf_size
+        self.is_valid = True
+        self.error: Exception | None = None
+        self._writer = writer
+        self._leaves = iter(blob.get_leaves(index))
+        self._on_finished = on_finished
+
+    def write(self, chunk: memoryview) -> None:
+        if self.is_valid and self.error is None:
+            try:
+                self.is_valid = self._writer.write_leaf(next(self._leaves), chunk)
+            except Exception as error:
+                self.error = error
+
+    def finish(self) -> None:
+        self._on_finished(self)
 
 
 class PieceWriter:
@@ -49,28 +66,20 @@ class PieceWriter:
     """
 
     def __init__(
-        self,
-        workers: WorkerPool,
-        store: Store,
-        blob: BlobInfo,
-        into: DiskFile | None,
-        on_checked: Callable[[PieceCheckResult], None],
+        self, workers: WorkerPool, store: Store, blob: BlobInfo, into: DiskFile | None
     ) -> None:
-        """Create a writer that writes to the store, or to the preallocated file `into`.
-
-        `on_checked` runs on the event loop and must not raise.
-        """
+        """Create a writer that writes to the store, or to the preallocated file `into`."""
         self._workers = workers
         self._store = store
         self._blob = blob
         self._blob_id = blob.blob_id
         self._into = into
-        self._on_checked = on_checked
-        self._queue: deque[Callable[[], PieceCheckResult]] = deque()
-        self._idle_workers = trio.lowlevel.ParkingLot()
+        self._is_stopped = False
+        self._active_writes = 0
+        self._writes_changed = threading.Condition(threading.Lock())
         self._tree: DigestTree | None = None
         self._file: DiskFile | None = None
-        self._content_hasher: OutOfOrderHasher | None = None
+        self._content_hasher: _PrefixHasher | None = None
         self._unsynced: list[int] = []
         """Pieces written since the last checkpoint."""
         self._can_checkpoint = into is None
@@ -126,8 +135,7 @@ class PieceWriter:
             resumed = stored.have
         resumed = self._fill_zero_pieces(resumed)
         if compute_digest is not None:
-            self._content_hasher = OutOfOrderHasher(self._blob, compute_digest, self._file)
-            self._content_hasher.add_existing_pieces(list(resumed))
+            self._content_hasher = _PrefixHasher(self._blob, compute_digest, self._file)
         return resumed
 
     def _fill_zero_pieces(self, present: PieceSet) -> PieceSet:
@@ -143,49 +151,56 @@ class PieceWriter:
 
     # Pieces
 
-    def enqueue(
-        self, check: VerifyPiece, buffer: memoryview, size: int, *, is_priority: bool = False
-    ) -> None:
-        """Queue the piece in `buffer[:size]` for verification.
-
-        If `is_priority` is set, it goes to the front of the queue.
-        """
-        add = self._queue.appendleft if is_priority else self._queue.append
-        add(partial(self._verify_and_write_queued_piece, check, buffer, size))
-        self._idle_workers.unpark()
-
-    async def run(self) -> None:
-        """Process queued pieces in one worker thread until cancelled or a write fails.
-
-        The thread takes pieces from the queue itself, so a busy event loop does not starve it.
-        """
-        while True:
-            if not self._queue:
-                await self._idle_workers.park()
-            await self._workers.drain_queue(self._queue, self._on_checked)
-
-    def clear_queue(self) -> None:
-        """Discard the queued pieces that no worker has started to process."""
-        self._queue.clear()
-
-    def _verify_and_write_queued_piece(
-        self, check: VerifyPiece, buffer: memoryview, size: int
-    ) -> PieceCheckResult:
-        return PieceCheckResult(check, buffer, self.verify_and_write(check.index, buffer[:size]))
-
-    def verify_and_write(self, index: int, data: memoryview) -> bool:
-        """Write piece `index` if `data` matches its digest, and return whether it did.
+    def write_leaf(self, leaf: int, data: memoryview) -> bool:
+        """Write a leaf if `data` matches its digest, and return whether it does.
 
         This method blocks, and is safe to call from several threads.
         """
         assert self._tree is not None
-        if not self._tree.verify_piece(self._blob, index, data):
+        if hash_leaf(data) != self._tree.get_leaf_digest(leaf):
             return False
-        offset = index * self._blob.piece_size
-        write_sparse(self.file.write_at, offset, data, self.file.punch_hole)
-        if self._content_hasher is not None:
-            self._content_hasher.feed(index, data)
+        with self._writes_changed:
+            if self._is_stopped:
+                return True
+            self._active_writes += 1
+        try:
+            offset = leaf * self._blob.leaf_size
+            write_sparse(self.file.write_at, offset, data, self.file.punch_hole)
+        finally:
+            with self._writes_changed:
+                self._active_writes -= 1
+                if self._is_stopped:
+                    self._writes_changed.notify_all()
+        return True
+
+    def write_piece(self, index: int, data: memoryview) -> bool:
+        """Call `write_leaf` for each leaf of a piece, and return whether all of them are valid."""
+        size = self._blob.leaf_size
+        leaves = enumerate(self._blob.get_leaves(index))
+        return all(self.write_leaf(leaf, data[n * size : (n + 1) * size]) for n, leaf in leaves)
+
+    def record_piece(self, index: int) -> None:
+        """Include a piece whose leaves have all been written in the next checkpoint."""
         self._unsynced.append(index)
+
+    def _stop_writes(self) -> None:
+        """Wait for the writes in progress, and ignore later ones.
+
+        A cancelled request may still be delivering a leaf, in a thread that we do not own.
+        """
+        with self._writes_changed:
+            self._is_stopped = True
+            self._writes_changed.wait_for(lambda: not self._active_writes)
+
+    async def hash_next_piece(self, present: int) -> bool:
+        """Add the next piece to the content digest if it is in the bitmap `present`.
+
+        Returns False if there is nothing to hash.
+        """
+        hasher = self._content_hasher
+        if hasher is None or not present >> hasher.piece_count & 1:
+            return False
+        await self._workers.run(hasher.add_next_piece)
         return True
 
     async def checkpoint(self) -> None:
@@ -208,12 +223,13 @@ class PieceWriter:
 
     async def finalize(self) -> None:
         """Make the blob readable. Call this after every piece has been written."""
-        if self._into is None:
-            await self._workers.run(self._finalize)
+        await self._workers.run(self._finalize)
 
     def _finalize(self) -> None:
-        hasher = self._content_hasher
-        self._store.finish_download(self._blob_id, [] if hasher is None else [hasher.finish()])
+        self._stop_writes()
+        if self._into is None:
+            hasher = self._content_hasher
+            self._store.finish_download(self._blob_id, [] if hasher is None else [hasher.finish()])
 
     async def sync(self) -> None:
         """Make a finalized blob durable, and disable further checkpoints.
@@ -239,6 +255,8 @@ class PieceWriter:
         """
         if self._file is None:
             return
+        if not self._is_stopped:
+            await self._workers.run(self._stop_writes)
         try:
             if self._into is None and not self._is_synced:
                 await self._workers.run(self._mark_incomplete if failed else self._sync)
@@ -250,109 +268,27 @@ class PieceWriter:
             await self._workers.run(self._file.close)
 
 
-class OutOfOrderHasher:
-    """A thread-safe SHA-256 or BLAKE3 hasher for content whose pieces arrive in any order.
-
-    A piece that arrives in sequence is hashed from memory. A few early pieces are buffered, and the
-    rest are read back from the file later.
-    """
+class _PrefixHasher:
+    """A SHA-256 or BLAKE3 hasher that reads pieces back from the file, in order."""
 
     def __init__(self, blob: BlobInfo, scheme: str, file: DiskFile) -> None:
+        self.piece_count = 0
+        """The number of pieces hashed so far."""
         self._blob = blob
         self._file = file
         self._scheme = scheme
         self._state = hashlib.sha256() if scheme == "sha256" else blake3()
-        self._next_index = 0
-        self._pending: set[int] = set()
-        self._buffered: dict[int, memoryview] = {}
-        """Copies of the pending pieces that fit in the reorder buffer."""
-        self._free_buffers: list[memoryview] = []
-        self._buffers_available = _REORDER_BUFFER_BYTES // blob.piece_size
-        self._pending_lock = threading.Lock()
-        self._hash_lock = threading.Lock()
-        self._scratch: bytearray | None = None
+        self._buffer = memoryview(bytearray(min(CHUNK_BYTES, blob.piece_size)))
 
-    def is_beyond_window(self, index: int) -> bool:
-        """Return whether piece `index` is too far ahead to be buffered in memory.
-
-        Such a piece is read back from the file later.
-        """
-        return index > self._next_index + _REORDER_WINDOW_PIECES
-
-    def feed(self, index: int, data: memoryview) -> None:
-        """Hash or defer a piece that has already been verified and written to the file.
-
-        This waits for another thread only when that is cheaper than reading the piece back.
-        """
-        blocking = not self._buffers_available and not self.is_beyond_window(index)
-        if not self._hash_lock.acquire(blocking=blocking):
-            self._defer_piece(index, data)
-            return
-        try:
-            self._hash_deferred_pieces(
-                _REORDER_WINDOW_PIECES if blocking else _MAX_DEFERRED_HASHES_PER_FEED
-            )
-            if index == self._next_index:
-                self._state.update(data)
-                self._next_index += 1
-            else:
-                self._defer_piece(index, data)
-            self._hash_deferred_pieces(_MAX_DEFERRED_HASHES_PER_FEED)
-        finally:
-            self._hash_lock.release()
+    def add_next_piece(self) -> None:
+        offset = self.piece_count * self._blob.piece_size
+        size = self._blob.piece_length(self.piece_count)
+        for chunk in read_chunks(self._file, offset, size, self._buffer):
+            self._state.update(chunk)
+        self.piece_count += 1
 
     def finish(self) -> str:
         """Hash the rest of the complete file, and return its digest as `scheme:hex`."""
-        with self._hash_lock:
-            while self._next_index < self._blob.piece_count:
-                self._hash_next_piece()
-            return f"{self._scheme}:{self._state.hexdigest()}"
-
-    def add_existing_pieces(self, pieces: list[int]) -> None:
-        """Register pieces that were already in the file when the download started."""
-        with self._pending_lock:
-            self._pending.update(pieces)
-
-    def _defer_piece(self, index: int, data: memoryview) -> None:
-        size = self._blob.piece_size
-        with self._pending_lock:
-            if not self._buffers_available or self.is_beyond_window(index):
-                self._pending.add(index)
-                return
-            self._buffers_available -= 1
-            copy = self._free_buffers.pop() if self._free_buffers else memoryview(bytearray(size))
-        copy[: len(data)] = data
-        with self._pending_lock:
-            self._buffered[index] = copy
-            self._pending.add(index)
-
-    def _hash_deferred_pieces(self, limit: int) -> None:
-        for _ in range(limit):
-            with self._pending_lock:
-                if self._next_index not in self._pending:
-                    return
-            self._hash_next_piece()
-
-    def _hash_next_piece(self) -> None:
-        with self._pending_lock:
-            buffer = self._buffered.pop(self._next_index, None)
-        if buffer is None:
-            self._hash_next_piece_from_file()
-        else:
-            self._state.update(buffer[: self._blob.piece_length(self._next_index)])
-            with self._pending_lock:
-                self._free_buffers.append(buffer)
-                self._buffers_available += 1
-        self._next_index += 1
-
-    def _hash_next_piece_from_file(self) -> None:
-        if self._scratch is None:
-            self._scratch = bytearray(min(2**20, self._blob.piece_size))
-        offset = self._next_index * self._blob.piece_size
-        end = offset + self._blob.piece_length(self._next_index)
-        while offset < end:
-            part = memoryview(self._scratch)[: end - offset]
-            if self._file.read_into(offset, part) != len(part):
-                raise IntegrityError("unexpected end of file: the file was truncated")
-            self._state.update(part)
-            offset += len(part)
+        while self.piece_count < self._blob.piece_count:
+            self.add_next_piece()
+        return f"{self._scheme}:{self._state.hexdigest()}"

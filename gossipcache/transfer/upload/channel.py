@@ -294,7 +294,7 @@ class UploadSession:
             await self._channel.send_piece(request_id, self._blob.file, offset, count, throttle)
         if scope.cancelled_caught:
             raise NodeUnreachable("timed out sending a piece to a child")
-        self._limits.slots.record_duration(trio.current_time() - started_at)
+        self._limits.slots.record_duration(trio.current_time() - started_at, count)
         self._metrics.count("pieces_sent")
         self._metrics.count("piece_sent_bytes", count)
         self._metrics.sent.add(count)

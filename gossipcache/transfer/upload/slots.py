@@ -26,6 +26,8 @@ TARGET_CONCURRENT_UPLOADS = 4
 """Enough active uploads to saturate the link, but few enough that each one is fast."""
 MAX_UPLOADS_PER_CHILD = 8
 """Keeps the uploads to a slow child from piling up and occupying every slot."""
+CPU_BOUND_BYTES_PER_S = 400 * 2**20
+"""Uploads that are each this fast are limited by their threads, so that more of them help."""
 SLOW_UPLOAD_FACTOR = 3.0
 INITIAL_SLOW_THRESHOLD_S = 1.0
 """The duration after which an upload counts as slow, until an average has been measured."""
@@ -34,9 +36,14 @@ DURATION_EWMA_WEIGHT = 0.2
 
 
 class UploadSlots(Generic[T]):
-    """A fair queue for `capacity` upload slots. A value of type `T` identifies an upload."""
+    """A fair queue for `capacity` upload slots. A value of type `T` identifies an upload.
 
-    def __init__(self, capacity: int) -> None:
+    While uploads are limited by the CPU, up to `sender_threads` of them are active.
+    """
+
+    def __init__(self, capacity: int, sender_threads: int = 2) -> None:
+        self._sender_threads = sender_threads
+        self._average_bytes = 0.0
         self.capacity = capacity
         """The number of slots. It may be lowered at any time without interrupting uploads."""
         self.waiting_count = 0
@@ -62,14 +69,15 @@ class UploadSlots(Generic[T]):
         """Assign free slots, and return the uploads that may start."""
         granted: list[T] = []
         active = self._list_active_children(now)
+        is_cpu_bound = self._average_bytes > CPU_BOUND_BYTES_PER_S * (self._average_duration_s or 0)
+        threads = self._sender_threads if is_cpu_bound else 0
         while self._waiting and len(self._running) < self.capacity:
             child = min(self._waiting, key=self._running_by_child.__getitem__)
             # A child's extra uploads must not crowd out a child that has none.
             active_count = len(active) if self._running_by_child[child] else len(set(active))
-            if (
-                active_count >= TARGET_CONCURRENT_UPLOADS
-                or self._running_by_child[child] >= MAX_UPLOADS_PER_CHILD
-            ):
+            if active_count >= max(TARGET_CONCURRENT_UPLOADS, threads) or self._running_by_child[
+                child
+            ] >= max(MAX_UPLOADS_PER_CHILD, threads):
                 break
             active.append(child)
             queue = self._waiting.pop(child)
@@ -98,13 +106,14 @@ class UploadSlots(Generic[T]):
         ends = (since + self._slow_threshold_s for since in self._running.values())
         return min((at for at in ends if at > now), default=None)
 
-    def record_duration(self, seconds: float) -> None:
-        """Add the duration of a piece upload to the moving average.
+    def record_duration(self, seconds: float, size_bytes: int = 0) -> None:
+        """Add the duration and size of a piece upload to the moving averages.
 
         Do not record control messages, because they would make every piece look slow.
         """
         average_s = seconds if self._average_duration_s is None else self._average_duration_s
         self._average_duration_s = average_s + DURATION_EWMA_WEIGHT * (seconds - average_s)
+        self._average_bytes += DURATION_EWMA_WEIGHT * (size_bytes - self._average_bytes)
 
     def release(self, child: NodeId, upload: T) -> None:
         """Free the slot of `upload`, or remove it from the queue."""

@@ -32,6 +32,7 @@ from gossipcache.transfer.download.events import (
     DemandChanged,
     DiagnoseStall,
     DigestTreeReady,
+    DiskBusy,
     DropParent,
     Effect,
     Event,
@@ -41,14 +42,13 @@ from gossipcache.transfer.download.events import (
     ParentLost,
     ParentRefused,
     ParentsAssigned,
-    PieceChecked,
     PieceReceived,
+    RecordPiece,
     RequestQueued,
     RequestRejected,
     SendHave,
     StoreReady,
     SuperSeedingAnnounced,
-    VerifyPiece,
 )
 from tests.fakes.manifests import PIECE
 from tests.transfer.swarms import BUDGET, FakeParent, SwarmSimulation
@@ -121,7 +121,6 @@ def test_equal_parents_are_used_round_robin_when_budget_is_small() -> None:
         requested += core.handle_event(ParentHasPieces(node, 0b1111), 0.0)
     for request_id in (1, 2, 3):
         requested += core.handle_event(PieceReceived(request_id), float(request_id))
-        requested += core.handle_event(PieceChecked(request_id, valid=True), float(request_id))
     asked_of = [effect.parent for effect in requested if isinstance(effect, FetchPiece)]
     assert asked_of == [A, B, C, A]
 
@@ -224,7 +223,6 @@ def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
     assert requested_pieces(core.handle_event(ParentHasPieces(A, 0b1111), 0.0)) == [0]
     for index in (1, 2, 3):
         core.handle_event(PieceReceived(index), 100.0 * index - 90.0)
-        core.handle_event(PieceChecked(index, valid=True), 100.0 * index - 90.0)
         assert core.next_timeout() == 100.0 * index, "until then nothing is missed"
         assert requested_pieces(core.handle_timeout(100.0 * index)) == [index]
     due = core.next_timeout()
@@ -244,7 +242,7 @@ def test_piece_duration_excludes_time_spent_on_previous_piece() -> None:
     core.handle_event(ParentHasPieces(A, 0b1111), 0.0)
     for request_id in (1, 2):
         check, *_ = core.handle_event(PieceReceived(request_id), float(request_id))
-        assert isinstance(check, VerifyPiece)
+        assert isinstance(check, RecordPiece)
         assert check.elapsed_s == 1.0
 
 
@@ -388,7 +386,7 @@ def test_partial_parent_gets_two_requests_until_first_piece_arrives() -> None:
     first = core.handle_event(ParentHasPieces(A, (1 << 20) - 1), 0.0)
     assert len(requested_pieces(first)) == 2
     check, *more = core.handle_event(PieceReceived(1), 0.1)
-    assert isinstance(check, VerifyPiece)
+    assert isinstance(check, RecordPiece)
     assert more, "its speed is known now"
 
 
@@ -541,7 +539,7 @@ def test_queued_request_is_duplicated_and_cancelled_on_arrival() -> None:
     requested = core.handle_event(ParentHasPieces(B, 0b1111), 1.0)
     assert requested == [FetchPiece(B, 0, 0, request_id=3), FetchPiece(B, 0, 1, request_id=4)]
     check, *others = core.handle_event(PieceReceived(3), 2.0)
-    assert check == VerifyPiece(B, 0, 3, elapsed_s=1.0)
+    assert check == RecordPiece(B, 0, elapsed_s=1.0)
     assert others == [CancelPieceRequest(A, 0, 1)]
 
 
@@ -564,7 +562,7 @@ def test_queue_timeout_restarts_after_idle_period() -> None:
     assert core.handle_event(ParentHasPieces(A, 0b0010), later) == [
         FetchPiece(A, 0, 1, request_id=3)
     ]
-    assert drop_effects(core.handle_timeout(later + 1.0)) == []
+    assert drop_effects(core.handle_timeout(later + 1.0)) == [DropParent(B, None)]
 
 
 def test_dequeued_request_cancels_queued_duplicates() -> None:
@@ -664,7 +662,6 @@ def test_stalled_parent_is_used_again_after_it_responds(answer: Event) -> None:
     assert requested_pieces(core.handle_event(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle_timeout(stall_s)
     requested = core.handle_event(answer, stall_s + 1.0)
-    requested += core.handle_event(PieceChecked(1, valid=True), stall_s + 1.0)
     assert len(requested_pieces(requested)) == 1
 
 
@@ -672,7 +669,6 @@ def test_idle_time_does_not_count_toward_piece_timeout() -> None:
     core = connected_core(A)
     core.handle_event(ParentHasPieces(A, 0b0001), 0.0)
     core.handle_event(PieceReceived(1), 1.0)
-    core.handle_event(PieceChecked(1, valid=True), 1.0)
     assert requested_pieces(core.handle_event(ParentHasPieces(A, 0b0010), 30.0)) == [1]
     assert drop_effects(core.handle_timeout(29.0 + PIECE_TIMEOUT_S)) == []
 
@@ -779,16 +775,6 @@ def test_stall_does_not_drop_parent_that_is_still_connecting() -> None:
     assert drop_effects(core.handle_timeout(15.0)) == [DropParent(A, None)]
 
 
-def test_valid_piece_does_not_clear_earlier_corruption_fault() -> None:
-    core = connected_core(A)
-    core.handle_event(ParentHasPieces(A, 0b11), 0.0)
-    for request_id in (1, 2):
-        core.handle_event(PieceReceived(request_id), 0.1)
-    core.handle_event(PieceChecked(1, valid=False), 0.2)
-    core.handle_event(PieceChecked(2, valid=True), 0.2)
-    assert [fault.cause for fault in core.collect_faults(0.3)] == ["damaged"]
-
-
 def test_total_time_in_upload_queues_is_bounded() -> None:
     malicious = FakeParent(queues_forever=True)
     swarm = SwarmSimulation(3, {A: malicious}).start().run(until=10_000.0)
@@ -835,7 +821,6 @@ def test_reconnect_backoff_grows_and_resets_after_valid_piece() -> None:
     core.handle_event(ChannelOpened(A, 0, 0.001), now)
     assert core.handle_event(ParentHasPieces(A, 0b1), now) == [FetchPiece(A, 0, 0, request_id=1)]
     core.handle_event(PieceReceived(1), now)
-    core.handle_event(PieceChecked(1, valid=True), now)
     core.handle_event(ParentLost(A), now)
     assert run_until_reconnect(core) <= now + 1.5
 
@@ -962,3 +947,29 @@ def test_partial_read_times_out_when_parent_stalls() -> None:
     swarm.run()
     assert swarm.timed_out_at is not None
     assert swarm.timed_out_at > 20.0 + TransferConfig().no_progress_timeout_s - 1
+
+
+def test_valid_piece_is_ignored_when_parent_was_banned() -> None:
+    core = connected_core(A)
+    core.handle_event(ParentHasPieces(A, 0b11), 0.0)
+    core.handle_event(PieceReceived(1, is_valid=False), 0.2)
+    assert core.handle_event(PieceReceived(2), 0.2) == []
+    assert [fault.cause for fault in core.collect_faults(0.3)] == ["damaged"]
+
+
+def test_parent_is_not_blamed_when_disk_is_busy() -> None:
+    core = connected_core(A)
+    core.handle_event(ParentHasPieces(A, 0b11), 0.0)
+    for now in range(4, 200, 4):
+        assert core.handle_event(DiskBusy(A), now) + core.handle_timeout(now) == []
+    assert core.collect_faults(200.0) == ()
+
+
+@pytest.mark.parametrize(("parents", "connections"), [((A,), 16), ((A, B, C), 5)])
+def test_receiver_threads_are_spread_over_parents(
+    parents: tuple[NodeId, ...], connections: int
+) -> None:
+    blob = SwarmSimulation(20, {}).manifest.manifest.blob
+    core = DownloadCore(TransferConfig(), blob, BUDGET, random.Random(0), receiver_threads=16)
+    effects = core.handle_event(ParentsAssigned(parents), 0.0)
+    assert effects == [ConnectToParent(parent, connections) for parent in parents]

@@ -2,16 +2,12 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-import weakref
-from collections.abc import Callable
-from contextlib import closing, nullcontext, suppress
-from functools import partial
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from pathlib import PurePath
 
 import pytest
 import trio
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, TaskNotFound
@@ -29,16 +25,14 @@ from gossipcache.protocol.messages.transfer import (
     PieceRequest,
 )
 from gossipcache.requests import LimitsChange
-from gossipcache.transfer.download import writer
+from gossipcache.transfer.download import runner
 from gossipcache.transfer.download.progress import DownloadProgress, StallVerdict
-from gossipcache.transfer.download.runner import PieceBufferPool, PieceDemand
-from gossipcache.transfer.download.writer import OutOfOrderHasher
+from gossipcache.transfer.download.runner import PieceDemand
 from gossipcache.transfer.upload import server
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
 from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import PIECE, build_digest_tree, manifest_for, random_content
-from tests.transfer.samples import StoreHarness
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 CONTENT = random_content(20 * PIECE + 1)
@@ -300,32 +294,6 @@ async def test_download_completes_when_parent_allows_only_one_channel(
     assert len(board.dialled) == 2, "the refused one is not dialled again"
 
 
-async def test_refused_requests_release_their_buffers(
-    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
-) -> None:
-    """A malicious parent could announce every piece and then refuse each request."""
-
-    class Memory(bytearray):
-        """A `bytearray` that supports weak references."""
-
-    class Counted(PieceBufferPool):
-        def acquire(self, piece_size: int) -> memoryview:
-            memory = Memory(piece_size)
-            taken.append(weakref.ref(memory))
-            return memoryview(memory)
-
-    taken: list[weakref.ref[Memory]] = []
-    child.downloader.buffers = Counted()
-    malicious = SwarmNode(board, "a")
-    malicious.links.register_channel_handler(partial(refuse_pieces, complete=True))
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(child.download, SIGNED, FakeSwarm(malicious.node_id))
-        await trio.sleep(5)
-        assert len(taken) >= 21
-        assert {memory() for memory in taken} == {None}
-        nursery.cancel_scope.cancel()
-
-
 @pytest.mark.parametrize("stays", [False, True])
 async def test_parent_without_pieces_is_not_reported_as_failed(
     board: FakeRpcNetwork, child: SwarmNode, stays: bool, autojump_clock: MockClock
@@ -362,8 +330,21 @@ async def test_download_fails_over_when_parent_dies(
     assert failed == {first.node_id}, "the schedulers hear of it"
 
 
+@asynccontextmanager
+async def run_other_download(node: SwarmNode) -> AsyncIterator[None]:
+    """Run a download without parents, which takes half of the buffer budget."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.download, manifest_for(b"other"), FakeSwarm())
+        await trio.testing.wait_all_tasks_blocked()
+        yield
+        nursery.cancel_scope.cancel()
+
+
 async def test_download_uses_buffer_budget_freed_by_other_download(
-    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork,
+    child: SwarmNode,
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def asked() -> int:
         sent = [message for near, _ in board.channels for message in near.sent]
@@ -371,9 +352,9 @@ async def test_download_uses_buffer_budget_freed_by_other_download(
 
     parent = make_holder(board, "a", LinkFaults(piece_s=10.0))
     swarm = FakeSwarm(parent.node_id)
-    buffers = child.downloader.buffers = PieceBufferPool(limit_bytes=2 * PIECE)
+    monkeypatch.setattr(runner, "BUFFER_BYTES_PER_THREAD", 2 * PIECE)
     async with trio.open_nursery() as nursery:
-        with buffers.track_download():
+        async with run_other_download(child):
             nursery.start_soon(child.download, SIGNED, swarm)
             await trio.sleep(2)
             assert asked() == 1
@@ -384,7 +365,10 @@ async def test_download_uses_buffer_budget_freed_by_other_download(
 
 
 async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
-    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork,
+    child: SwarmNode,
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     content = random_content(4 * PIECE)
     first, second = SwarmNode(board, "a"), SwarmNode(board, "b")
@@ -392,9 +376,9 @@ async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
         node.harness.import_bytes(content)
         node.serve(LinkFaults(piece_s=0.1))
     swarm = FakeSwarm(first.node_id)
-    child.downloader.buffers = PieceBufferPool(limit_bytes=4 * PIECE)
+    monkeypatch.setattr(runner, "BUFFER_BYTES_PER_THREAD", 4 * PIECE)
     async with trio.open_nursery() as nursery:
-        with child.downloader.buffers.track_download():  # Reserves half of the buffers.
+        async with run_other_download(child):
             nursery.start_soon(child.download, manifest_for(content), swarm)
             await trio.sleep(0.05)
         board.refuse(first.node_id)
@@ -549,38 +533,6 @@ async def test_download_completes_when_pieces_have_several_leaves(
     outcome = await child.download(signed, FakeSwarm(parent.node_id))
     assert child.harness.content() == content
     assert outcome.resumed_bytes == 500 * PIECE
-
-
-@settings(max_examples=30)
-@given(order=st.permutations(range(8)), present=st.sets(st.integers(0, 7)), kept=st.integers(0, 3))
-@example(order=[1, 0, 3, 4, 2, 5, 6, 7], present=set(), kept=2)  # Two pieces reuse a buffer.
-def test_hasher_accepts_pieces_in_any_order(order: list[int], present: set[int], kept: int) -> None:
-    content = random_content(7 * PIECE + 5)
-    digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-    blob = manifest_for(content).manifest.blob
-    harness = StoreHarness(SimDisk(), PurePath("/home"))
-    path = harness.write_source("data", content)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writer, "_REORDER_BUFFER_BYTES", kept * PIECE)
-        hasher = OutOfOrderHasher(blob, "sha256", harness.disk.open(path, "read"))
-    hasher.add_existing_pieces(sorted(present))
-    for index in order:
-        if index not in present:
-            hasher.feed(index, memoryview(content)[index * PIECE : (index + 1) * PIECE])
-    assert hasher.finish() == digest
-
-
-def test_buffers_are_shared_between_downloads() -> None:
-    buffers = PieceBufferPool(limit_bytes=16 * 100)
-    with buffers.track_download():
-        assert buffers.max_buffers_per_download(100) == 16
-        assert buffers.max_buffers_per_download(1000) == 1
-        assert buffers.max_buffers_per_download(1) == 32
-        with buffers.track_download():
-            assert buffers.max_buffers_per_download(100) == 8
-        first = buffers.acquire(100)
-        buffers.release(first)
-        assert buffers.acquire(100) is first
 
 
 async def test_all_children_complete_from_slow_parent_with_one_slot(

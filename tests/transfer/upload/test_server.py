@@ -42,7 +42,7 @@ from gossipcache.transfer.upload.server import DISK_ERROR_COOLDOWN_S, OPEN_BLOB_
 from gossipcache.transfer.upload.slots import TARGET_CONCURRENT_UPLOADS
 from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 from sim.storage.disk import SimDisk
-from tests.fakes.channels import FakeChannel, LinkFaults, PieceArrived, channel_pair
+from tests.fakes.channels import BufferSink, FakeChannel, LinkFaults, PieceArrived, channel_pair
 from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import (
     PIECE,
@@ -116,8 +116,8 @@ async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
     async with open_channel(parent) as channel:
         assert await send_open_blob(channel) == OpenBlobResponse(complete=True)
         buffers = [bytearray(1), bytearray(PIECE)]
-        channel.expect_piece(1, memoryview(buffers[0]))
-        channel.expect_piece(2, memoryview(buffers[1]))
+        channel.expect_piece(1, BufferSink(buffers[0]))
+        channel.expect_piece(2, BufferSink(buffers[1]))
         await channel.send(request(1, 10))
         await channel.send(request(2, 3))
         assert await channel.receive() == PieceArrived(1, 1)
@@ -183,7 +183,7 @@ async def test_partial_holder_announces_and_serves_new_pieces_immediately(
         parent.downloader.live_pieces.add(BLOB, 4)
         assert await channel.receive() == Have(first=0, bits=b"\x08")
         buffer = bytearray(PIECE)
-        channel.expect_piece(1, memoryview(buffer))
+        channel.expect_piece(1, BufferSink(buffer))
         await channel.send(request(1, 4))
         assert await channel.receive() == PieceArrived(1, PIECE)
         await channel.send(request(2, 5))
@@ -236,7 +236,7 @@ async def test_have_messages_are_flushed_after_last_response(
     parent.limits.update(LimitsChange(max_uploads=0))
     async with open_channel(parent) as channel:
         await send_open_blob(channel, follow=True)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 3))
         await wait_all_tasks_blocked()
         live_pieces.add(BLOB, 3)
@@ -269,7 +269,7 @@ async def test_queued_request_is_served_after_parent_download_stops(
     parent.limits.update(LimitsChange(max_uploads=0))
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         parent.harness.download(CONTENT, SIGNED, [4])
@@ -313,7 +313,7 @@ async def test_blob_is_served_while_any_name_refers_to_it(parent: SwarmNode) -> 
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
         parent.harness.delete()
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 4))
         assert await channel.receive() == PieceArrived(1, PIECE)
 
@@ -326,7 +326,7 @@ async def test_upload_obeys_rate_limit_of_any_referrer(
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
         parent.limits.update_task_limits(limited, TaskLimitsChange(upload_rate=PIECE // 10))
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 0))
         assert await channel.receive() == PieceArrived(1, PIECE)
     assert trio.current_time() == pytest.approx(10, rel=0.02)
@@ -348,7 +348,7 @@ async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) 
         await send_open_blob(channel)
         parent.harness.import_bytes(random_content(5 * PIECE, seed=1), generation=2)
         buffer = bytearray(PIECE)
-        channel.expect_piece(1, memoryview(buffer))
+        channel.expect_piece(1, BufferSink(buffer))
         await channel.send(request(1, 4))
         assert await channel.receive() == PieceArrived(1, PIECE)
     assert buffer == CONTENT[4 * PIECE : 5 * PIECE]
@@ -421,7 +421,7 @@ async def test_cancelled_request_is_not_served(
         await send_open_blob(channel)
         buffers = {request_id: bytearray(PIECE) for request_id in (1, 2, 3)}
         for request_id, buffer in buffers.items():
-            channel.expect_piece(request_id, memoryview(buffer))
+            channel.expect_piece(request_id, BufferSink(buffer))
             await channel.send(request(request_id, request_id))
         await channel.send(PieceCancel(request_id=2))
         assert await channel.receive() == PieceArrived(1, PIECE)
@@ -508,7 +508,7 @@ async def test_request_resets_idle_timeout(parent: SwarmNode, autojump_clock: Mo
         await send_open_blob(channel)
         for request_id in (1, 2, 3):
             await trio.sleep(0.9 * CHANNEL_IDLE_TIMEOUT_S)
-            channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
+            channel.expect_piece(request_id, BufferSink(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
             assert await channel.receive() == PieceArrived(request_id, PIECE)
         before = trio.current_time()
@@ -525,12 +525,12 @@ async def test_channel_is_not_idle_while_child_uses_another(
         await send_open_blob(busy)
         began = trio.current_time()
         for request_id in range(1, 20):
-            busy.expect_piece(request_id, memoryview(bytearray(PIECE)))
+            busy.expect_piece(request_id, BufferSink(bytearray(PIECE)))
             await busy.send(request(request_id, 0))
         for request_id in range(1, 20):
             assert await busy.receive() == PieceArrived(request_id, PIECE)
         assert trio.current_time() - began > CHANNEL_IDLE_TIMEOUT_S
-        idle.expect_piece(1, memoryview(bytearray(PIECE)))
+        idle.expect_piece(1, BufferSink(bytearray(PIECE)))
         await idle.send(request(1, 0))
         assert await idle.receive() == PieceArrived(1, PIECE)
 
@@ -542,7 +542,7 @@ async def test_channel_is_not_idle_while_request_is_queued(
     parent.limits.update(LimitsChange(max_uploads=0))
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 0))
         with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S + 10):
             await receive_piece(channel)
@@ -560,7 +560,7 @@ async def test_channel_is_not_idle_during_slow_upload(
     ) as channel:
         await send_open_blob(channel)
         for request_id in range(1, count + 1):
-            channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
+            channel.expect_piece(request_id, BufferSink(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
         for request_id in range(1, count + 1):
             assert await channel.receive() == PieceArrived(request_id, PIECE)
@@ -603,7 +603,7 @@ async def test_upload_rate_limit_does_not_trigger_piece_timeout(
     parent.limits.update(LimitsChange(upload_rate=int(PIECE / takes_s)))
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         before = trio.current_time()
         await channel.send(request(1, 0))
         assert await channel.receive() == PieceArrived(1, PIECE)
@@ -617,7 +617,7 @@ async def test_raising_rate_limit_applies_to_upload_in_progress(
     parent.limits.update(LimitsChange(upload_rate=1))
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 0))
         await trio.sleep(5.0)
         parent.limits.update(LimitsChange(upload_rate=0))
@@ -637,7 +637,7 @@ async def test_uploads_queue_beyond_limit_or_target_concurrency(
 
     async def fetch(channel: FakeChannel) -> None:
         await send_open_blob(channel)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 0))
         assert await receive_piece(channel) == [], "only a long wait is spoken of"
         done.append(trio.current_time())
@@ -661,7 +661,7 @@ async def test_small_responses_do_not_skew_slow_upload_threshold(
     async def fetch() -> None:
         async with open_channel(parent, wire) as channel:
             await send_open_blob(channel)
-            channel.expect_piece(1, memoryview(bytearray(PIECE)))
+            channel.expect_piece(1, BufferSink(bytearray(PIECE)))
             await channel.send(request(1, 0))
             await receive_piece(channel)
             done.append(round(trio.current_time() - before, 1))
@@ -690,7 +690,7 @@ async def test_upload_slots_are_fair_per_child_not_per_channel(
         child_end, parent_end = channel_pair(child, parent.node_id, LinkFaults(piece_s=1.0))
         nursery.start_soon(parent.server.serve, parent_end)
         await send_open_blob(child_end)
-        child_end.expect_piece(1, memoryview(bytearray(PIECE)))
+        child_end.expect_piece(1, BufferSink(bytearray(PIECE)))
         await child_end.send(request(1, 0))
         await receive_piece(child_end)
         done.append(child)
@@ -717,7 +717,7 @@ async def test_queue_notice_is_sent_every_two_seconds(
         child_end, parent_end = channel_pair(NodeId(name.encode() * 16), parent.node_id, wire)
         nursery.start_soon(parent.server.serve, parent_end)
         await send_open_blob(child_end)
-        child_end.expect_piece(1, memoryview(bytearray(PIECE)))
+        child_end.expect_piece(1, BufferSink(bytearray(PIECE)))
         await child_end.send(request(1, 0))
         began = trio.current_time()
         announced = told_after[name] = []
@@ -754,7 +754,7 @@ async def test_replacing_cancelled_request_keeps_queue_position(
             await trio.sleep(5.0)
             await child_end.send(PieceCancel(request_id=1))
             await child_end.send(request(2, 7))
-        child_end.expect_piece(2 if changes else 1, memoryview(bytearray(PIECE)))
+        child_end.expect_piece(2 if changes else 1, BufferSink(bytearray(PIECE)))
         await receive_piece(child_end)
         arrived.append(name)
         await child_end.aclose()
@@ -778,7 +778,7 @@ async def test_server_reports_busy_at_channel_limit(
             assert refused == BlobRefused(code="busy")
             assert await is_closed_by_parent(second)
         await first.send(request(1, 0))
-        first.expect_piece(1, memoryview(bytearray(PIECE)))
+        first.expect_piece(1, BufferSink(bytearray(PIECE)))
         assert await first.receive() == PieceArrived(1, PIECE)
     async with open_channel(parent) as third:
         assert await send_open_blob(third) == OpenBlobResponse(complete=True)
@@ -801,7 +801,7 @@ async def test_new_child_evicts_channel_of_child_with_many(
             assert await is_closed_by_parent(greedy[number])
         third = await stack.enter_async_context(open_channel(parent, child=NodeId(b"3" * 16)))
         assert isinstance(await send_open_blob(third), BlobRefused), "nobody has many any more"
-        greedy[3].expect_piece(1, memoryview(bytearray(PIECE)))
+        greedy[3].expect_piece(1, BufferSink(bytearray(PIECE)))
         await greedy[3].send(request(1, 0))
         assert await greedy[3].receive() == PieceArrived(1, PIECE)
 
@@ -847,7 +847,7 @@ async def test_super_seeding_offers_disjoint_pieces_to_children(parent: SwarmNod
         asked = [index for index in range(11) if received >> index & 1]
         for request_id, index in enumerate(asked, start=1):
             await second.send(request(request_id, index))
-            second.expect_piece(request_id, memoryview(bytearray(PIECE)))
+            second.expect_piece(request_id, BufferSink(bytearray(PIECE)))
         messages = [await second.receive() for _ in range(OFFER_BATCH_PIECES + 1)]
         (update,) = [message for message in messages if isinstance(message, Have)]
         assert not _decode_have(update) & received
@@ -1012,6 +1012,6 @@ async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
         await wait_all_tasks_blocked()
         parent.harness.delete()
         parent.harness.import_bytes(CONTENT)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 4))
         assert await channel.receive() == BlobRefused(code="not_found")

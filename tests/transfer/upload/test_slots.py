@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -199,3 +200,16 @@ def test_slow_threshold_is_multiple_of_typical_duration() -> None:
     slots.request(C, "c1")
     slots.capacity = 3
     assert slots.next_timeout(102.0) == 102.0 + SLOW_UPLOAD_FACTOR * 2.0
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "count"), [(2**27, TARGET_CONCURRENT_UPLOADS), (2**30, 16)]
+)
+def test_grant_uses_all_sender_threads_only_when_uploads_are_cpu_bound(
+    bytes_per_s: int, count: int
+) -> None:
+    slots: UploadSlots[int] = UploadSlots(64, sender_threads=16)
+    for upload in range(32):
+        slots.record_duration(2**23 / bytes_per_s, 2**23)
+        slots.request(NodeId(bytes(16)), upload)
+    assert len(slots.grant(0.0)) == count
