@@ -14,7 +14,9 @@ from pathlib import Path
 import click
 
 import gossipcache
+from bench.everyday import measure_everyday
 from bench.gateway import measure_s3
+from bench.gil import measure_gil
 from bench.large_store import measure_large_store
 from bench.local import measure_local_import_export
 from bench.measure import MIB
@@ -30,6 +32,8 @@ from bench.transfers import measure_one_to_four, measure_one_to_twenty, measure_
 from bench.watchers import measure_watchers
 
 BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
+    "everyday": measure_everyday,
+    "gil": measure_gil,
     "two-hosts": measure_two_hosts,
     "one-to-four": measure_one_to_four,
     "one-to-twenty": measure_one_to_twenty,
@@ -47,6 +51,8 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "long-partition": measure_long_partition,
 }
 NEEDS_NAMESPACES = {
+    "everyday",
+    "gil",
     "two-hosts",
     "one-to-four",
     "one-to-twenty",
@@ -54,22 +60,35 @@ NEEDS_NAMESPACES = {
     "seek",
     "long-partition",
 }
-DEFAULT_SIZES_MIB = {"one-to-twenty": 256}
+DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192}
 
 
 @click.command()
 @click.argument("name", type=click.Choice(["list", *BENCHMARKS]), default="list")
 @click.option("--runs", default=3, show_default=True, help="Runs of each contender, interleaved.")
-@click.option("--size-mib", type=int, help="File size.  [default: 1024; 256 for one-to-twenty]")
+@click.option(
+    "--size-mib", type=int, help="File size.  [default: 1024; 256 for one-to-twenty; 8192 for gil]"
+)
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(
     "--directory",
     type=click.Path(path_type=Path, exists=True),
     help="Working directory, such as /dev/shm or a slow disk.  [default: the temporary directory]",
 )
+@click.option(
+    "--baseline",
+    type=click.Path(path_type=Path, exists=True, resolve_path=True),
+    help="A checkout of another commit, for gil to compare with.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 def main(
-    name: str, runs: int, size_mib: int | None, tasks: int, directory: Path | None, as_json: bool
+    name: str,
+    runs: int,
+    size_mib: int | None,
+    tasks: int,
+    directory: Path | None,
+    baseline: Path | None,
+    as_json: bool,
 ) -> None:
     """Run the benchmark NAME and print its results, or `list` the benchmarks."""
     if name == "list":
@@ -88,7 +107,7 @@ def main(
     compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
     with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work_dir:
         size_bytes = (size_mib or DEFAULT_SIZES_MIB.get(name, 1024)) * MIB
-        params = BenchmarkParams(Path(work_dir).resolve(), size_bytes, runs, log, tasks)
+        params = BenchmarkParams(Path(work_dir).resolve(), size_bytes, runs, log, tasks, baseline)
         report = BENCHMARKS[name](params)
     click.echo(
         json.dumps(report.as_json())

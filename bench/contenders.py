@@ -13,7 +13,7 @@ import time
 import venv
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +23,6 @@ from bench.measure import (
     Process,
     Sample,
     time_concurrent_commands,
-    write_random_file,
 )
 from bench.netns import Machine
 from bench.nodes import run_cluster, time_commands
@@ -63,8 +62,7 @@ def start_gossipcache(
 ) -> Iterator[Callable[..., Sample]]:
     """Start a cluster and yield a function that times `export` on all receivers.
 
-    The function passes its arguments to `export` and verifies each output. With
-    `include_import=True` it also times the `import` on the sender.
+    The function passes its arguments to `export` and verifies each output.
     """
     port = NODE_PORT + (not encrypted)
     with run_cluster(machines, directory, port, encrypted=encrypted) as nodes:
@@ -72,35 +70,19 @@ def start_gossipcache(
         sender.run_command("import", "-i", "bench", str(file))
         outputs = [directory / f"{receiver.home.name}-output" for receiver in receivers]
 
-        def run(*options: str, include_import: bool = False) -> Sample:
-            name = "bench-import" if include_import else "bench"
+        def run(*options: str) -> Sample:
             exports = [
-                receiver.build_command("export", "-i", name, "-O", str(output), "--quiet", *options)
+                receiver.build_command("export", "-i", "bench", "-O", str(output), "-q", *options)
                 for receiver, output in zip(receivers, outputs, strict=True)
             ]
-            if include_import:
-                # Unique content, because the cache would deduplicate a second import of `file`.
-                source = directory / "source"
-                write_random_file(source, file.stat().st_size)
-                imported = time_commands(
-                    nodes, [sender.build_command("import", "-i", name, str(source))]
-                )
-            else:
-                source, imported = file, Sample(0.0, 0.0)
-                _warm_page_cache(sender.home)
+            _warm_page_cache(sender.home)
             sample = time_commands(nodes, exports)
             for receiver, output in zip(receivers, outputs, strict=True):
-                subprocess.run(["cmp", str(source), str(output)], check=True)
+                receiver.wait_for_downloads()
+                subprocess.run(["cmp", str(file), str(output)], check=True)
                 output.unlink()
-                receiver.run_command("delete", "-i", name, "--local")
-            if include_import:
-                sender.run_command("delete", "-i", name)
-                source.unlink()
-            return replace(
-                sample,
-                seconds=imported.seconds + sample.seconds,
-                cpu_s=imported.cpu_s + sample.cpu_s,
-            )
+                receiver.run_command("delete", "-i", "bench", "--local")
+            return sample
 
         yield run
 
@@ -157,32 +139,52 @@ def start_nginx(
         }
 
 
+@dataclass(frozen=True)
+class SshServer:
+    """A running sshd, and how to connect to it with the default ciphers."""
+
+    process: Process
+    destination: str
+    options: Sequence[str]
+
+    @property
+    def remote_shell(self) -> str:
+        """The value for rsync's `-e` option."""
+        return " ".join(["ssh", *self.options])
+
+
 @contextmanager
-def start_sshd(
-    file: Path, directory: Path, sender: Machine, receiver: Machine
-) -> Iterator[Mapping[str, Contender]]:
-    """Start sshd and yield scp and rsync contenders that use the default ciphers."""
+def run_sshd(directory: Path, machine: Machine) -> Iterator[SshServer]:
+    """Run sshd on `machine`, creating `directory` for its keys."""
     directory.mkdir()
     for name in ("host", "user"):
         keygen = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / name)]
         subprocess.run(keygen, check=True)
     config = directory / "sshd.conf"
-    config.write_text(_SSHD_CONFIG.format(ip=sender.address, port=SSH_PORT, directory=directory))
+    config.write_text(_SSHD_CONFIG.format(ip=machine.address, port=SSH_PORT, directory=directory))
     Path("/run/sshd").mkdir(exist_ok=True)  # sshd's privilege separation directory
-    output = directory / "copy"
     options = ["-i", str(directory / "user"), "-o", "StrictHostKeyChecking=no"]
     options += ["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"]
-    source = f"root@{sender.address}:{file}"
-    remote_shell = " ".join(["ssh", "-p", str(SSH_PORT), *options])
-    commands = {
-        "scp": ["scp", "-q", "-P", str(SSH_PORT), *options, source, str(output)],
-        "rsync": ["rsync", "--whole-file", "-e", remote_shell, source, str(output)],
-    }
+    options += ["-o", f"Port={SSH_PORT}"]
     with ExitStack() as stack:
         sshd = shutil.which("sshd") or "/usr/sbin/sshd"
-        server = _start_process(stack, [*sender.enter, sshd, "-D", "-e", "-f", str(config)])
+        server = _start_process(stack, [*machine.enter, sshd, "-D", "-e", "-f", str(config)])
+        yield SshServer(server, f"root@{machine.address}", options)
+
+
+@contextmanager
+def start_sshd(
+    file: Path, directory: Path, sender: Machine, receiver: Machine
+) -> Iterator[Mapping[str, Contender]]:
+    """Start sshd and yield scp and rsync contenders."""
+    with run_sshd(directory, sender) as ssh:
+        source, output = f"{ssh.destination}:{file}", directory / "copy"
+        commands = {
+            "scp": ["scp", "-q", *ssh.options, source, str(output)],
+            "rsync": ["rsync", "--whole-file", "-e", ssh.remote_shell, source, str(output)],
+        }
         yield {
-            name: partial(_time_download, server, output, [*receiver.enter, *command])
+            name: partial(_time_download, ssh.process, output, [*receiver.enter, *command])
             for name, command in commands.items()
         }
 

@@ -101,6 +101,8 @@ class Sample:
     sender_peak_mib: float = 0.0
     receiver_peak_mib: float = 0.0
     """With several receivers, the highest peak among them."""
+    background_s: float = 0.0
+    """The time after `seconds` until all writes had reached the disk, if that was measured."""
 
 
 Contender = Callable[[], Sample]

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -13,6 +15,9 @@ from pathlib import Path
 
 from bench.measure import Process, Sample, time_concurrent_commands
 from bench.netns import Machine
+from gossipcache.home.directory import CONTROL_SOCKET
+
+POLL_INTERVAL_S = 0.02
 
 
 @dataclass(frozen=True)
@@ -32,6 +37,14 @@ class NodeProcess:
     def run_command(self, *arguments: str) -> dict[str, object]:
         """Run a command and return its JSON output; raise `RuntimeError` if it fails."""
         return _run_json_command(self.build_command("--format", "json", *arguments))
+
+    def wait_for_downloads(self) -> None:
+        """Wait until the node has finished its downloads, including their background writes."""
+        command = ["curl", "--silent", "--unix-socket", CONTROL_SOCKET, "http://localhost/metrics"]
+        while not re.search(
+            rb"^gossipcache_downloads 0", subprocess.check_output(command, cwd=self.home), re.M
+        ):
+            time.sleep(POLL_INTERVAL_S)
 
 
 @contextmanager

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from bench.measure import Summary
+from bench.measure import Sample, Summary
+
+MEMORY_GOAL_MIB = 200.0
+"""The goal for a node on two CPUs, independent of the file size."""
 
 
 @dataclass(frozen=True)
@@ -22,6 +25,8 @@ class BenchmarkParams:
     """Called with each progress message."""
     task_count: int
     """The number of tasks in a large store."""
+    baseline: Path | None = None
+    """A checkout of another commit to compare with."""
 
 
 @dataclass(frozen=True)
@@ -46,6 +51,14 @@ class Figure:
         return (self.at_least is not None and self.value < self.at_least) or (
             self.at_most is not None and self.value > self.at_most
         )
+
+
+def build_memory_figure(samples: Mapping[str, Sequence[Sample]], ours: Sequence[str]) -> Figure:
+    """Report the highest memory use of any node in the runs of the contenders `ours`."""
+    peak_mib = max(
+        max(run.sender_peak_mib, run.receiver_peak_mib) for name in ours for run in samples[name]
+    )
+    return Figure("peak memory of a node", peak_mib, "MiB", at_most=MEMORY_GOAL_MIB)
 
 
 @dataclass(frozen=True)

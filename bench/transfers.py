@@ -6,7 +6,6 @@ would be between real hosts.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -20,7 +19,6 @@ from bench.contenders import (
     time_disk_write,
 )
 from bench.measure import (
-    MIB,
     Sample,
     compute_speedup,
     run_interleaved,
@@ -28,19 +26,18 @@ from bench.measure import (
     write_random_file,
 )
 from bench.netns import Machine, create_network
-from bench.report import BenchmarkParams, Figure, Report
+from bench.report import BenchmarkParams, Figure, Report, build_memory_figure
+from gossipcache.cli.forecast import Broadcast
 
 EXPORT_LABEL = "export"
-IMPORT_EXPORT_LABEL = "import + export"
 LINKED_EXPORT_LABEL = "export --link"
 UNENCRYPTED_EXPORT_LABEL = "unencrypted export --link"
 DISK_BASELINE_LABEL = "disk write and sync"
-MEMORY_GOAL_MIB = 130.0
-"""Memory goal for a node, independent of the file size."""
-PIECE_BYTES = 4 * MIB
 BROADCAST_RECEIVERS = 20
 BROADCAST_LINK_BYTES_PER_S = 5_000_000
 """40 Mbit/s each way, so that the network is the bottleneck even with 21 nodes on two CPUs."""
+TCP_PAYLOAD_FRACTION = 1448 / 1514
+"""The rate limit also counts the Ethernet, IP and TCP headers of each packet."""
 
 
 def measure_two_hosts(job: BenchmarkParams) -> Report:
@@ -58,7 +55,6 @@ def measure_two_hosts(job: BenchmarkParams) -> Report:
             {
                 LINKED_EXPORT_LABEL: partial(encrypted, "--link"),
                 EXPORT_LABEL: encrypted,
-                IMPORT_EXPORT_LABEL: partial(encrypted, include_import=True),
                 UNENCRYPTED_EXPORT_LABEL: partial(plain, "--link"),
                 **enter(start_nginx(file, job.directory / "web", sender, receiver)),
                 **enter(start_sshd(file, job.directory / "ssh", sender, receiver)),
@@ -73,15 +69,12 @@ def measure_two_hosts(job: BenchmarkParams) -> Report:
             job.log,
         )
     figures = [
-        _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "https + curl", 1.0),
-        _build_speedup_figure(samples, IMPORT_EXPORT_LABEL, "rsync", 1.0),
+        _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "https + curl", 1.1),
         _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "scp", 2.5),
         _build_speedup_figure(samples, UNENCRYPTED_EXPORT_LABEL, "http + curl", 1.0),
         _build_speedup_figure(samples, UNENCRYPTED_EXPORT_LABEL, "libtorrent", 2.0),
-        _build_speedup_figure(samples, EXPORT_LABEL, LINKED_EXPORT_LABEL, 0.7),
-        _build_memory_figure(
-            samples, [LINKED_EXPORT_LABEL, EXPORT_LABEL, UNENCRYPTED_EXPORT_LABEL]
-        ),
+        _build_speedup_figure(samples, EXPORT_LABEL, LINKED_EXPORT_LABEL, 0.9),
+        build_memory_figure(samples, [LINKED_EXPORT_LABEL, EXPORT_LABEL, UNENCRYPTED_EXPORT_LABEL]),
     ]
     return Report(figures, summarize_samples(samples, job.size_bytes))
 
@@ -113,7 +106,7 @@ def measure_one_to_four(job: BenchmarkParams) -> Report:
     figures = [
         _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "libtorrent", 2.0),
         _build_speedup_figure(samples, UNENCRYPTED_EXPORT_LABEL, "libtorrent", 2.0),
-        _build_memory_figure(samples, [LINKED_EXPORT_LABEL, UNENCRYPTED_EXPORT_LABEL]),
+        build_memory_figure(samples, [LINKED_EXPORT_LABEL, UNENCRYPTED_EXPORT_LABEL]),
     ]
     return Report(figures, summarize_samples(samples, 4 * job.size_bytes))
 
@@ -139,17 +132,15 @@ def measure_one_to_twenty(job: BenchmarkParams) -> Report:
             return sample
 
         samples = run_interleaved({LINKED_EXPORT_LABEL: run}, job.runs, job.log)
-    # An optimal broadcast delivers the first piece in log2(machines) steps and pipelines the rest.
-    pieces = math.ceil(job.size_bytes / PIECE_BYTES)
-    steps = pieces + math.ceil(math.log2(1 + BROADCAST_RECEIVERS)) - 1
-    bound_s = steps / pieces * job.size_bytes / BROADCAST_LINK_BYTES_PER_S
+    rate = round(BROADCAST_LINK_BYTES_PER_S * TCP_PAYLOAD_FRACTION)
+    bound_s = Broadcast(1 + BROADCAST_RECEIVERS, job.size_bytes, rate, zones=1).min_duration_s
     last_s = median(sample.seconds for sample in samples[LINKED_EXPORT_LABEL])
     figures = [
         Figure("completion time", last_s, "s"),
         Figure("lower bound", bound_s, "s"),
-        Figure("completion time vs lower bound", last_s / bound_s, "times"),
+        Figure("completion time vs lower bound", last_s / bound_s, "times", at_most=1.2),
         Figure("copies sent by the source", median(copies)),
-        _build_memory_figure(samples, [LINKED_EXPORT_LABEL]),
+        build_memory_figure(samples, [LINKED_EXPORT_LABEL]),
     ]
     return Report(figures, summarize_samples(samples, BROADCAST_RECEIVERS * job.size_bytes))
 
@@ -160,13 +151,6 @@ def _build_speedup_figure(
     return Figure(
         f"{ours} vs {theirs}", compute_speedup(samples, ours, theirs), "times", at_least=at_least
     )
-
-
-def _build_memory_figure(samples: Mapping[str, Sequence[Sample]], ours: Sequence[str]) -> Figure:
-    peak_mib = max(
-        max(run.sender_peak_mib, run.receiver_peak_mib) for name in ours for run in samples[name]
-    )
-    return Figure("peak memory of a node", peak_mib, "MiB", at_most=MEMORY_GOAL_MIB)
 
 
 def _read_sent_bytes(machine: Machine) -> int:

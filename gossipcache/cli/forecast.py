@@ -11,6 +11,7 @@ import math
 from dataclasses import dataclass
 
 from gossipcache.errors import UsageError
+from gossipcache.protocol.blob import LEAF_BYTES, choose_piece_size
 
 # Durations, as multiples of the lower bound.
 FIRST_COPY_TIME_FACTOR = 1.19
@@ -21,9 +22,6 @@ ZONE_FAILURE_TIME_FACTOR = 1.22
 # Traffic, as multiples of the file's size.
 PUBLISHER_TRAFFIC_FACTOR = 1.22
 ZONE_TRAFFIC_FACTOR = 1.04
-
-PIECE_BYTES = 4 * 2**20
-"""The piece size of a large file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +40,7 @@ class Broadcast:
 
         It assumes that each node uploads one piece while it downloads another.
         """
-        pieces = math.ceil(self.size_bytes / PIECE_BYTES)
+        pieces = math.ceil(self.size_bytes / choose_piece_size(self.size_bytes, LEAF_BYTES))
         overhead = 1 + (math.ceil(math.log2(self.nodes)) - 1) / pieces
         return overhead * self.size_bytes / self.rate_bytes_s
 

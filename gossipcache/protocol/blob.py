@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from gossipcache.model.ids import BlobId
 
+LEAF_BYTES = 2**20
 MAX_LEAVES = 2**24
 """Allows 16 TiB, with a Merkle tree of 512 MiB."""
 MAX_PIECE_BYTES = 16 * 2**20
@@ -21,7 +22,7 @@ MAX_LEAVES_PER_PIECE = 16
 MIN_PIECE_COUNT = 256
 """Pieces grow only while at least this many remain, so that a swarm has enough to exchange."""
 HUGE_BLOB_BYTES = 64 * 2**30
-"""Smaller blobs use at most half of `MAX_PIECE_BYTES`, so that more pieces can be in flight."""
+"""Smaller blobs use at most half of `MAX_PIECE_BYTES`, so that a reader that seeks waits less."""
 MIN_SEGMENT_LEAVES = 16
 """In a directory, a file of this many leaves starts and ends on a leaf boundary."""
 MAX_SEGMENTS = 250
@@ -59,14 +60,14 @@ class BlobInfo(Struct, frozen=True, array_like=True, gc=False):
         """Return the length of a leaf. Only the last can be shorter than `leaf_size`."""
         return min(self.leaf_size, self.size - leaf * self.leaf_size)
 
-    def piece_length(self, index: int) -> int:
-        """Return the length of a piece. Only the last can be shorter than `piece_size`."""
-        return min(self.piece_size, self.size - index * self.piece_size)
+    def piece_length(self, index: int, count: int = 1) -> int:
+        """Return the length of `count` pieces. Only the last can be shorter than `piece_size`."""
+        return min(count * self.piece_size, self.size - index * self.piece_size)
 
-    def get_leaves(self, index: int) -> range:
-        """Return the indexes of the leaves that make up piece `index`."""
-        count = self.piece_size // self.leaf_size
-        return range(index * count, min((index + 1) * count, self.leaf_count))
+    def get_leaves(self, index: int, count: int = 1) -> range:
+        """Return the indexes of the leaves that make up `count` pieces from `index` on."""
+        step = self.piece_size // self.leaf_size
+        return range(index * step, min((index + count) * step, self.leaf_count))
 
 
 @lru_cache(maxsize=256)
