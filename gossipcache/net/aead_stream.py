@@ -1,7 +1,7 @@
 """An AES-256-GCM record layer over TCP, used for piece channels.
 
 The `ssl` module returns at most 16 KiB per call and reacquires the GIL each time, which is too slow
-for bulk data. Here a blocking thread encrypts or decrypts records of up to 1 MiB and wakes the
+for bulk data. Here a blocking thread encrypts or decrypts records of up to 4 MiB and wakes the
 event loop once per piece. The keys are exchanged inside TLS 1.3 (see `gossipcache.net.tls`).
 
 A record is `length (4 bytes) ‖ ciphertext ‖ tag (16 bytes)`, with the length as associated data.
@@ -13,6 +13,7 @@ the missing WebSocket close frame.
 from __future__ import annotations
 
 import hmac
+import time
 from functools import partial
 
 import trio
@@ -23,9 +24,12 @@ from gossipcache.system.env import ByteStream, ChunkConsumer
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.tcp_stream import TcpStream, ThreadBuffer, read_file_chunks
 
-MAX_RECORD_BYTES = 2**20
-"""Maximum plaintext size of a record. It equals a leaf, which is then decrypted in one call."""
-RECORDS_PER_KEY = 2**16
+MAX_RECORD_BYTES = 4 * 2**20
+"""Maximum plaintext size of a record. Each record costs three acquisitions of the GIL."""
+INITIAL_RECORD_BYTES = 2**20
+FAST_LINK_BYTES_PER_S = 200 * 2**20
+"""Slower connections keep the initial record size, because many of them may hold buffers."""
+RECORDS_PER_KEY = 2**14
 """Rekey after this many records, which is at most 64 GiB per direction."""
 _LENGTH_PREFIX_BYTES, _TAG_BYTES, _NONCE_BYTES = 4, 16, 12
 _READ_AHEAD_BYTES = 4 * 1024
@@ -81,6 +85,7 @@ class AeadStream(ByteStream):
             _RecordCipher(send_secret),
             _RecordCipher(receive_secret),
         )
+        self._record_bytes = INITIAL_RECORD_BYTES
         self._ciphertext = bytearray()
         """Bytes that the event loop has read from the socket, but not decrypted."""
         self._plaintext = memoryview(b"")
@@ -103,8 +108,11 @@ class AeadStream(ByteStream):
         # The head gets its own records, so that those of the file line up with its leaves.
         for start in range(0, len(head), MAX_RECORD_BYTES):
             self._encrypt_and_send(memoryview(head)[start : start + MAX_RECORD_BYTES])
-        for chunk in read_file_chunks(file, offset, count, MAX_RECORD_BYTES):
+        deadline = time.monotonic() + count / FAST_LINK_BYTES_PER_S
+        for chunk in read_file_chunks(file, offset, count, self._record_bytes):
             self._encrypt_and_send(chunk)
+        is_fast = time.monotonic() < deadline
+        self._record_bytes = MAX_RECORD_BYTES if is_fast else INITIAL_RECORD_BYTES
 
     def _encrypt_and_send(self, plaintext: memoryview) -> None:
         record = _record_buffer.get(_compute_record_size(len(plaintext)))
@@ -141,7 +149,9 @@ class AeadStream(ByteStream):
     async def receive_chunks(
         self, count: int, chunk_size: int, consume: ChunkConsumer, head: bytes = b""
     ) -> None:
-        await self._raw.receive_chunks(count, chunk_size, consume, head, self._decrypt_into)
+        await self._raw.receive_chunks(
+            count, chunk_size, consume, head, self._decrypt_into, MAX_RECORD_BYTES
+        )
 
     def _decrypt_into(self, buffer: memoryview) -> int:
         """Block until part of `buffer` is filled with plaintext, and return the byte count."""

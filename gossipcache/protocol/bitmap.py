@@ -105,6 +105,11 @@ def decode_have(have: Have, total: int) -> int:
     return pieces
 
 
+def range_to_bitmap(pieces: range) -> int:
+    """Return the bitmap of a range of consecutive pieces."""
+    return (1 << pieces.stop) - (1 << pieces.start)
+
+
 def full_bitmap(piece_count: int) -> int:
     return (1 << piece_count) - 1
 

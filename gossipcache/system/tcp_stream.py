@@ -158,6 +158,8 @@ class TcpStream(ByteStream):
     async def run_sender(self, send: Callable[[], None]) -> None:
         """Run `send` in a thread, where it may call `send_blocking`."""
         with self._send_guard:
+            with _StreamErrorTranslator():
+                self._set_unsent_limit(MAX_UNSENT_FILE_BYTES)
             await self._run_thread(send)
 
     async def receive_chunks(
@@ -167,16 +169,22 @@ class TcpStream(ByteStream):
         consume: ChunkConsumer,
         head: bytes = b"",
         read_into: Callable[[memoryview], int] | None = None,
+        read_ahead_bytes: int = 0,
     ) -> None:
         """Implement `ByteStream.receive_chunks`.
 
-        A layer above passes `read_into`, which wraps `receive_blocking`.
+        A layer above passes `read_into`, which wraps `receive_blocking`. Its buffer extends
+        `read_ahead_bytes` beyond the current chunk.
         """
         read = read_into or self.receive_blocking
+
+        def receive() -> None:
+            buffer = _chunk_buffer.get(max(chunk_size + read_ahead_bytes, len(head)))
+            buffer[: len(head)] = head
+            self._fill_and_consume(buffer, len(head), count, chunk_size, read, consume)
+
         with self._receive_guard:
-            await self._run_thread(
-                partial(self._receive_chunks, count, chunk_size, consume, memoryview(head), read)
-            )
+            await self._run_thread(receive)
 
     async def _run_thread(self, work: Callable[[], None]) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -198,7 +206,6 @@ class TcpStream(ByteStream):
     def send_blocking(self, data: Buffer) -> None:
         """Send all of `data`."""
         with _StreamErrorTranslator():
-            self._set_unsent_limit(MAX_UNSENT_FILE_BYTES)
             self._get_socket().sendall(data)
 
     def receive_blocking(self, buffer: memoryview) -> int:
@@ -216,25 +223,25 @@ class TcpStream(ByteStream):
         self.progress.size_bytes += count
         return count
 
-    def _receive_chunks(
+    def _fill_and_consume(
         self,
-        count: int,
+        buffer: memoryview,
+        filled: int,
+        remaining: int,
         chunk_size: int,
-        consume: ChunkConsumer,
-        head: memoryview,
         read_into: Callable[[memoryview], int],
+        consume: ChunkConsumer,
     ) -> None:
-        for start in range(0, count, chunk_size):
-            chunk = _chunk_buffer.get(min(chunk_size, count - start))
-            if filled := len(buffered := head[start : start + chunk_size]):
-                chunk[:filled] = buffered
-            while filled < len(chunk):
-                filled += read_into(chunk[filled:])
+        while remaining:
+            while filled < min(chunk_size, remaining):
+                filled += read_into(buffer[filled:remaining])
+            end = filled if filled == remaining else filled - filled % chunk_size
             self.progress.is_consuming = True
-            try:
-                consume(chunk)
-            finally:
-                self.progress.is_consuming = False
+            for start in range(0, end, chunk_size):
+                consume(buffer[start : min(start + chunk_size, end)])
+            self.progress.is_consuming = False
+            buffer[: filled - end] = buffer[end:filled]
+            filled, remaining = filled - end, remaining - end
 
     def _send_file(self, file: DiskFile, offset: int, count: int, head: bytes) -> None:
         self.send_blocking(head)

@@ -38,6 +38,7 @@ from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdB
 MAX_PAGE_BYTES = 32 * 1024
 MAX_HAVE_BYTES = 32 * 1024
 MAX_PAGES_PER_REQUEST = 16
+MAX_PIECES_PER_REQUEST = 16
 MAX_OUTSTANDING_REQUESTS = 64
 """The maximum number of pending requests per channel, not counting cancelled ones."""
 
@@ -108,7 +109,7 @@ class DigestPageResponse(Message, frozen=True, kw_only=True, tag="page"):
 
 
 class PieceRequest(Message, frozen=True, kw_only=True, tag="request_piece"):
-    """A child's request for piece `index`.
+    """A child's request for `count` pieces from `index` on, which are sent as one message.
 
     The child chooses `request_id` and never reuses it on a channel. At most 64 requests may be
     outstanding.
@@ -116,6 +117,7 @@ class PieceRequest(Message, frozen=True, kw_only=True, tag="request_piece"):
 
     request_id: RequestId
     index: PieceIndex
+    count: Annotated[int, Meta(ge=1, le=MAX_PIECES_PER_REQUEST)] = 1
 
 
 class PieceQueued(Message, frozen=True, kw_only=True, tag="piece_queued"):

@@ -29,6 +29,7 @@ from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.transfer.download.events import (
     ChannelOpened,
     Event,
+    FetchPiece,
     ParentHasPieces,
     ParentLost,
     ParentRefused,
@@ -189,11 +190,13 @@ class ParentConnection:
         """Stop `run` without emitting a final event."""
         self._scope.cancel()
 
-    def request_piece(self, slot: int, request_id: int, index: int, sink: PieceSink) -> None:
-        """Request piece `index`, and pass it to `sink` as it arrives."""
-        buffered = self._channels[slot]
+    def request_pieces(self, fetch: FetchPiece, sink: PieceSink) -> None:
+        """Send a request, and pass the response to `sink` as it arrives."""
+        buffered, request_id = self._channels[fetch.slot], fetch.request_id
         buffered.channel.expect_piece(request_id, sink)
-        buffered.send_or_queue(PieceRequest(request_id=request_id, index=index))
+        buffered.send_or_queue(
+            PieceRequest(request_id=request_id, index=fetch.index, count=fetch.count)
+        )
 
     def cancel_request(self, slot: int, request_id: int) -> None:
         """Cancel a request, and discard whatever is still to arrive of its piece."""

@@ -10,6 +10,8 @@ caller must apply in order. Times are in seconds on the monotonic clock.
   slower ones.
 - *Super-seeding*: a seed offers a few pieces at a time. We request other pieces from it only when
   no other parent is delivering.
+- *Coalescing*: on a fast link, one request covers several consecutive pieces, because each request
+  costs both nodes a fixed amount of time on the event loop.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ from operator import attrgetter, itemgetter
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
+from gossipcache.protocol.bitmap import range_to_bitmap
 from gossipcache.protocol.blob import BlobInfo
+from gossipcache.protocol.messages.transfer import MAX_PIECES_PER_REQUEST
 from gossipcache.system.rate_limit import RateLimiter
 from gossipcache.transfer.download.events import (
     BufferBudgetChanged,
@@ -74,6 +78,8 @@ SEED_OFFER_TIMEOUT_S = 0.5
 
 This must be several times the interval at which partial parents batch their `Have` messages.
 """
+COALESCED_REQUEST_S = 0.15
+"""A request covers as many pieces as its connection is expected to deliver in this time."""
 _LATE_REQUEST_FACTOR = 4.0
 """A request is late once it has taken this many times longer than the slowest parent should."""
 _ENDGAME_MIN_SPEEDUP = 3.0
@@ -104,7 +110,7 @@ _CAUSE_BY_REFUSAL_CODE: dict[str, FaultCause] = {
 
 @dataclass(slots=True, eq=False)
 class InFlightRequest:
-    """An outstanding request to one parent for one piece."""
+    """An outstanding request to one parent for `count` pieces from `index` on."""
 
     request_id: int
     parent: ParentState
@@ -112,10 +118,15 @@ class InFlightRequest:
     index: int
     size: int
     requested_at: float
+    count: int = 1
     is_hedgeable: bool = False
     """Whether the piece may also be requested from other parents."""
     is_dequeued: bool = False
     """Whether the parent has reported that this request left its queue."""
+
+    @property
+    def indexes(self) -> range:
+        return range(self.index, self.index + self.count)
 
 
 class ThroughputEstimator:
@@ -127,6 +138,11 @@ class ThroughputEstimator:
         self._sample_started_at = 0.0
         self._sample_bytes = 0
         self._sample_count = 0
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether `rate` is based on a full sample rather than on the first few pieces."""
+        return self._sample_count > 0
 
     def start_sample(self, now: float) -> None:
         """Start a new sample, for example after an idle period."""
@@ -185,7 +201,7 @@ class ParentState:
         """The bitmap of the pieces in flight."""
         pieces = 0
         for request in self.requests.values():
-            pieces |= 1 << request.index
+            pieces |= range_to_bitmap(request.indexes)
         return pieces
 
     @property
@@ -309,6 +325,7 @@ class DownloadCore:
         self._stall_detector = StallDetector(config.no_progress_timeout_s, now)
         self._fetch_all = True
         """False if only priority pieces are to be fetched."""
+        self._may_seek = False
         self._is_opening_store = False
         self._is_store_ready = False
         self._finished = False
@@ -389,8 +406,8 @@ class DownloadCore:
                     self._banned.add(node)
             case BufferBudgetChanged(pieces):
                 self._budget = pieces
-            case DemandChanged(pieces, fetch_all):
-                self._picker.priority, self._fetch_all = pieces, fetch_all
+            case DemandChanged(pieces, fetch_all, may_seek):
+                self._picker.priority, self._fetch_all, self._may_seek = pieces, fetch_all, may_seek
                 for parent in parents.values():
                     if parent.requested_pieces & pieces:
                         effects += self._preempt_requests(parent)
@@ -571,19 +588,21 @@ class DownloadCore:
         request = self._in_flight.get(request_id)
         return request is not None and request.parent.node == node
 
-    def _send_request(self, parent: ParentState, index: int, now: float) -> FetchPiece:
+    def _send_request(
+        self, parent: ParentState, index: int, now: float, count: int = 1
+    ) -> FetchPiece:
         self._last_request_id += 1
         slot = min(parent.slots, key=lambda slot: (parent.slots[slot], slot))
-        size = self._blob.piece_length(index)
+        size = self._blob.piece_length(index, count)
         request = InFlightRequest(
-            self._last_request_id, parent, slot, index, size, requested_at=now
+            self._last_request_id, parent, slot, index, size, requested_at=now, count=count
         )
         self._in_flight[request.request_id] = request
         parent.add_request(request, now)
         if parent.is_queued or parent.is_late:
             self._allow_hedging(request)
         self._limiter.consume(size, now)
-        return FetchPiece(parent.node, slot, index, request.request_id)
+        return FetchPiece(parent.node, slot, index, request.request_id, count)
 
     def _remove_request(self, request: InFlightRequest) -> None:
         del self._in_flight[request.request_id]
@@ -595,10 +614,12 @@ class DownloadCore:
         return CancelPieceRequest(request.parent.node, request.slot, request.request_id)
 
     def _find_duplicate_requests(self, request: InFlightRequest) -> list[InFlightRequest]:
-        """Return the other in-flight requests for the same piece."""
-        requests = self._in_flight.values()
+        """Return the other in-flight requests for any of the same pieces."""
         return [
-            other for other in requests if other.index == request.index and other is not request
+            other
+            for other in self._in_flight.values()
+            if other is not request
+            and (other.index in request.indexes or request.index in other.indexes)
         ]
 
     def _allow_hedging(self, *requests: InFlightRequest, is_late: bool = False) -> None:
@@ -608,18 +629,17 @@ class DownloadCore:
         """
         for request in requests:
             request.is_hedgeable = True
-            in_flight = [
-                other for other in self._in_flight.values() if other.index == request.index
-            ]
-            if all(other.is_hedgeable for other in in_flight):
-                self._picker.release_piece(
-                    request.index, is_in_flight=bool(in_flight) and not is_late
-                )
+            for index in request.indexes:
+                in_flight = [other for other in self._in_flight.values() if index in other.indexes]
+                if all(other.is_hedgeable for other in in_flight):
+                    self._picker.release_piece(index, is_in_flight=bool(in_flight) and not is_late)
 
     def _stop_hedging(self, requests: Iterable[InFlightRequest]) -> None:
         """Undo `_allow_hedging` for the pieces that have not been requested elsewhere yet."""
         for request in requests:
-            if request.is_hedgeable and self._picker.reclaim_piece(request.index):
+            if request.is_hedgeable and self._picker.reclaim_pieces(
+                range_to_bitmap(request.indexes)
+            ):
                 request.is_hedgeable = False
 
     # Responses
@@ -659,10 +679,9 @@ class DownloadCore:
         self._stop_hedging(parent.requests.values())
         self._backoffs.pop(parent.node, None)
         self._faults.pop(parent.node, None)
-        cancellations = map(self._cancel_request, self._find_duplicate_requests(request))
-        effects: list[Effect] = [RecordPiece(parent.node, request.index, elapsed_s), *cancellations]
-        self._picker.mark_present(1 << request.index)
-        return effects
+        self._picker.mark_present(range_to_bitmap(request.indexes))
+        record = RecordPiece(parent.node, request.index, elapsed_s, request.count)
+        return [record, *map(self._cancel_request, self._find_duplicate_requests(request))]
 
     def _on_piece_corrupt(self, request: InFlightRequest, now: float) -> list[Effect]:
         parent = request.parent
@@ -719,10 +738,28 @@ class DownloadCore:
             parent = min(ready, key=attrgetter("load"))
             index = self._picker.pick(parent.node, parent.requested_pieces)
             if index is not None:
-                effects.append(self._send_request(parent, index, now))
+                effects.append(
+                    self._send_request(parent, index, now, self._coalesce(parent, index))
+                )
             if index is None or not self._can_request_from(parent):
                 ready.remove(parent)
         return effects
+
+    def _coalesce(self, parent: ParentState, index: int) -> int:
+        """Pick the pieces to request along with `index`, and return their total number."""
+        if self._may_seek or self._limiter.is_limited or not parent.throughput.is_measured:
+            return 1
+        connection_rate = (parent.throughput.rate or 0.0) / len(parent.slots)
+        count = min(
+            int(connection_rate * COALESCED_REQUEST_S / self._blob.piece_size),
+            # Shrink the last requests, so that all connections finish together.
+            self._picker.unrequested.bit_count() // (2 * len(parent.slots) * len(self._parents)),
+            MAX_PIECES_PER_REQUEST,
+        )
+        if count < 2:
+            return 1
+        requested = parent.requested_pieces
+        return 1 + self._picker.pick_following(parent.node, index, count - 1, requested)
 
     # Priority pieces, which a reader is blocked on
 
@@ -775,7 +812,7 @@ class DownloadCore:
         behind = [
             request
             for request in parent.list_pipelined_requests()
-            if not priority >> request.index & 1
+            if not priority & range_to_bitmap(request.indexes)
         ]
         return [self._cancel_request(request) for request in behind]
 

@@ -126,6 +126,8 @@ class DemandChanged(Struct, frozen=True):
     pieces: int
     fetch_all: bool = True
     """Whether to fetch the remaining pieces as well."""
+    may_seek: bool = False
+    """Whether a reader may soon need other pieces, which long requests would delay."""
 
 
 class RateLimitChanged(Struct, frozen=True):
@@ -160,20 +162,22 @@ class ConnectToParent(Struct, frozen=True):
 
 
 class FetchPiece(Struct, frozen=True):
-    """Request a piece from a parent on connection number `slot`."""
+    """Request `count` consecutive pieces from a parent on connection number `slot`."""
 
     parent: NodeId
     slot: int
     index: int
     request_id: int
+    count: int = 1
 
 
 class RecordPiece(Struct, frozen=True):
-    """Make available a piece that has been written, and whose transfer took `elapsed_s`."""
+    """Make available `count` pieces that have been written, and took `elapsed_s`."""
 
     parent: NodeId
     index: int
     elapsed_s: float
+    count: int = 1
 
 
 class CancelPieceRequest(Struct, frozen=True):

@@ -13,7 +13,7 @@ import trio
 
 from gossipcache.errors import GossipcacheError, Interrupted, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId, TaskId
-from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.bitmap import PieceSet, range_to_bitmap
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
 from gossipcache.system.concurrency import Wakeup, run_and_log_errors, unwrap_single_error
@@ -54,8 +54,10 @@ class DownloadHandle:
         on_demand_changed: Callable[[], None] = lambda: None,
         *,
         fetch_all: bool = True,
+        may_seek: bool = False,
     ) -> None:
         self.fetch_all = fetch_all
+        self.may_seek = may_seek
         self.is_started = False
         """Whether the blob and this caller's reference are in the store."""
         self.priority_pieces = 0
@@ -80,11 +82,11 @@ class DownloadHandle:
 
     def has_pieces(self, pieces: range) -> bool:
         """Return whether all of `pieces` are readable from the store."""
-        return not _range_to_bitmap(pieces) & ~self._present
+        return not range_to_bitmap(pieces) & ~self._present
 
     def prioritize_pieces(self, pieces: range) -> None:
         """Fetch `pieces` before all others, replacing this handle's previous priorities."""
-        needed = _range_to_bitmap(pieces) & ~self._present
+        needed = range_to_bitmap(pieces) & ~self._present
         if needed != self.priority_pieces:
             self.priority_pieces = needed
             self._on_demand_changed()
@@ -246,7 +248,8 @@ class _SharedDownload:
         for caller in self._callers:
             pieces |= caller.handle.priority_pieces
             fetch_all |= caller.handle.fetch_all
-        self._demand.update(pieces, fetch_all=fetch_all)
+        may_seek = any(caller.handle.may_seek for caller in self._callers) or not self._callers
+        self._demand.update(pieces, fetch_all=fetch_all, may_seek=may_seek)
 
     def _on_progress(self, progress: DownloadProgress) -> None:
         was_open, self._progress = self._present is not None, progress
@@ -509,12 +512,19 @@ class DownloadManager:
             reclaim_space: Likewise.
             fetch_all: If false, this caller needs only the pieces that it passes to
                 `DownloadHandle.prioritize_pieces`.
-            linger_s: How long to keep downloading if this caller is the last to leave.
+            linger_s: How long to keep downloading if this caller is the last to leave. Only
+                readers linger, so this also keeps requests short enough for seeking.
             source: A parent to use instead of asking the task's schedulers.
         """
         shared = await self._get_or_start_download(reference.signed, compute_digest, reclaim_space)
         piece_count = reference.signed.manifest.piece_count
-        handle = DownloadHandle(piece_count, on_progress, shared.update_demand, fetch_all=fetch_all)
+        handle = DownloadHandle(
+            piece_count,
+            on_progress,
+            shared.update_demand,
+            fetch_all=fetch_all,
+            may_seek=linger_s > 0,
+        )
         caller = _Caller(handle, reference, source)
         with self._downloader.store.lease(reference.blob_id):
             try:
@@ -624,7 +634,3 @@ class DownloadManager:
         del self._running[shared.blob_id]
         shared.finished.set()
         self._on_end(shared.blob_id)
-
-
-def _range_to_bitmap(pieces: range) -> int:
-    return (1 << pieces.stop) - (1 << pieces.start)

@@ -131,6 +131,21 @@ class PiecePicker:
             )
         return self._pick_from(parent, candidates)
 
+    def pick_following(self, parent: NodeId, index: int, limit: int, exclude: int = 0) -> int:
+        """Pick up to `limit` pieces that directly follow `index`, and return their number.
+
+        This applies only if all parents are seeds, because a swarm needs short requests in order
+        to pass pieces on quickly.
+        """
+        if self._get_rarity_levels() or parent in self._cross_zone_parents:
+            return 0
+        candidates = self.untried_pieces & self._parent_pieces.get(parent, 0) & ~exclude
+        count = 0
+        while count < limit and candidates >> index + count + 1 & 1:
+            count += 1
+            self.mark_requested(parent, index + count)
+        return count
+
     def pick_unoffered(self, parent: NodeId, exclude: int = 0) -> int | None:
         """Pick a piece to request from a seed, whether or not the seed has offered it."""
         pieces = self._stripe_pieces if parent in self._cross_zone_parents else self.all_pieces
@@ -177,11 +192,12 @@ class PiecePicker:
         self._parent_pieces[parent] |= new_pieces
         return new_pieces
 
-    def reclaim_piece(self, index: int) -> bool:
-        """Undo `release_piece` for piece `index`, and return whether it was still unrequested."""
-        was_unrequested = bool(self.unrequested >> index & 1)
-        self.unrequested &= ~(1 << index)
-        return was_unrequested
+    def reclaim_pieces(self, pieces: int) -> bool:
+        """Undo `release_piece` if all of `pieces` are still unrequested, and return whether so."""
+        if pieces & ~self.unrequested:
+            return False
+        self.unrequested &= ~pieces
+        return True
 
     def release_piece(self, index: int, *, is_in_flight: bool = False) -> None:
         """Make piece `index` available for picking again.

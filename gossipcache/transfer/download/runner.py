@@ -108,16 +108,18 @@ class PieceDemand:
         """The bitmap of the pieces to fetch first."""
         self.fetch_all = True
         """Whether to fetch the remaining pieces as well."""
+        self.may_seek = False
+        """See `DemandChanged`."""
         self.present_pieces = 0
         """The bitmap of the pieces that were written when `on_progress` was last called."""
         self.has_failed = False
         """Set as soon as the download fails. It raises the error once it has saved its pieces."""
         self._changed = trio.Event()
 
-    def update(self, pieces: int, *, fetch_all: bool) -> None:
-        """Set `priority_pieces` and `fetch_all`, and wake the download if either changed."""
-        if (pieces, fetch_all) != (self.priority_pieces, self.fetch_all):
-            self.priority_pieces, self.fetch_all = pieces, fetch_all
+    def update(self, pieces: int, *, fetch_all: bool, may_seek: bool = True) -> None:
+        """Set the attributes of the same names, and wake the download if any has changed."""
+        if (pieces, fetch_all, may_seek) != (self.priority_pieces, self.fetch_all, self.may_seek):
+            self.priority_pieces, self.fetch_all, self.may_seek = pieces, fetch_all, may_seek
             self._changed.set()
             self._changed = trio.Event()
 
@@ -421,7 +423,7 @@ class _DownloadRunner:
         pieces, fetch_all = self._demand.priority_pieces, self._demand.fetch_all
         if fetch_all and self._is_copying:  # Avoid fetching pieces that we may be able to copy.
             pieces, fetch_all = pieces | self._listing_pieces, False
-        self._dispatch_event(DemandChanged(pieces, fetch_all))
+        self._dispatch_event(DemandChanged(pieces, fetch_all, self._demand.may_seek))
 
     async def _open_store_and_deduplicate(self) -> None:
         """Wait for the digest tree, open the store, and copy any local duplicates."""
@@ -555,12 +557,12 @@ class _DownloadRunner:
         match effect:
             case ConnectToParent(parent, connections):
                 self._connect_to_parent(parent, connections)
-            case FetchPiece(parent, slot, index, request_id):
+            case FetchPiece(parent, _, index, request_id, count):
                 on_finished = partial(self._on_piece_finished, request_id)
-                sink = IncomingPiece(self._writer, self._blob, index, on_finished)
-                self._connections[parent].request_piece(slot, request_id, index, sink)
+                sink = IncomingPiece(self._writer, self._blob, index, count, on_finished)
+                self._connections[parent].request_pieces(effect, sink)
             case RecordPiece():
-                self._record_piece(effect)
+                self._record_pieces(effect)
             case CancelPieceRequest(parent, slot, request_id):
                 self._connections[parent].cancel_request(slot, request_id)
             case SendHave(parent, pieces):
@@ -623,18 +625,19 @@ class _DownloadRunner:
             self._metrics.count("pieces_rejected")
         self._dispatch_event(PieceReceived(request_id, piece.is_valid))
 
-    def _record_piece(self, piece: RecordPiece) -> None:
-        if self._has_piece(piece.index):
-            return  # Already copied from a local blob.
-        length = self._blob.piece_length(piece.index)
-        self._metrics.count("pieces_received")
-        self._metrics.count("piece_received_bytes", length)
-        self._metrics.received.add(length)
+    def _record_pieces(self, received: RecordPiece) -> None:
         is_first = not self._stats.done_bytes
         self._stall_reason = ""
-        self._stats.record_received(piece.parent, piece.index, piece.elapsed_s)
-        self._writer.record_piece(piece.index)
-        self._live_pieces.add(self._signed.blob_id, piece.index)
+        for index in range(received.index, received.index + received.count):
+            if self._has_piece(index):
+                continue  # Already copied from a local blob.
+            length = self._blob.piece_length(index)
+            self._metrics.count("pieces_received")
+            self._metrics.count("piece_received_bytes", length)
+            self._metrics.received.add(length)
+            self._stats.record_received(received.parent, index, received.elapsed_s / received.count)
+            self._writer.record_piece(index)
+            self._live_pieces.add(self._signed.blob_id, index)
         if is_first:
             self._report_to_scheduler()
         self._notify_progress()

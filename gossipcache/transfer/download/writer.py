@@ -39,13 +39,14 @@ class IncomingPiece:
         writer: PieceWriter,
         blob: BlobInfo,
         index: int,
+        count: int,
         on_finished: Callable[[IncomingPiece], None],
     ) -> None:
-        self.size, self.chunk_size = blob.piece_length(index), blob.leaf_size
+        self.size, self.chunk_size = blob.piece_length(index, count), blob.leaf_size
         self.is_valid = True
         self.error: Exception | None = None
         self._writer = writer
-        self._leaves = iter(blob.get_leaves(index))
+        self._leaves = iter(blob.get_leaves(index, count))
         self._on_finished = on_finished
 
     def write(self, chunk: memoryview) -> None:

@@ -13,7 +13,7 @@ from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.net.interface import PieceChannel
-from gossipcache.protocol.bitmap import decode_have, make_have_messages
+from gossipcache.protocol.bitmap import decode_have, make_have_messages, range_to_bitmap
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.transfer import (
@@ -139,8 +139,8 @@ class UploadSession:
         self._limiter = limits.upload.create_limiter(*(item.task_id for item in referrers))
         self._metrics = metrics
         self._requested_pages: deque[tuple[int, int]] = deque()
-        self._requests: dict[int, int] = {}
-        """Maps the ID of each pending request to its piece index, in order of arrival."""
+        self._requests: dict[int, range] = {}
+        """Maps the ID of each pending request to its pieces, in order of arrival."""
         self._announced = 0
         """The bitmap of the pieces advertised to the child."""
         self._work_available = trio.Event()
@@ -166,8 +166,8 @@ class UploadSession:
                     )
                 await self._receive_loop()
         finally:
-            for index in self._requests.values():
-                self._finish_request(lost=index)
+            for pieces in self._requests.values():
+                self._finish_request(pieces, is_lost=True)
 
     async def _receive_loop(self) -> None:
         while True:
@@ -179,11 +179,11 @@ class UploadSession:
 
     def _handle_message(self, message: Message) -> None:
         match message:
-            case PieceRequest(request_id=request_id, index=index):
-                self._queue_piece_request(request_id, index)
+            case PieceRequest(request_id=request_id, index=index, count=count):
+                self._queue_piece_request(request_id, range(index, index + count))
             case PieceCancel(request_id=request_id):
-                if self._requests.pop(request_id, None) is not None:
-                    self._finish_request()
+                if cancelled := self._requests.pop(request_id, None):
+                    self._finish_request(cancelled, is_lost=False)
             case Have() as have:
                 pieces = decode_have(have, self._blob.info.piece_count)
                 if self._offers is not None:
@@ -194,24 +194,23 @@ class UploadSession:
                 raise ProtocolError(f"unexpected message from child: {type(message).__name__}")
         self._work_available.set()
 
-    def _queue_piece_request(self, request_id: int, index: int) -> None:
-        if index >= self._blob.info.piece_count or request_id in self._requests:
+    def _queue_piece_request(self, request_id: int, pieces: range) -> None:
+        if pieces.stop > self._blob.info.piece_count or request_id in self._requests:
             raise ProtocolError("piece index out of range, or duplicate request ID")
         if len(self._requests) >= MAX_OUTSTANDING_REQUESTS:
             raise ProtocolError(f"too many pending requests (limit {MAX_OUTSTANDING_REQUESTS})")
-        self._requests[request_id] = index
+        self._requests[request_id] = pieces
         if self._idle.is_set():
             self._idle = trio.Event()
         if self._offers is not None:
-            self._offers.record_request(self._child, index)
+            for index in pieces:
+                self._offers.record_request(self._child, index)
 
-    def _finish_request(self, lost: int | None = None) -> None:
-        """Update the super-seeding state after a request has ended.
-
-        If the piece could not be delivered, `lost` is its index.
-        """
+    def _finish_request(self, pieces: range, *, is_lost: bool) -> None:
+        """Update the super-seeding state after a request has ended, perhaps undelivered."""
         if self._offers is not None:
-            self._offers.core.finish_request(self._child, lost)
+            for index in pieces:
+                self._offers.core.finish_request(self._child, index if is_lost else None)
 
     def _queue_page_request(self, level: int, pages: range) -> None:
         tree = self._blob.tree
@@ -245,19 +244,17 @@ class UploadSession:
             stored = self._blob.find_row()  # Check again, since the wait can take minutes.
             if stored is None or not self._requests:
                 return
-            request_id, index = next(iter(self._requests.items()))
-            del self._requests[request_id]
-            lost: int | None = index
+            request_id = next(iter(self._requests))
+            pieces, is_lost = self._requests.pop(request_id), True
             try:
-                if self._blob.get_available_pieces(
-                    stored
-                ) >> index & 1 and await self._is_content_unmodified(stored):
-                    await self._send_piece(request_id, index)
+                missing = range_to_bitmap(pieces) & ~self._blob.get_available_pieces(stored)
+                if not missing and await self._is_content_unmodified(stored):
+                    await self._send_pieces(request_id, pieces)
                 else:
                     await self._send_message(PieceRefused(request_id=request_id))
-                lost = None
+                is_lost = False
             finally:
-                self._finish_request(lost)
+                self._finish_request(pieces, is_lost=is_lost)
 
     async def _send_queue_status(self, is_dequeued: bool) -> None:
         request_id = next(iter(self._requests), None)
@@ -284,9 +281,9 @@ class UploadSession:
             return False
         return True
 
-    async def _send_piece(self, request_id: int, index: int) -> None:
+    async def _send_pieces(self, request_id: int, pieces: range) -> None:
         info = self._blob.info
-        offset, count = index * info.piece_size, info.piece_length(index)
+        offset, count = pieces.start * info.piece_size, info.piece_length(pieces.start, len(pieces))
         timeout_s = PIECE_TIMEOUT_S + count / MIN_UPLOAD_BYTES_PER_S
         started_at = trio.current_time()
         with trio.move_on_after(timeout_s) as scope:
@@ -295,7 +292,7 @@ class UploadSession:
         if scope.cancelled_caught:
             raise NodeUnreachable("timed out sending a piece to a child")
         self._limits.slots.record_duration(trio.current_time() - started_at, count)
-        self._metrics.count("pieces_sent")
+        self._metrics.count("pieces_sent", len(pieces))
         self._metrics.count("piece_sent_bytes", count)
         self._metrics.sent.add(count)
 

@@ -20,8 +20,13 @@ from gossipcache.model.ids import NodeId
 OFFER_BATCH_PIECES = 4
 """Pieces per offer. The next offer is sent when the child has requested all but one of them."""
 SOLE_CHILD_OFFER_PIECES = 16
-"""Pieces per offer when there is only one child, enough to fill a high-latency link."""
+"""Pieces per offer when there is only one child, enough to fill a high-latency link.
 
+A blob with many pieces is offered in `SOLE_CHILD_OFFER_COUNT` parts instead.
+"""
+SOLE_CHILD_OFFER_COUNT = 16
+
+MAX_OFFER_PIECES = 128
 MAX_RECENT_REQUESTS = 8
 """How many of a child's most recent pieces are offered again when it disconnects."""
 SLOW_REQUEST_THRESHOLD_PER_CHILD = 12
@@ -182,12 +187,14 @@ class SuperSeeder:
         return self._build_offer(state)
 
     def _build_offer(self, state: _ChildOffers) -> int:
+        count = self._all_pieces.bit_length()
         if state.last_offer and not state.last_offer & ~state.fetched_elsewhere:
             # Another seed is offering the same pieces just ahead of us, so jump elsewhere.
-            count = self._all_pieces.bit_length()
             state.start = (state.start + count * 2 // 5) % count
-        pieces = 0
-        for _ in range(SOLE_CHILD_OFFER_PIECES if self.has_sole_child else OFFER_BATCH_PIECES):
+        pieces, sole_child_size = 0, max(SOLE_CHILD_OFFER_PIECES, count // SOLE_CHILD_OFFER_COUNT)
+        for _ in range(
+            min(sole_child_size, MAX_OFFER_PIECES) if self.has_sole_child else OFFER_BATCH_PIECES
+        ):
             candidates = self._find_offer_candidates(state)
             if not candidates:
                 break

@@ -973,3 +973,30 @@ def test_receiver_threads_are_spread_over_parents(
     core = DownloadCore(TransferConfig(), blob, BUDGET, random.Random(0), receiver_threads=16)
     effects = core.handle_event(ParentsAssigned(parents), 0.0)
     assert effects == [ConnectToParent(parent, connections) for parent in parents]
+
+
+def core_with_fast_parent(*, may_seek: bool = False) -> tuple[DownloadCore, list[FetchPiece]]:
+    """Return a core whose only parent has delivered 40 requests per second, and its requests."""
+    core = connected_core(A, total=500)
+    core.handle_event(DemandChanged(0, may_seek=may_seek), 0.0)
+    effects = core.handle_event(ParentHasPieces(A, (1 << 500) - 1), 0.0)
+    for request_id in range(1, 21):
+        effects += core.handle_event(PieceReceived(request_id), request_id / 40)
+    fetches = [effect for effect in effects if isinstance(effect, FetchPiece)]
+    return core, fetches[20:]
+
+
+@pytest.mark.parametrize("may_seek", [False, True])
+def test_requests_are_coalesced_when_link_is_fast_and_nobody_seeks(may_seek: bool) -> None:
+    _, fetches = core_with_fast_parent(may_seek=may_seek)
+    assert (fetches[-1].count > 1) != may_seek
+    assert fetches[-1].index == fetches[-2].index + fetches[-2].count
+
+
+def test_coalesced_request_is_reassigned_entirely_when_parent_is_lost() -> None:
+    core, fetches = core_with_fast_parent()
+    core.handle_event(ParentsAssigned((B,)), 1.0)
+    core.handle_event(ParentLost(A), 1.0)
+    core.handle_event(ChannelOpened(B, 0, 0.001), 1.0)
+    last = fetches[-1].index + fetches[-1].count - 1
+    assert requested_pieces(core.handle_event(ParentHasPieces(B, 1 << last), 1.0)) == [last]

@@ -174,7 +174,7 @@ def test_reclaimed_piece_is_not_picked_again() -> None:
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
     picker.release_piece(0)
-    assert [picker.reclaim_piece(0), picker.reclaim_piece(0)] == [True, False]
+    assert [picker.reclaim_pieces(0b1), picker.reclaim_pieces(0b1)] == [True, False]
     assert [picker.pick(A), picker.pick(A)] == [1, None]
 
 

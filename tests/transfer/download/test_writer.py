@@ -58,7 +58,9 @@ def write_piece(writer: PieceWriter, index: int) -> None:
 
 
 def receive_piece(writer: PieceWriter, index: int, data: bytes) -> IncomingPiece:
-    piece = IncomingPiece(writer, manifest_for(CONTENT).manifest.blob, index, lambda _piece: None)
+    piece = IncomingPiece(
+        writer, manifest_for(CONTENT).manifest.blob, index, 1, lambda _piece: None
+    )
     piece.write(memoryview(data))
     return piece
 

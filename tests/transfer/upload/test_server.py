@@ -126,6 +126,23 @@ async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
     assert parent.metrics.value("piece_sent_bytes") == PIECE + 1
 
 
+async def test_server_sends_one_message_when_request_covers_several_pieces(
+    parent: SwarmNode,
+) -> None:
+    parent.harness.import_bytes(CONTENT)
+    async with open_channel(parent) as channel:
+        await send_open_blob(channel)
+        buffer = bytearray(2 * PIECE + 1)
+        channel.expect_piece(1, BufferSink(buffer))
+        await channel.send(PieceRequest(request_id=1, index=8, count=3))
+        assert await channel.receive() == PieceArrived(1, len(buffer))
+        await channel.send(PieceRequest(request_id=2, index=9, count=3))
+        with pytest.raises((trio.EndOfChannel, NodeUnreachable)):
+            await channel.receive()
+    assert buffer == CONTENT[8 * PIECE :]
+    assert parent.metrics.value("piece_protocol_errors") == 1
+
+
 async def test_server_sends_digest_pages(parent: SwarmNode) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
