@@ -41,6 +41,8 @@ Larger writes make the page cache allocate large contiguous blocks. A virtual ma
 blocks to its host when they are free, and faulting them back in takes up to 15 times as long as the
 write.
 """
+_MIN_SENDFILE_BYTES = 64 * 1024
+"""A smaller range is read and written instead, which takes fewer system calls."""
 _RENAME_FLAGS: dict[RenameMode, int] = {"replace": 0, "new": 1, "exchange": 2}
 """RENAME_NOREPLACE and RENAME_EXCHANGE of renameat2(2)."""
 _PUNCH_HOLE_FLAGS = 3
@@ -80,6 +82,8 @@ class OsFile:
         self._path = path
         self._write_lock = threading.Lock()
         """The kernel serializes writes to a file. Blocking here keeps writers from spinning."""
+        self._known_data = range(0)
+        """The last run of data found. On tmpfs, SEEK_HOLE takes time proportional to its length."""
 
     def read_at(self, offset: int, count: int) -> bytes:
         data = os.pread(self._require_fd(), count, offset)
@@ -99,6 +103,18 @@ class OsFile:
             done += count
         return done
 
+    def find_data(self, start: int, end: int) -> tuple[int, int]:
+        if start not in (data := self._known_data):
+            descriptor = self._require_fd()
+            try:
+                data_start = os.lseek(descriptor, start, os.SEEK_DATA)
+                data = range(data_start, os.lseek(descriptor, data_start, os.SEEK_HOLE))
+            except OSError as error:
+                is_trailing_hole = error.errno == errno.ENXIO
+                data = range(max(start, self.size()) if is_trailing_hole else start, end)
+            self._known_data = data
+        return min(max(start, data.start), end), min(data.stop, end) if data else end
+
     def write_at(self, offset: int, data: Buffer) -> None:
         view = memoryview(data).cast("B")
         with _OsErrorTranslator(self._path), self._write_lock:
@@ -109,30 +125,23 @@ class OsFile:
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
         """Copy a range of `source` with sendfile(2) where possible, skipping holes."""
-        descriptor, end = source.fileno(), start + count
-        if source.size() < end:  # The missing range would be mistaken for a hole.
-            raise IntegrityError("source file was truncated during the copy")
-        if descriptor is None:
-            self.write_at(at, source.read_at(start, count))
+        descriptor, end, shift = source.fileno(), start + count, at - start
+        if descriptor is None or count < _MIN_SENDFILE_BYTES:
+            if len(data := source.read_at(start, count)) < count:
+                raise IntegrityError("source file was truncated during the copy")
+            self.write_at(at, data)
             return
         with _OsErrorTranslator(self._path), self._write_lock:
             while start < end:
-                try:
-                    data = os.lseek(descriptor, start, os.SEEK_DATA)
-                except OSError as error:
-                    if error.errno != errno.ENXIO:
-                        raise
-                    data = end  # The rest of the file is a hole.
-                at, start = at + min(data, end) - start, min(data, end)
-                hole = os.lseek(descriptor, start, os.SEEK_HOLE) if start < end else end
-                os.lseek(self._require_fd(), at, os.SEEK_SET)
-                while start < min(hole, end):
-                    done = os.sendfile(
-                        self._require_fd(), descriptor, start, min(hole, end) - start
-                    )
+                start, data_end = source.find_data(start, end)
+                os.lseek(self._require_fd(), start + shift, os.SEEK_SET)
+                while start < data_end:
+                    done = os.sendfile(self._require_fd(), descriptor, start, data_end - start)
                     if not done:
                         raise IntegrityError("source file was truncated during the copy")
-                    start, at = start + done, at + done
+                    start += done
+            if self.size() < at + count:  # The range ended with a hole.
+                os.ftruncate(self._require_fd(), at + count)
 
     def allocate(self, size: int) -> None:
         old_size = self.size()

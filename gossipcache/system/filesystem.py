@@ -26,13 +26,21 @@ class DiskFile(Protocol):
     def read_into(self, offset: int, buffer: memoryview) -> int:
         """Read into `buffer` at `offset` and return the byte count, which is short only at EOF."""
 
+    def find_data(self, start: int, end: int) -> tuple[int, int]:
+        """Return the start and end of the first run of data in a range, like SEEK_DATA.
+
+        The bytes before it are a hole, and the result is `(end, end)` if they all are. A hole may
+        be reported as data. So is anything past EOF, so that the caller notices a truncated file.
+        """
+
     def write_at(self, offset: int, data: Buffer) -> None:
         """Write all of `data` at `offset`. The write is not durable until `sync`."""
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
         """Copy `count` bytes from offset `start` of `source` to offset `at` of this file.
 
-        Holes are skipped, so the destination range must already read as zeros.
+        The file grows if necessary. Holes may be skipped, so the destination range must not
+        contain other data.
 
         Raises:
             NoSpace: The disk is full.
@@ -72,6 +80,9 @@ class ReadOnlyFile:
 
     def fileno(self) -> None:
         return None
+
+    def find_data(self, start: int, end: int) -> tuple[int, int]:
+        return start, end
 
     def write_at(self, offset: int, data: Buffer) -> None:
         raise PermissionError("file is read-only")

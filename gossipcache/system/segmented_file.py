@@ -100,6 +100,15 @@ class SegmentedFile:
                 break
         return done
 
+    def find_data(self, start: int, end: int) -> tuple[int, int]:
+        for file, at, part in self.split(start, end - start):
+            part_end = at + part.stop - part.start
+            data_start, data_end = file.find_data(at, part_end)
+            if data_start < part_end:
+                shift = start + part.start - at
+                return data_start + shift, data_end + shift
+        return min(max(start, self._size), end), end
+
     def write_at(self, offset: int, data: Buffer) -> None:
         view = memoryview(data).cast("B")
         self._check_size(max(self._size, offset + len(view)))

@@ -37,6 +37,10 @@ class SimFile:
         buffer[: len(data)] = data
         return len(data)
 
+    def find_data(self, start: int, end: int) -> tuple[int, int]:
+        """Return the whole range, like a file system that does not report holes."""
+        return start, end
+
     def write_at(self, offset: int, data: Buffer) -> None:
         """Write all of `data` at `offset`. Raises `NoSpace` if the disk is full."""
         self._check_open(write=True)

@@ -306,6 +306,48 @@ def test_copy_from_copies_range_of_sparse_file(disk: Disk, home: PurePath) -> No
     copy.close()
 
 
+@pytest.mark.parametrize("size", [100, 2**20])
+def test_copy_from_extends_file_when_source_ends_with_hole(
+    disk: Disk, home: PurePath, size: int
+) -> None:
+    with (
+        closing(create_file(disk, home / "a", b"data")) as source,
+        closing(disk.open(home / "b", "create")) as copy,
+    ):
+        source.truncate(size)
+        copy.copy_from(source, 0, size, 0)
+        assert content(disk, home / "b") == b"data".ljust(size, b"\0")
+        with pytest.raises(IntegrityError):
+            copy.copy_from(source, 1, size, 0)
+
+
+def test_find_data_skips_only_zeros_before_eof(disk: Disk, home: PurePath) -> None:
+    with closing(create_file(disk, home / "a", b"1")) as file:
+        file.write_at(2**21, b"2")
+        file.truncate(2**22)
+        covered, start = list[range](), 0
+        while start < 2**23:
+            data_start, start = file.find_data(start, 2**23)
+            covered.append(range(data_start, start))
+    for offset in (0, 2**21, 2**22, 2**23 - 1):
+        assert any(offset in data for data in covered)
+
+
+def test_find_data_seeks_end_of_run_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On tmpfs, seeking it for each file of a directory would take quadratic time."""
+    seeks, lseek = list[int](), os.lseek
+
+    def record_seek(descriptor: int, offset: int, whence: int) -> int:
+        seeks.append(whence)
+        return lseek(descriptor, offset, whence)
+
+    monkeypatch.setattr(os, "lseek", record_seek)
+    with closing(create_file(OsDisk(), tmp_path / "a", b"x" * 100)) as file:
+        for start in range(100):
+            assert file.find_data(start, start + 1) == (start, start + 1)
+    assert seeks.count(os.SEEK_HOLE) == 1
+
+
 def test_clone_creates_independent_copy_or_no_file(disk: Disk, home: PurePath) -> None:
     file = create_file(disk, home / "a", b"data")
     if disk.clone(file, home / "b"):
