@@ -57,6 +57,11 @@ _CLONE_UNSUPPORTED_ERRNOS = frozenset(
 )
 # Without O_NONBLOCK, opening a path that turns out to be a FIFO would block the worker forever.
 _OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
+_ACCESS_FLAGS: dict[OpenMode, int] = {
+    "read": os.O_RDONLY,
+    "write": os.O_RDWR,
+    "create": os.O_RDWR | os.O_CREAT | os.O_EXCL,
+}
 _OPEN_DIR_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _OPEN_FOR_SYNC_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
 _MAX_CONCURRENT_FSYNCS = 8
@@ -77,9 +82,10 @@ def create_memory_file() -> int:
 class OsFile:
     """A `DiskFile` backed by a descriptor. I/O is positional, so threads can share it."""
 
-    def __init__(self, descriptor: int, path: PurePath) -> None:
+    def __init__(self, descriptor: int, path: PurePath, name: str = "") -> None:
+        """Take ownership of `descriptor`. Error messages refer to the file as `path / name`."""
         self._descriptor = descriptor
-        self._path = path
+        self._translate_errors = _OsErrorTranslator(path, name)
         self._write_lock = threading.Lock()
         """The kernel serializes writes to a file. Blocking here keeps writers from spinning."""
         self._known_data = range(0)
@@ -117,7 +123,7 @@ class OsFile:
 
     def write_at(self, offset: int, data: Buffer) -> None:
         view = memoryview(data).cast("B")
-        with _OsErrorTranslator(self._path), self._write_lock:
+        with self._translate_errors, self._write_lock:
             while view:
                 count = os.pwrite(self._require_fd(), view[:WRITE_CHUNK_BYTES], offset)
                 offset += count
@@ -131,7 +137,7 @@ class OsFile:
                 raise IntegrityError("source file was truncated during the copy")
             self.write_at(at, data)
             return
-        with _OsErrorTranslator(self._path), self._write_lock:
+        with self._translate_errors, self._write_lock:
             while start < end:
                 start, data_end = source.find_data(start, end)
                 os.lseek(self._require_fd(), start + shift, os.SEEK_SET)
@@ -146,7 +152,7 @@ class OsFile:
     def allocate(self, size: int) -> None:
         old_size = self.size()
         try:
-            with _OsErrorTranslator(self._path):
+            with self._translate_errors:
                 if size > old_size:
                     os.posix_fallocate(self._require_fd(), 0, size)
         except NoSpace:
@@ -158,13 +164,13 @@ class OsFile:
         self.truncate(size)
 
     def truncate(self, size: int) -> None:
-        with _OsErrorTranslator(self._path):
+        with self._translate_errors:
             os.ftruncate(self._require_fd(), size)
 
     def punch_hole(self, offset: int, count: int) -> bool:
         start, length = ctypes.c_int64(offset), ctypes.c_int64(count)
         try:
-            with _OsErrorTranslator(self._path):
+            with self._translate_errors:
                 _call_libc("fallocate", self._require_fd(), _PUNCH_HOLE_FLAGS, start, length)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
@@ -179,7 +185,7 @@ class OsFile:
         return _to_file_stat(os.fstat(self._require_fd()))
 
     def sync(self) -> None:
-        with _OsErrorTranslator(self._path):
+        with self._translate_errors:
             os.fdatasync(self._require_fd())
 
     def fileno(self) -> int:
@@ -193,7 +199,7 @@ class OsFile:
     def _require_fd(self) -> int:
         # After close, the descriptor number may have been reused for another file.
         if self._descriptor < 0:
-            raise OSError(errno.EBADF, "the file is closed", str(self._path))
+            raise OSError(errno.EBADF, "the file is closed", str(self._translate_errors.path))
         return self._descriptor
 
 
@@ -300,7 +306,10 @@ class OsDirHandle:
         self._path = path
 
     def open(self, name: str, mode: OpenMode) -> OsFile:
-        return _open_regular_file(self._path / name, mode, self._require_fd())
+        return _open_regular_file(self._path, mode, name, self._require_fd())
+
+    def create(self, name: str, mode: int) -> OsFile:
+        return _open_regular_file(self._path, "create", name, self._require_fd(), mode)
 
     def open_dir(self, name: str) -> OsDirHandle:
         with _OsErrorTranslator(self._path, name):
@@ -491,24 +500,27 @@ def _grant_owner_access(name: str, dir_fd: int) -> None:
             os.close(descriptor)
 
 
-def _open_regular_file(path: PurePath, mode: OpenMode, dir_fd: int | None = None) -> OsFile:
-    """Open a regular file. If `dir_fd` is given, `path.name` is opened relative to it."""
-    access = {"read": os.O_RDONLY, "write": os.O_RDWR, "create": os.O_RDWR}[mode]
-    if mode == "create":
-        access |= os.O_CREAT | os.O_EXCL
-    with _OsErrorTranslator(path):
-        name = path if dir_fd is None else path.name
-        descriptor = os.open(name, access | _OPEN_FLAGS, FILE_MODE, dir_fd=dir_fd)
+def _open_regular_file(
+    path: PurePath,
+    mode: OpenMode,
+    name: str = "",
+    dir_fd: int | None = None,
+    permissions: int = FILE_MODE,
+) -> OsFile:
+    """Open the regular file `path`, or `name` in the directory `path` that is open as `dir_fd`."""
+    with _OsErrorTranslator(path, name):
+        flags = _ACCESS_FLAGS[mode] | _OPEN_FLAGS
+        descriptor = os.open(path if dir_fd is None else name, flags, permissions, dir_fd=dir_fd)
     try:
         file_mode = os.fstat(descriptor).st_mode
         if not stat.S_ISREG(file_mode):
-            raise OSError(errno.EINVAL, "not a regular file", str(path))
-        if mode == "create" and stat.S_IMODE(file_mode) != FILE_MODE:
-            _fchmod_if_supported(descriptor, FILE_MODE)
+            raise OSError(errno.EINVAL, "not a regular file", str(path / name))
+        if mode == "create" and stat.S_IMODE(file_mode) != permissions:
+            _fchmod_if_supported(descriptor, permissions)
     except BaseException:
         os.close(descriptor)
         raise
-    return OsFile(descriptor, path)
+    return OsFile(descriptor, path, name)
 
 
 def _lstat(name: PurePath | str, dir_fd: int | None = None) -> FileStat | None:
@@ -628,16 +640,19 @@ class _OsErrorTranslator:
         self._path = path
         self._name = name
 
+    @property
+    def path(self) -> PurePath:
+        return self._path / self._name
+
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if not isinstance(error, OSError):
             return
-        path = self._path / self._name
         if error.errno in DISK_FULL_ERRNOS:
-            raise NoSpace(f"cannot write {path}: {error.strerror}") from error
-        error.filename = str(path)
+            raise NoSpace(f"cannot write {self.path}: {error.strerror}") from error
+        error.filename = str(self.path)
 
 
 def _call_libc(name: str, *arguments: object) -> int:

@@ -133,7 +133,7 @@ FileId = tuple[int, int]
 """The (device, inode) pair that uniquely identifies a file or directory."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # A frozen one takes longer to create than stat(2) takes to run.
 class FileStat:
     """A subset of stat(2). Compare two instances to detect whether a file has changed."""
 
@@ -167,6 +167,9 @@ class DirHandle(Protocol):
 
     def open(self, name: str, mode: OpenMode) -> DiskFile:
         """Open a regular file in this directory; see `Disk.open`."""
+
+    def create(self, name: str, mode: int) -> DiskFile:
+        """Create and open a file with `mode`, ignoring the umask, or raise `FileExistsError`."""
 
     def open_dir(self, name: str) -> DirHandle:
         """Open a subdirectory, raising `OSError` if `name` is a symlink or not a directory."""

@@ -30,6 +30,12 @@ class SimDirHandle:
         """Open a regular file in this directory."""
         return self._disk.open_in(self._require_open(), name, self._path / name, mode)
 
+    def create(self, name: str, mode: int) -> SimFile:
+        """Create and open a file with the permissions `mode`."""
+        file = self.open(name, "create")
+        file.inode.mode = mode
+        return file
+
     def open_dir(self, name: str) -> SimDirHandle:
         """Open a subdirectory."""
         inode = self._lookup(name)

@@ -232,9 +232,9 @@ def export_task(
     target: PurePath,
     *,
     umask: int = 0o022,
-    overwrite: bool = False,
     link: bool = False,
     progress: ByteProgressCallback = ignore_progress,
+    **options: Any,
 ) -> CopyMethod:
     """Export `TASK` from the store, performing both the node's and the client's steps."""
     store, signed = harness.store, harness.manifest()
@@ -251,7 +251,12 @@ def export_task(
             is_tree=is_tree,
             leaf_size=manifest.leaf_size,
         )
-        options = OutputOptions(umask, overwrite)
         return materialize_content(
-            harness.disk, content, target, options, token="t", link=link, progress=progress
+            harness.disk,
+            content,
+            target,
+            OutputOptions(umask, **options),
+            token="t",
+            link=link,
+            progress=progress,
         )

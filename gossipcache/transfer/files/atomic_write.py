@@ -13,9 +13,10 @@ process leaves its staging directory behind, a later export to the same director
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import PurePath
 from typing import Literal
 from zlib import crc32
@@ -122,8 +123,9 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
 class StagedOutput:
     """A set of files and directories to be added atomically to a destination directory.
 
-    Call `reserve_paths`, create the entries, then call `apply_metadata` and `commit`. Always call
-    `close`, which removes anything uncommitted. Other entries in the destination are left alone.
+    Call `reserve_paths`, create or keep each entry, then call `apply_metadata` and `commit`. Always
+    call `close`, which removes anything uncommitted. Other entries in the destination are left
+    alone.
     """
 
     def __init__(
@@ -149,10 +151,19 @@ class StagedOutput:
         """Directories of the output that already exist at the destination."""
         self._staged_names: dict[PathParts, str] = {}
         """Maps each path that will be renamed into place to its name in the staging directory."""
-        self._replacing: list[PathParts] = []
+        self._name_count = 0
+        self._replacing: dict[PathParts, None] = {}
         """Reserved paths that will replace existing files. Cleared by the first `commit`."""
+        self._kept: list[PathParts] = []
+        """Existing files that already have the right content."""
+        self._kept_updates: list[tuple[PathParts, int, int | None]] = []
+        """The mode and mtime that `commit` gives to those of them that have others."""
         self._created: dict[PathParts, EntryKind] = {}
         """Every staged entry, with each directory before its contents."""
+        self._staged_dirs: dict[PathParts, PathParts] = {}
+        """The location of each directory in `_created`."""
+        self._mode_masks: dict[PathParts, int] = {}
+        """The permissions that the umask or the default ACL allows in each directory."""
         self._pending_modes: dict[PathParts, int] = {}
         self._pending_mtimes: dict[PathParts, int] = {}
 
@@ -173,11 +184,13 @@ class StagedOutput:
             raise self._make_type_conflict_error(conflicts)
         if existing and not self._options.overwrite:
             raise self._make_exists_error(list(existing))
-        staging = dict.fromkeys((*parts[:-1], self._staging_name) for parts in (*new, *existing))
-        self._create_staging_dirs([parts for parts in staging if parts not in self._staging_dirs])
+        # Existing files may turn out to be kept, so they get a staging directory only on demand.
+        for parts in new:
+            self._ensure_staging_dir(parts[:-1])
         for parts in (*new, *existing):
-            self._staged_names[parts] = f"{_STAGED_ENTRY_PREFIX}{len(self._staged_names)}"
-        self._replacing += existing
+            self._staged_names[parts] = f"{_STAGED_ENTRY_PREFIX}{self._name_count}"
+            self._name_count += 1
+        self._replacing |= existing
 
     def _classify_path(
         self,
@@ -188,7 +201,8 @@ class StagedOutput:
         conflicts: dict[PathParts, str],
     ) -> None:
         """Classify the shortest prefix of `parts` that is not an existing directory."""
-        for length in range(1, len(parts) + 1):
+        first = len(parts) if parts[:-1] in self._existing_dirs else 1
+        for length in range(first, len(parts) + 1):
             path = parts[:length]
             if path in self._existing_dirs:
                 continue
@@ -211,31 +225,94 @@ class StagedOutput:
                 existing[path] = None
             return
 
-    def _create_staging_dirs(self, staging: list[PathParts]) -> None:
-        for parts in staging:
+    def _ensure_staging_dir(self, parent: PathParts) -> DirHandle:
+        """Open the staging directory in `parent`, creating it if necessary."""
+        parts = (*parent, self._staging_name)
+        if parts not in self._staging_dirs:
             self._staging_dirs[parts] = None
             try:
                 file_stat = self._dirs.mkdir(parts).stat()
-                if len(parts) == 1 and file_stat is not None:
+                if not parent and file_stat is not None:
                     _remove_stale_staging_dirs(
                         self._dirs.open(()), file_stat.mtime_ns, self._staging_name
                     )
             except OSError as error:
                 if error.errno not in _PERMISSION_ERRNOS:
                     raise
-                directory = self._path.joinpath(*parts[:-1])
                 raise NotPermitted(
-                    f"cannot write to {directory}: {error.strerror}",
+                    f"cannot write to {self._path.joinpath(*parent)}: {error.strerror}",
                     "check the directory's owner and permissions, or choose another output path",
                 ) from error
+        return self._dirs.open(parts)
+
+    @cached_property
+    def _owner(self) -> int | None:
+        """The owner of the entries that we create."""
+        file_stat = self._ensure_staging_dir(()).stat()
+        return None if file_stat is None else file_stat.owner
+
+    def _get_mode(self, parts: PathParts, directory: DirHandle, *, executable: bool) -> int:
+        """Return the mode for the new entry `parts`, whose parent is open as `directory`."""
+        if (mask := self._mode_masks.get(parts[:-1])) is None:
+            mask = directory.creation_mode(0o777, self._options.umask)
+            self._mode_masks[parts[:-1]] = mask
+        return mask if executable else mask & 0o666
+
+    def keep_file(
+        self,
+        parts: PathParts,
+        size: int,
+        attributes: FileAttributes,
+        has_content: Callable[[DiskFile], bool],
+    ) -> bool:
+        """Leave the existing file at `parts` in place if `has_content` accepts it.
+
+        Returns whether it was kept. A file of another user never is, since they could change it.
+        """
+        if parts not in self._replacing:
+            return False
+        owner, directory = self._owner, self._dirs.open(parts[:-1])
+        mode = self._get_mode(parts, directory, executable=attributes.executable)
+        try:
+            file = directory.open(parts[-1], "read")
+        except OSError:  # It is a symlink, or unreadable.
+            return False
+        with closing(file):
+            found = file.stat()
+            is_exact = found.mode == mode and attributes.mtime_ns in (None, found.mtime_ns)
+            # Other names would share a change of metadata, and one of them may be in the store.
+            if (found.size, found.owner) != (size, owner) or not (is_exact or found.links == 1):
+                return False
+            try:
+                if not has_content(file):
+                    return False
+            except OSError:  # Replacing a damaged file repairs it.
+                return False
+        del self._replacing[parts], self._staged_names[parts]
+        self._kept.append(parts)
+        if not is_exact:
+            self._kept_updates.append((parts, mode, attributes.mtime_ns))
+        return True
+
+    def keep_symlink(self, target: str, parts: PathParts) -> bool:
+        """Leave an existing symlink to `target` in place, and return whether there is one."""
+        if parts not in self._replacing:
+            return False
+        with suppress(OSError):
+            if self._disk.read_symlink(self._path.joinpath(*parts)) == target:
+                del self._replacing[parts], self._staged_names[parts]
+                return True
+        return False
 
     def create_file(
         self, parts: PathParts, attributes: FileAttributes = DEFAULT_ATTRIBUTES
     ) -> DiskFile:
         """Create and open a staged file, which the caller must write and close."""
         directory, name = self._ensure_parent_dir(parts)
-        file = directory.open(name, "create")
-        self._record_file(parts, attributes)
+        mode = self._get_mode(parts, directory, executable=attributes.executable)
+        # The staging directory hides the file from others. We may need to reopen it to sync it.
+        file = directory.create(name, mode | 0o400)
+        self._record_file(parts, attributes, has_mode=bool(mode & 0o400))
         return file
 
     def reflink(self, source: DiskFile, parts: PathParts, attributes: FileAttributes) -> bool:
@@ -259,18 +336,18 @@ class StagedOutput:
         if attributes is not None:
             self._record_file(parts, attributes)
 
-    def _record_file(self, parts: PathParts, attributes: FileAttributes) -> None:
+    def _record_file(
+        self, parts: PathParts, attributes: FileAttributes, *, has_mode: bool = False
+    ) -> None:
         self._created[parts] = "file"
-        self._pending_modes[parts] = 0o777 if attributes.executable else 0o666
+        if not has_mode:
+            self._pending_modes[parts] = 0o777 if attributes.executable else 0o666
         if attributes.mtime_ns is not None:
             self._pending_mtimes[parts] = attributes.mtime_ns
 
     def create_scratch_file(self) -> DiskFile:
         """Create a temporary file on the destination file system. `close` removes it."""
-        staging = (self._staging_name,)
-        if staging not in self._staging_dirs:
-            self._create_staging_dirs([staging])
-        return self._dirs.open(staging).open(f"{_STAGED_ENTRY_PREFIX}spare", "create")
+        return self._ensure_staging_dir(()).open(f"{_STAGED_ENTRY_PREFIX}spare", "create")
 
     def symlink(self, target: str, parts: PathParts) -> None:
         """Stage a symlink. Raises `NotPermitted` if the file system does not support them."""
@@ -290,8 +367,9 @@ class StagedOutput:
     def mkdir(self, parts: PathParts) -> None:
         """Stage a directory, unless it already exists."""
         if parts not in self._existing_dirs and parts not in self._created:
-            directory, name = self._ensure_parent_dir(parts)
-            directory.make_dir(name).close()
+            self._ensure_parent_dir(parts)
+            self._staged_dirs[parts] = staged = self._to_staged_parts(parts)
+            self._dirs.mkdir(staged)
             self._created[parts] = "directory"
             self._pending_modes[parts] = 0o777
 
@@ -306,14 +384,15 @@ class StagedOutput:
             ancestor = ancestor[:-1]
         for directory in reversed(missing):
             self.mkdir(directory)
-        staged = self._to_staged_parts(parts)
-        return self._dirs.open(staged[:-1]), staged[-1]
+        if parts in self._staged_names:
+            return self._ensure_staging_dir(parts[:-1]), self._staged_names[parts]
+        return self._dirs.open(self._staged_dirs[parts[:-1]]), parts[-1]
 
     def _to_staged_parts(self, parts: PathParts) -> PathParts:
         """Translate a destination path to its location in a staging directory."""
-        length = next(n for n in range(1, len(parts) + 1) if parts[:n] in self._staged_names)
-        name = self._staged_names[parts[:length]]
-        return (*parts[: length - 1], self._staging_name, name, *parts[length:])
+        if parts in self._staged_names:
+            return (*parts[:-1], self._staging_name, self._staged_names[parts])
+        return (*self._staged_dirs[parts[:-1]], parts[-1])
 
     def staged_path(self, parts: PathParts) -> PurePath:
         """Return the full path of an entry while it is staged."""
@@ -321,20 +400,22 @@ class StagedOutput:
 
     def apply_metadata(self) -> None:
         """Set the modes and mtimes of all staged entries, syncing them first if requested."""
-        # Go bottom-up, because the umask may leave a directory inaccessible to us.
-        pending = [(self._to_staged_parts(parts), parts) for parts in reversed(self._pending_modes)]
         if self._options.sync:
             self._bulk_sync(self._created)
             for parts, kind in reversed(self._created.items()):
                 _sync_entry(self._dirs, self._to_staged_parts(parts), kind)
             for staging in self._staging_dirs:
                 self._dirs.open(staging).sync()
-        for staged, parts in pending:
+        while self._pending_mtimes:
+            parts, mtime_ns = self._pending_mtimes.popitem()
+            staged = self._to_staged_parts(parts)
+            self._dirs.open(staged[:-1]).set_mtime(staged[-1], mtime_ns)
+        # Go bottom-up, because the umask may leave a directory inaccessible to us.
+        while self._pending_modes:
+            parts, mode = self._pending_modes.popitem()
+            staged = self._to_staged_parts(parts)
             directory = self._dirs.open(staged[:-1])
-            if parts in self._pending_mtimes:
-                directory.set_mtime(staged[-1], self._pending_mtimes.pop(parts))
-            mode = directory.creation_mode(self._pending_modes.pop(parts), self._options.umask)
-            directory.set_mode(staged[-1], mode)
+            directory.set_mode(staged[-1], directory.creation_mode(mode, self._options.umask))
 
     def _bulk_sync(self, entries: Collection[PathParts]) -> None:
         """Flush many staged files to disk at once, which speeds up the individual syncs."""
@@ -356,13 +437,19 @@ class StagedOutput:
         """
         targets = list(self._staged_names if paths is None else paths)
         self._bulk_sync(self._replacing)
-        self._replacing = []
+        self._replacing = {}
         transaction = _RenameTransaction(self._dirs, self._path, self._options)
         try:
             for parts in targets:
                 transaction.move(self._to_staged_parts(parts), parts)
+            for parts, mode, mtime_ns in self._kept_updates:
+                if mtime_ns is not None:
+                    self._dirs.open(parts[:-1]).set_mtime(parts[-1], mtime_ns)
+                self._dirs.open(parts[:-1]).set_mode(parts[-1], mode)
             if self._options.sync:
-                for directory in dict.fromkeys(parts[:-1] for parts in targets):
+                for parts in self._kept:  # Whoever wrote them may not have synced them.
+                    _sync_entry(self._dirs, parts, "file")
+                for directory in self._existing_dirs:
                     self._dirs.open(directory).sync()
             transaction.overwrite_mount_points()
         except BaseException:

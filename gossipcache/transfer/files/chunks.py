@@ -18,6 +18,7 @@ LARGE_CHUNK_BYTES = 4 * 2**20
 """The chunk size for multithreaded work on large files, which reduces context switches."""
 MULTITHREADING_THRESHOLD_BYTES = 16 * 2**20
 """Content smaller than this is processed in a single thread."""
+_COMPARE_CHUNK_BYTES = 2**18
 _MIN_HOLE_BYTES = 2**20
 _ZEROS = bytes(_MIN_HOLE_BYTES)
 
@@ -43,6 +44,23 @@ def read_chunks(
         yield view
         offset += len(view)
         count -= len(view)
+
+
+def has_same_bytes(
+    file: DiskFile, source: DiskFile, start: int, size: int, progress: ByteProgressCallback
+) -> bool:
+    """Return whether `file` begins with the `size` bytes at `start` in `source`."""
+    at = 0
+    while at < size:
+        count = min(_COMPARE_CHUNK_BYTES, size - at)
+        data = file.read_at(at, count)
+        if len(data) < count or data != source.read_at(start + at, count):
+            return False
+        if (at := at + count) < size:  # Skip the holes that both files have.
+            progress(start + at)
+            source_data, _ = source.find_data(start + at, start + size)
+            at = min(file.find_data(at, size)[0], source_data - start)
+    return True
 
 
 def write_sparse(

@@ -27,7 +27,7 @@ from gossipcache.transfer.files.atomic_write import (
     check_not_directory,
     is_directory,
 )
-from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress
+from gossipcache.transfer.files.chunks import ByteProgressCallback, has_same_bytes, ignore_progress
 from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
@@ -93,8 +93,9 @@ def materialize_content(
 ) -> CopyMethod:
     """Write `content` to `target`, and return the method that was used.
 
-    With `link`, a file or the large files of a directory are hard-linked if possible. `token` must
-    be unique, as it names the staging directory.
+    With `link`, a file or the large files of a directory are hard-linked if possible. In an
+    existing directory, files that already have the right content are not rewritten. `token` must be
+    unique, as it names the staging directory.
     Raises `Conflict`, `NoSpace`, `NotPermitted` or `UsageError`.
     """
     try:
@@ -232,26 +233,49 @@ def _materialize_tree(
         for entry, start in listing.locate_files(content.listing_size, content.leaf_size):
             attributes = FileAttributes(entry.executable, next(mtimes_ns))
             parts = split_output_path(entry.path)
-            if (segment := segments.get((start, entry.size))) is not None:
-                may_link = link and start in content.linkable_offsets
-                if method := _share_file(output, parts, segment, attributes, link=may_link):
-                    best = best if best == "link" else method
-                    progress(start + entry.size)
-                    continue
-            with closing(output.create_file(parts, attributes)) as file:
-                file.truncate(entry.size)
-                # Consuming a temporary source avoids needing twice the disk space.
-                copy_range(
-                    file, content.file, start, entry.size, progress, move=content.is_temporary
-                )
+            segment = segments.get((start, entry.size))
+            may_link = link and start in content.linkable_offsets
+            if segment and may_link and _try_hard_link(output, parts, segment, None):
+                best = "link"
+            elif _keep_file(output, parts, content.file, start, entry.size, attributes, progress):
+                pass
+            elif segment and output.reflink(segment, parts, attributes):
+                best = best if best == "link" else "reflink"
+            else:
+                with closing(output.create_file(parts, attributes)) as file:
+                    # Consuming a temporary source avoids needing twice the disk space.
+                    copy_range(
+                        file, content.file, start, entry.size, progress, move=content.is_temporary
+                    )
+            progress(start + entry.size)
         # Create symlinks last, so that we never write through one.
         for entry in entries:
             if isinstance(entry, SymlinkEntry):
-                output.symlink(decode_path(entry.target), split_output_path(entry.path))
+                link_target, parts = decode_path(entry.target), split_output_path(entry.path)
+                if not output.keep_symlink(link_target, parts):
+                    output.symlink(link_target, parts)
         check_unmodified(content.file, content.verified_mtime_ns)
         output.apply_metadata()
         output.commit()
     return best
+
+
+def _keep_file(
+    output: StagedOutput,
+    parts: PathParts,
+    source: DiskFile,
+    start: int,
+    size: int,
+    attributes: FileAttributes,
+    progress: ByteProgressCallback = ignore_progress,
+) -> bool:
+    """Keep the existing file at `parts` if it equals the `size` bytes at `start` in `source`.
+
+    We compare every byte, because a program can modify a file and restore its mtime.
+    """
+    return output.keep_file(
+        parts, size, attributes, lambda file: has_same_bytes(file, source, start, size, progress)
+    )
 
 
 def map_segments(file: DiskFile) -> dict[tuple[int, int], DiskFile]:
@@ -282,11 +306,12 @@ def materialize_files(
             parts = (*root, *decode_path(entry.path).split("/"))
             with open_file(entry) as (content, link):
                 attributes = FileAttributes(entry.executable, None)
-                method = _stage_file(
-                    output, parts, content, attributes, link=link, progress=ignore_progress
-                )
+                if link or not _keep_file(output, parts, content.file, 0, content.size, attributes):
+                    method = _stage_file(
+                        output, parts, content, attributes, link=link, progress=ignore_progress
+                    )
+                    best = method if best == "copy" else best
                 check_unmodified(content.file, content.verified_mtime_ns)
-            best = method if best == "copy" else best
         output.apply_metadata()
         output.commit()
     return best

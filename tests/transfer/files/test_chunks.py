@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
-from gossipcache.transfer.files.chunks import write_sparse
+from gossipcache.system.disk import OsDisk
+from gossipcache.transfer.files.chunks import has_same_bytes, ignore_progress, write_sparse
 
 MIB = 2**20
 ZEROS, DATA, LATE = bytes(MIB), b"\1" * MIB, bytes(MIB - 1) + b"\1"
@@ -42,3 +46,19 @@ def test_write_sparse_punches_holes_only_for_zeros() -> None:
 
     write_sparse(lambda *_: None, 8 * MIB, memoryview(DATA + ZEROS + DATA + b"\0\0"), punch)
     assert punched == [(9 * MIB, MIB), (11 * MIB, 2)]
+
+
+@pytest.mark.parametrize("modified", [None, "file", "source"])
+def test_has_same_bytes_detects_data_in_hole_of_other_file(
+    tmp_path: Path, modified: str | None
+) -> None:
+    size = 2**40  # Reading the holes would time out.
+    with (
+        closing(OsDisk().open(tmp_path / "file", "create")) as file,
+        closing(OsDisk().open(tmp_path / "source", "create")) as source,
+    ):
+        file.truncate(size)
+        source.truncate(7 + size)
+        if modified:
+            (file if modified == "file" else source).write_at(size // 2, b"x")
+        assert has_same_bytes(file, source, 7, size, ignore_progress) == (modified is None)

@@ -29,6 +29,7 @@ from gossipcache.transfer.files.listing import (
 from gossipcache.transfer.files.materialize import ContentFile, materialize_content
 from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.store.integrity import verify_digest
+from sim.storage.disk import SimDisk
 from tests.fakes.manifests import (
     PIECE,
     TASK,
@@ -209,6 +210,90 @@ def test_conflicting_files_are_listed_and_replaced_only_with_overwrite(
     assert snapshot_tree(target) == snapshot_tree(tree_path) | {
         "sub/mine": ("file", b"mine", False)
     }
+
+
+def stat_entries(root: Path) -> dict[str, tuple[int, int]]:
+    """Return the inode and mtime of everything below `root`."""
+    stats = {str(path.relative_to(root)): path.lstat() for path in root.rglob("*")}
+    return {name: (found.st_ino, found.st_mtime_ns) for name, found in stats.items()}
+
+
+@pytest.fixture
+def exported(os_harness: StoreHarness, tree_path: Path) -> Path:
+    """Import `tree_path`, and return the path of an export of it."""
+    import_tree(os_harness, tree_path)
+    export_task(os_harness, os_harness.root / "out")
+    return Path(os_harness.root) / "out"
+
+
+def test_overwrite_leaves_identical_entries_untouched(
+    os_harness: StoreHarness, exported: Path
+) -> None:
+    before = stat_entries(exported)
+    export_task(os_harness, exported, overwrite=True)
+    assert stat_entries(exported) == before
+
+
+@pytest.mark.parametrize("offset", [0, 5 * PIECE - 1, 5 * PIECE])
+def test_overwrite_replaces_modified_file_when_mtime_is_preserved(
+    os_harness: StoreHarness, tree_path: Path, exported: Path, offset: int
+) -> None:
+    path, before = exported / "sub" / "ünï", stat_entries(exported)
+    data = bytearray(path.read_bytes())
+    data[offset : offset + 1] = b"a" if data[offset : offset + 1] != b"a" else b"b"
+    path.write_bytes(data)
+    os.utime(path, ns=(0, before["sub/ünï"][1]))
+    export_task(os_harness, exported, overwrite=True)
+    assert snapshot_tree(exported) == snapshot_tree(tree_path)
+    changed = {name for name, _ in stat_entries(exported).items() - before.items()}
+    assert changed - {"sub"} == {"sub/ünï"}
+
+
+def test_overwrite_replaces_symlink_to_identical_file_or_other_target(
+    os_harness: StoreHarness, tree_path: Path, exported: Path
+) -> None:
+    for name in ("run.sh", "link"):
+        (exported / "sub" / name).unlink()
+        (exported / "sub" / name).symlink_to(tree_path / "sub" / name)
+    export_task(os_harness, exported, overwrite=True)
+    assert snapshot_tree(exported) == snapshot_tree(tree_path)
+
+
+@pytest.mark.parametrize("has_other_name", [False, True])
+def test_overwrite_restores_mode_of_identical_file(
+    os_harness: StoreHarness, exported: Path, has_other_name: bool
+) -> None:
+    path, other = exported / "sub" / "run.sh", exported.with_name("other")
+    path.chmod(0o444)
+    inode = path.stat().st_ino
+    if has_other_name:
+        os.link(path, other)
+    export_task(os_harness, exported, overwrite=True)
+    assert path.stat().st_mode & 0o777 == 0o755
+    assert (path.stat().st_ino != inode) == has_other_name
+    assert not has_other_name or other.stat().st_mode & 0o777 == 0o444
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+def test_overwrite_replaces_identical_file_of_other_user(
+    os_harness: StoreHarness, exported: Path
+) -> None:
+    os.chown(exported / "sub" / "run.sh", 12345, 12345)
+    export_task(os_harness, exported, overwrite=True)
+    assert (exported / "sub" / "run.sh").stat().st_uid == 0
+
+
+def test_synced_export_makes_kept_files_durable() -> None:
+    disk = SimDisk()
+    disk.make_dirs(PurePath("/home"))
+    disk.sync_dir(PurePath("/"))
+    harness, target = StoreHarness(disk, PurePath("/home")), PurePath("/home/out")
+    harness.import_directory("a cid", {"sub/a": b"data"})
+    disk.make_dirs(target)
+    disk.sync_dir(target.parent)
+    export_task(harness, target)
+    export_task(harness, target, overwrite=True, sync=True)
+    assert disk.crash(power_loss=True).get_file(target / "sub" / "a") == b"data"
 
 
 @pytest.mark.parametrize("in_the_way", ["file", "folder", "link to a folder", "pipe"])
