@@ -140,6 +140,8 @@ class ExportRequest(NamedTuple):
     times: bool = False
     """Whether to restore the files' original modification times."""
     path_filter: PathFilter = ALL_PATHS
+    delete: bool = False
+    """Whether to delete the other files of an existing directory. This implies `overwrite`."""
 
     @property
     def fetch_request(self) -> FetchRequest:

@@ -208,6 +208,7 @@ def stat_command(
     epilog=format_examples(
         "export models/weights.bin",
         "export model -t v2 weights.bin",
+        "export model /srv/model --delete",
         "export model --include '*.json'",
         "export dataset - | tar x",
     ),
@@ -216,6 +217,7 @@ def stat_command(
 @click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH; - for stdout.")
 @click.option("-l", "--local", is_flag=True, help="Use only this node's cache.")
 @click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
+@click.option("--delete", is_flag=True, help="Overwrite, and delete other files in the directory.")
 @click.option("--link", is_flag=True, help="Hard-link read-only cached files if possible.")
 @path_filter_options
 @click.option("--times", is_flag=True, help="Preserve modification times.")
@@ -240,7 +242,12 @@ def export_command(
     slash, a file is saved in that directory under the same default name.
 
     The output is verified and appears atomically. If a directory is exported to an existing
-    directory, its files are added one by one, each atomically; other files are left untouched.
+    directory, its files are added one by one, each atomically. Files that already have the right
+    content are not rewritten. Other files are kept, and named in a warning.
+
+    With --delete, they are deleted once the new content is in place, and so is any entry that has
+    the wrong type. Mount points, node home directories and paths that --include or --exclude leave
+    out are kept. If something cannot be deleted, the exit code is 7.
 
     In a directory, --link applies to files of 16 MiB or more.
 

@@ -515,6 +515,7 @@ class Cache:
         exclude: Patterns = (),
         local: bool = False,
         overwrite: bool = False,
+        delete: bool = False,
         link: bool = False,
         sync: bool = False,
         times: bool = False,
@@ -524,10 +525,14 @@ class Cache:
         """Download an entry to `path`. The output is verified and appears atomically.
 
         Args:
-            path: The destination. A directory is merged into an existing one file by file, leaving
-                other files untouched.
+            path: The destination. A directory is merged into an existing one file by file. Files
+                that already have the right content are not rewritten, and other files are named in
+                a warning.
             local: Use only this node's cache.
             overwrite: Overwrite existing files.
+            delete: Overwrite, and delete the other files of an existing directory, like `rsync
+                --delete`. Mount points, node home directories and paths that `include` or `exclude`
+                leave out are kept.
             link: Link to the cached file if possible, which makes the output read-only.
             sync: Flush the output to disk before returning.
             times: Restore the files' original modification times.
@@ -542,6 +547,7 @@ class Cache:
             IntegrityError: If the content fails verification.
             NoSpace: If there is not enough disk space.
             NotPermitted: If the destination is not writable.
+            PartialFailure: If the content was exported, but `delete` could not remove a file.
             TimedOut: If the export takes longer than `timeout_s`.
         """
         task = TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
@@ -550,6 +556,7 @@ class Cache:
             path,
             local=local,
             overwrite=overwrite,
+            delete=delete,
             link=link,
             timeout_s=timeout_s,
             sync=sync,
@@ -564,6 +571,7 @@ class Cache:
         tasks: Iterable[Exportable],
         *,
         overwrite: bool = False,
+        delete: bool = False,
         sync: bool = False,
         times: bool = False,
     ) -> Iterator[BatchResult[ExportResult]]:
@@ -578,7 +586,9 @@ class Cache:
         Yields:
             A `BatchResult` for each entry, in order; see `import_files`.
         """
-        requests = to_export_requests(tasks, overwrite=overwrite, sync=sync, times=times)
+        requests = to_export_requests(
+            tasks, overwrite=overwrite, delete=delete, sync=sync, times=times
+        )
         if self._consistent:
             requests = (
                 item._replace(task=item.task._replace(consistent=True)) for item in requests

@@ -51,6 +51,7 @@ def export(
     destination is unusable.
     """
     started = time.monotonic()
+    request = request._replace(overwrite=request.overwrite or request.delete)
     target = f"{request.path}/" if request.requires_directory else str(request.path)
     try:
         if (stream := open_output_stream(target, overwrite=request.overwrite)) is not None:
@@ -107,9 +108,12 @@ def _export_to_path(
         if result["is_commit"]:
             return _export_commit(client, target, request, result, content, on_progress)
         options, token = OutputOptions.from_request(request), os.urandom(8).hex()
-        method = materialize_content(OsDisk(), content, target, options, token=token, link=link)
+        warn = result["warnings"].append
+        method = materialize_content(
+            OsDisk(), content, target, options, token=token, link=link, warn=warn
+        )
     if request.times and not content.times:
-        result["warnings"] = [*result["warnings"], MISSING_MTIMES_WARNING]
+        warn(MISSING_MTIMES_WARNING)
     return result, method
 
 
@@ -157,7 +161,9 @@ def _export_commit(
             known["size_bytes"] += source["size_bytes"]
 
     options, token = OutputOptions.from_request(request), os.urandom(8).hex()
-    method = materialize_files(OsDisk(), listing, open_file, target, options, token=token)
+    method = materialize_files(
+        OsDisk(), listing, open_file, target, options, token=token, warn=warnings.setdefault
+    )
     return total | {"sources": list(sources.values()), "warnings": list(warnings)}, method
 
 

@@ -343,6 +343,13 @@ class OsDirHandle:
     def list_names(self) -> list[str]:
         return sorted(_list_dir_fd(self._require_fd()))
 
+    def get_mount_id(self) -> object:
+        """Return the device and the mount ID, since a bind mount may have the same device."""
+        descriptor, mount = self._require_fd(), []
+        with suppress(FileNotFoundError), open(f"/proc/self/fdinfo/{descriptor}", "rb") as info:
+            mount = [line for line in info if line.startswith(b"mnt_id:")]
+        return os.fstat(descriptor).st_dev, mount
+
     def is_owned_by_user(self) -> bool:
         owner = os.fstat(self._require_fd()).st_uid
         return owner == os.geteuid() or owner == self._probe_new_file_owner()

@@ -183,6 +183,9 @@ class DirHandle(Protocol):
     def list_names(self) -> list[str]:
         """Return the sorted names of the directory's entries."""
 
+    def get_mount_id(self) -> object:
+        """Return a value that is equal for two directories only if they are on the same mount."""
+
     def is_owned_by_user(self) -> bool:
         """Return whether the current user owns the directory."""
 

@@ -59,6 +59,9 @@ class SimDirHandle:
         """Return the sorted entry names."""
         return sorted(self._require_open().entries)
 
+    def get_mount_id(self) -> None:
+        """Return None, because a simulated disk has a single mount."""
+
     def is_owned_by_user(self) -> bool:
         """Return True, because simulated machines have a single user."""
         return True

@@ -316,3 +316,28 @@ def test_export_raises_not_permitted_when_target_is_unwritable(
     with pytest.raises(NotPermitted, match="permission denied"):
         export_to(fake, output_dir / "out")
     assert fake.node.requests == []
+
+
+def test_export_warns_about_leftovers_unless_it_deletes_them(
+    fake: FakeDaemon, output_dir: Path
+) -> None:
+    store_tree(fake, a=CONTENT)
+    (output_dir / "old.bin").touch()
+    (warning,) = export_to(fake, output_dir)["warnings"]
+    assert "old.bin" in warning
+    with Cache(fake.home.path) as cache:
+        assert not cache.export("x", output_dir, delete=True).warnings
+    assert sorted(os.listdir(output_dir)) == ["a", "link"]
+
+
+def test_delete_only_overwrites_when_task_is_file(fake: FakeDaemon, output_dir: Path) -> None:
+    for name in ("first", "second", "other"):
+        (output_dir / name).touch()
+    export_to(fake, output_dir / "first", delete=True)
+    with Cache(fake.home.path) as cache:
+        (result,) = cache.export_files([("x", output_dir / "second")], delete=True)
+    assert result.error is None
+    with pytest.raises(Conflict):
+        export_to(fake, output_dir, delete=True)
+    found = {path.name: path.read_bytes() for path in output_dir.iterdir()}
+    assert found == {"first": CONTENT, "second": CONTENT, "other": b""}

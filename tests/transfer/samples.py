@@ -19,7 +19,12 @@ from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.transfer.files.ingest import IngestResult, StreamIngester, ingest_file
 from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
-from gossipcache.transfer.files.materialize import ContentFile, CopyMethod, materialize_content
+from gossipcache.transfer.files.materialize import (
+    ContentFile,
+    CopyMethod,
+    WarningCallback,
+    materialize_content,
+)
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.integrity import verify_all_pieces
 from gossipcache.transfer.store.recovery import open_store
@@ -234,6 +239,7 @@ def export_task(
     umask: int = 0o022,
     link: bool = False,
     progress: ByteProgressCallback = ignore_progress,
+    warn: WarningCallback = lambda _warning: None,
     **options: Any,
 ) -> CopyMethod:
     """Export `TASK` from the store, performing both the node's and the client's steps."""
@@ -259,4 +265,5 @@ def export_task(
             token="t",
             link=link,
             progress=progress,
+            warn=warn,
         )

@@ -27,6 +27,7 @@ from gossipcache.errors import (
     NotPermitted,
     UsageError,
 )
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.requests import ExportRequest
 from gossipcache.system.filesystem import DirHandle, Disk, DiskFile, FileId, FileStat
 from gossipcache.transfer.files.chunks import CHUNK_BYTES, read_chunks
@@ -59,10 +60,21 @@ class OutputOptions:
     """Make the output durable before returning."""
     times: bool = False
     """Preserve modification times."""
+    delete: bool = False
+    """Delete the entries of an existing directory that are not part of the content."""
+    path_filter: PathFilter = ALL_PATHS
+    """Selects the entries that `delete` applies to."""
 
     @classmethod
     def from_request(cls, request: ExportRequest) -> OutputOptions:
-        return cls(request.umask, request.overwrite, request.sync, request.times)
+        return cls(
+            request.umask,
+            request.overwrite or request.delete,
+            request.sync,
+            request.times,
+            request.delete,
+            request.path_filter,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +147,11 @@ class StagedOutput:
         options: OutputOptions,
         *,
         token: str,
+        is_deletable: Callable[[PathParts], bool] = lambda _parts: False,
     ) -> None:
         """Open the destination. `token` must be unique, as it names the staging directories.
+
+        An existing entry of the wrong type is a conflict, unless `is_deletable` accepts its path.
 
         Raises:
             UsageError: If `directory` does not exist or is not a directory.
@@ -144,7 +159,8 @@ class StagedOutput:
         self._disk = disk
         self._path = directory
         self._options = options
-        self._dirs = _DirHandleCache(_open_output_dir(disk, directory), directory)
+        self._is_deletable = is_deletable
+        self._dirs = DirHandleCache(_open_output_dir(disk, directory), directory)
         self._staging_name = staging_dir_name(token)
         self._staging_dirs: dict[PathParts, None] = {}
         self._existing_dirs: dict[PathParts, None] = {(): None}
@@ -154,6 +170,8 @@ class StagedOutput:
         self._name_count = 0
         self._replacing: dict[PathParts, None] = {}
         """Reserved paths that will replace existing files. Cleared by the first `commit`."""
+        self._displacing: set[PathParts] = set()
+        """Reserved paths that will replace an entry of another type."""
         self._kept: list[PathParts] = []
         """Existing files that already have the right content."""
         self._kept_updates: list[tuple[PathParts, int, int | None]] = []
@@ -215,14 +233,17 @@ class StagedOutput:
             elif found.kind == "directory" and needs_directory:
                 self._existing_dirs[path] = None
                 continue
+            elif not needs_directory and found.kind in ("file", "link"):
+                existing[path] = None
+            elif self._is_deletable(path):
+                new[path] = None
+                self._displacing.add(path)
             elif needs_directory:
                 conflicts[path] = "is a symlink" if found.kind == "link" else "is not a directory"
             elif found.kind == "directory":
                 conflicts[path] = "is a directory"
-            elif found.kind == "other":
-                conflicts[path] = "is not a regular file"
             else:
-                existing[path] = None
+                conflicts[path] = "is not a regular file"
             return
 
     def _ensure_staging_dir(self, parent: PathParts) -> DirHandle:
@@ -426,6 +447,12 @@ class StagedOutput:
             with suppress(OSError):  # The per-file sync that follows will report the error.
                 self._disk.sync_all(files)
 
+    def sync_files(self) -> None:
+        """Flush the staged files to disk, so that what they supersede can be deleted safely."""
+        self._disk.sync_all(
+            self.staged_path(parts) for parts, kind in self._created.items() if kind == "file"
+        )
+
     def commit(self, paths: Iterable[PathParts] | None = None) -> None:
         """Rename the staged entries into place, or only `paths` if they are given.
 
@@ -436,12 +463,18 @@ class StagedOutput:
             Conflict: If a conflicting entry has appeared since `reserve_paths`.
         """
         targets = list(self._staged_names if paths is None else paths)
+        if self._displacing:
+            self.sync_files()
         self._bulk_sync(self._replacing)
         self._replacing = {}
         transaction = _RenameTransaction(self._dirs, self._path, self._options)
         try:
             for parts in targets:
-                transaction.move(self._to_staged_parts(parts), parts)
+                staged = self._to_staged_parts(parts)
+                # Check again, because the entry may have changed while we were writing.
+                if parts in self._displacing and self._is_deletable(parts):
+                    transaction.displace(parts, (*staged[:-1], f"{staged[-1]}-old"))
+                transaction.move(staged, parts)
             for parts, mode, mtime_ns in self._kept_updates:
                 if mtime_ns is not None:
                     self._dirs.open(parts[:-1]).set_mtime(parts[-1], mtime_ns)
@@ -487,7 +520,7 @@ class StagedOutput:
 class _RenameTransaction:
     """A series of renames from staging to the destination that can be rolled back."""
 
-    def __init__(self, dirs: _DirHandleCache, path: PurePath, options: OutputOptions) -> None:
+    def __init__(self, dirs: DirHandleCache, path: PurePath, options: OutputOptions) -> None:
         self._dirs = dirs
         self._path = path
         self._options = options
@@ -496,6 +529,16 @@ class _RenameTransaction:
         self._new: dict[PathParts, None] = {}
         self._exchanged: list[tuple[PathParts, PathParts]] = []
         self._mounted: list[tuple[PathParts, PathParts]] = []
+        self._displaced: list[tuple[PathParts, PathParts]] = []
+
+    def displace(self, target: PathParts, staged: PathParts) -> None:
+        """Move the entry at `target`, if there is one, into a staging directory."""
+        with suppress(FileNotFoundError):
+            self._rename(target, staged)
+            self._displaced.append((staged, target))
+
+    def _rename(self, old: PathParts, new: PathParts) -> None:
+        self._dirs.open(old[:-1]).rename(old[-1], self._dirs.open(new[:-1]), new[-1], "new")
 
     def move(self, staged: PathParts, target: PathParts) -> None:
         """Rename `staged` to `target`, merging directories. Raises `Conflict`."""
@@ -567,6 +610,9 @@ class _RenameTransaction:
                     directory = self._dirs.open(parts[:-1])
                     if self._is_own_entry(directory, parts):
                         directory.remove(parts[-1])
+        for staged, target in self._displaced:
+            with suppress(OSError, GossipcacheError):
+                self._rename(staged, target)
 
     def _is_own_entry(self, directory: DirHandle, target: PathParts) -> bool:
         """Return whether `target` is still the entry that we wrote."""
@@ -577,7 +623,7 @@ class _RenameTransaction:
         )
 
 
-def _sync_entry(dirs: _DirHandleCache, staged: PathParts, kind: str) -> None:
+def _sync_entry(dirs: DirHandleCache, staged: PathParts, kind: str) -> None:
     """Sync a staged file or directory to disk.
 
     A symlink needs no sync of its own, because it is persisted with its directory entry.
@@ -608,7 +654,7 @@ def is_directory(disk: Disk, path: PurePath) -> bool:
     return True
 
 
-class _DirHandleCache:
+class DirHandleCache:
     """An LRU cache of handles for the directories below a root.
 
     Each directory is opened relative to its parent, without following symlinks. If one was replaced

@@ -33,6 +33,7 @@ from gossipcache.transfer.files.ingest import (
     resolve_and_stat,
     resolve_symlink,
 )
+from gossipcache.transfer.files.leftovers import NODE_HOME_MARKER_FILES
 from gossipcache.transfer.files.listing import (
     DirectoryEntry,
     FileEntry,
@@ -52,11 +53,6 @@ from gossipcache.transfer.store.rows import Segment
 
 _PLACEHOLDER_DIGEST = bytes(DIGEST_BYTES)
 _LENGTH_PREFIX_BYTES = 8
-_NODE_HOME_MARKER_FILES = frozenset(("node.key", "node.lock"))
-"""Files that identify a node's home directory.
-
-We skip such directories, because they hold secret keys and change during an import.
-"""
 _FOLLOW_LINKS_HINT = "add --follow-links to include the targets of symlinks instead"
 
 
@@ -265,7 +261,8 @@ def scan_tree(
     while pending:
         directory, prefix, ancestors = pending.pop()
         names, is_empty = disk.list_dir(directory), True
-        if _NODE_HOME_MARKER_FILES.issubset(names):
+        # A home directory holds secret keys, and changes during an import.
+        if NODE_HOME_MARKER_FILES.issubset(names):
             if not prefix:
                 raise UsageError(
                     f"cannot share {path}: it is a node's home directory and contains secret keys",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, closing
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import repeat
 from pathlib import PurePath
@@ -28,6 +28,7 @@ from gossipcache.transfer.files.atomic_write import (
     is_directory,
 )
 from gossipcache.transfer.files.chunks import ByteProgressCallback, has_same_bytes, ignore_progress
+from gossipcache.transfer.files.leftovers import Leftovers
 from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ _LINK_UNSUPPORTED_ERRNOS = frozenset(
 
 CopyMethod = Literal["link", "reflink", "copy"]
 """How the data of a file was transferred to its destination."""
+WarningCallback = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,17 +92,18 @@ def materialize_content(
     token: str,
     link: bool = False,
     progress: ByteProgressCallback = ignore_progress,
+    warn: WarningCallback = lambda _warning: None,
 ) -> CopyMethod:
     """Write `content` to `target`, and return the method that was used.
 
     With `link`, a file or the large files of a directory are hard-linked if possible. In an
     existing directory, files that already have the right content are not rewritten. `token` must be
-    unique, as it names the staging directory.
-    Raises `Conflict`, `NoSpace`, `NotPermitted` or `UsageError`.
+    unique, as it names the staging directory. `warn` is told about leftover files.
+    Raises `Conflict`, `NoSpace`, `NotPermitted`, `PartialFailure` or `UsageError`.
     """
     try:
         if content.is_tree:
-            return _materialize_tree(disk, content, target, options, token, link, progress)
+            return _materialize_tree(disk, content, target, options, token, link, progress, warn)
         return _materialize_file(disk, content, target, options, token, link, progress)
     except NoSpace as error:
         raise NoSpace(
@@ -207,6 +210,7 @@ def _materialize_tree(
     token: str,
     link: bool,
     progress: ByteProgressCallback,
+    warn: WarningCallback,
 ) -> CopyMethod:
     """Unpack a directory into `target`, and return the best method that was used.
 
@@ -218,15 +222,13 @@ def _materialize_tree(
     listing = decode_listing(content.file.read_at(0, content.listing_size))
     entries = listing.entries
     mtimes_ns = content.iter_mtimes_ns(options, sum(1 for _ in listing.files()))
-    output, root = reserve_output_paths(disk, listing, target, options, token=token)
 
     def split_output_path(path: bytes) -> PathParts:
         return (*root, *decode_path(path).split("/"))
 
     segments = map_segments(content.file)
     best: CopyMethod = "copy"
-    with closing(output):
-        output.mkdir(root)
+    with _write_directory(disk, listing, target, options, token, warn) as (output, root):
         for entry in entries:
             if isinstance(entry, DirectoryEntry):
                 output.mkdir(split_output_path(entry.path))
@@ -255,9 +257,39 @@ def _materialize_tree(
                 if not output.keep_symlink(link_target, parts):
                     output.symlink(link_target, parts)
         check_unmodified(content.file, content.verified_mtime_ns)
-        output.apply_metadata()
-        output.commit()
     return best
+
+
+@contextmanager
+def _write_directory(
+    disk: Disk,
+    listing: Listing,
+    target: PurePath,
+    options: OutputOptions,
+    token: str,
+    warn: WarningCallback,
+) -> Iterator[tuple[StagedOutput, PathParts]]:
+    """Provide the result of `reserve_output_paths`, then commit it and deal with leftovers."""
+    with ExitStack() as stack:
+        leftovers = None
+        if is_directory(disk, target):
+            leftovers = stack.enter_context(closing(Leftovers(disk, target, options)))
+            leftovers.find(_iter_output_paths(listing))
+        output, root = reserve_output_paths(
+            disk, listing, target, options, token=token, leftovers=leftovers
+        )
+        with closing(output):
+            output.mkdir(root)
+            yield output, root
+            output.apply_metadata()
+            if leftovers and leftovers.paths and options.delete:
+                output.sync_files()
+            output.commit()
+        if leftovers:
+            if options.delete:
+                leftovers.delete()
+            for warning in leftovers.iter_warnings():
+                warn(warning)
 
 
 def _keep_file(
@@ -293,15 +325,14 @@ def materialize_files(
     options: OutputOptions,
     *,
     token: str,
+    warn: WarningCallback,
 ) -> CopyMethod:
     """Write a directory whose files are separate tasks, and return the best method that was used.
 
     `open_file` provides the content of a file, and whether it may be hard-linked.
     """
-    output, root = reserve_output_paths(disk, listing, target, options, token=token)
     best: CopyMethod = "copy"
-    with closing(output):
-        output.mkdir(root)
+    with _write_directory(disk, listing, target, options, token, warn) as (output, root):
         for entry in listing.files():
             parts = (*root, *decode_path(entry.path).split("/"))
             with open_file(entry) as (content, link):
@@ -312,19 +343,39 @@ def materialize_files(
                     )
                     best = method if best == "copy" else best
                 check_unmodified(content.file, content.verified_mtime_ns)
-        output.apply_metadata()
-        output.commit()
     return best
 
 
 def reserve_output_paths(
-    disk: Disk, listing: Listing, target: PurePath, options: OutputOptions, *, token: str
+    disk: Disk,
+    listing: Listing,
+    target: PurePath,
+    options: OutputOptions,
+    *,
+    token: str,
+    leftovers: Leftovers | None = None,
 ) -> tuple[StagedOutput, PathParts]:
     """Open an output and reserve every path in `listing` under `target`.
 
     Returns the output, which the caller must close, and the path of the tree's root within it.
     Raises `Conflict` if existing files are in the way.
     """
+    directory, root = (
+        (target, ()) if is_directory(disk, target) else (target.parent, (target.name,))
+    )
+    is_deletable = leftovers.is_deletable if leftovers and not root else lambda _parts: False
+    output = StagedOutput(disk, directory, options, token=token, is_deletable=is_deletable)
+    try:
+        output.reserve_paths([(root, "directory"), *_iter_output_paths(listing, root)])
+    except BaseException:
+        output.close()
+        raise
+    return output, root
+
+
+def _iter_output_paths(
+    listing: Listing, root: PathParts = ()
+) -> Iterator[tuple[PathParts, EntryKind]]:
     from gossipcache.transfer.files.listing import DirectoryEntry, FileEntry, SymlinkEntry
 
     kinds: dict[type, EntryKind] = {
@@ -332,20 +383,8 @@ def reserve_output_paths(
         DirectoryEntry: "directory",
         SymlinkEntry: "link",
     }
-    directory, root = (
-        (target, ()) if is_directory(disk, target) else (target.parent, (target.name,))
-    )
-    output = StagedOutput(disk, directory, options, token=token)
-    try:
-        paths = (
-            ((*root, *decode_path(entry.path).split("/")), kinds[type(entry)])
-            for entry in listing.entries
-        )
-        output.reserve_paths([(root, "directory"), *paths])
-    except BaseException:
-        output.close()
-        raise
-    return output, root
+    for entry in listing.entries:
+        yield (*root, *decode_path(entry.path).split("/")), kinds[type(entry)]
 
 
 def open_scratch_output(disk: Disk, target: PurePath, token: str) -> StagedOutput:

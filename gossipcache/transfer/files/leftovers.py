@@ -1,0 +1,190 @@
+"""Find and delete the entries of an output directory that are not part of the exported content.
+
+Symlinks are never followed. Mount points, the home directories of nodes, the staging directories of
+other exports and paths that the filter does not select are never deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import PurePath
+
+from gossipcache.errors import PartialFailure
+from gossipcache.model.units import format_truncated_list
+from gossipcache.system.filesystem import Disk, FileId
+from gossipcache.transfer.files.atomic_write import (
+    DirHandleCache,
+    EntryKind,
+    OutputOptions,
+    PathParts,
+    is_staging_dir_name,
+)
+
+NODE_HOME_MARKER_FILES = frozenset(("node.key", "node.lock"))
+"""Files that identify a node's home directory."""
+_MAX_PATHS_IN_MESSAGE = 5
+_MAX_PATH_CHARS_IN_MESSAGE = 200
+
+
+class Leftovers:
+    """The entries of the existing directory `path` that an export does not write.
+
+    Call `find` before the export and `delete` after it, so that entries that other programs create
+    in the meantime are kept. Always call `close`.
+    """
+
+    def __init__(self, disk: Disk, path: PurePath, options: OutputOptions) -> None:
+        self._dirs = DirHandleCache(disk.open_dir(path), path)
+        self._path = path
+        self._options = options
+        self._searched: set[PathParts] = set()
+        """The directories whose entries may be deleted."""
+        self._protected: dict[PathParts, None] = {}
+        """The mount points and home directories that were not searched."""
+        self._errors: dict[PathParts, OSError] = {}
+        self.paths: list[PathParts] = []
+        """The leftovers. With the `delete` option, each directory follows its contents."""
+
+    def find(self, exported: Iterable[tuple[PathParts, EntryKind]]) -> None:
+        """Set `paths` by comparing the directory with the `exported` entries."""
+        expected = _group_by_directory(exported)
+        pending: list[PathParts] = [()]
+        while pending:
+            parent = pending.pop()
+            if (names := self._list_names(parent)) is None:
+                continue
+            for name in self._select_unexpected(parent, names, expected[parent]):
+                if self._options.delete:
+                    self.paths += self._list_deletable((*parent, name))
+                elif self._is_selected((*parent, name)):
+                    self.paths.append((*parent, name))
+            children = ((*parent, name) for name in sorted(expected[parent], reverse=True))
+            pending += (parts for parts in children if parts in expected and self._is_dir(parts))
+
+    def is_deletable(self, parts: PathParts) -> bool:
+        """Return whether an entry may be deleted, along with everything in it."""
+        return (
+            self._options.delete
+            and parts[:-1] in self._searched
+            and parts in self._list_deletable(parts)
+        )
+
+    def delete(self) -> None:
+        """Delete as many of `paths` as possible. Raises `PartialFailure` if any remain."""
+        for parts in self.paths:
+            try:
+                self._dirs.open(parts[:-1]).remove(parts[-1])
+            except FileNotFoundError:
+                pass
+            except OSError as error:
+                self._errors[parts] = error
+        if self._options.sync:
+            for parent in {parts[:-1] for parts in self.paths}.difference(self.paths):
+                self._dirs.open(parent).sync()
+        if self._errors:
+            cause = next(iter(self._errors.values())).strerror
+            raise PartialFailure(
+                f"exported to {self._path}, but cannot delete leftover files in it:"
+                f" {_format_paths(self._errors)}: {cause}",
+                "remove them yourself, or keep them with --exclude",
+            )
+
+    def iter_warnings(self) -> Iterator[str]:
+        """Yield a warning about the entries that were deliberately kept, if there are any."""
+        if self._protected:
+            yield (
+                f"mount points and node home directories in {self._path} were not cleaned up:"
+                f" {_format_paths(self._protected)}"
+            )
+        if self.paths and not self._options.delete:
+            yield (
+                f"{self._path} also contains files that are not part of the export:"
+                f" {_format_paths(self.paths)}; --delete would remove them"
+            )
+
+    def close(self) -> None:
+        self._dirs.close()
+
+    def _list_names(self, parts: PathParts) -> list[str] | None:
+        """List a directory, or return None if it is protected or unreadable."""
+        try:
+            directory = self._dirs.open(parts)
+            names = directory.list_names()
+        except OSError as error:
+            self._errors[parts] = error
+            return None
+        if self._options.delete and (
+            NODE_HOME_MARKER_FILES.issubset(names)
+            or directory.get_mount_id() != self._dirs.open(()).get_mount_id()
+        ):
+            self._protected[parts] = None
+            return None
+        self._searched.add(parts)
+        return names
+
+    def _select_unexpected(
+        self, parent: PathParts, names: list[str], expected: set[str]
+    ) -> list[str]:
+        unexpected = [name for name in names if name not in expected]
+        # A case-insensitive file system may list an exported entry under another spelling.
+        missing = expected.difference(names) if unexpected else ()
+        if aliases := {self._get_file_id((*parent, name)) for name in missing} - {None}:
+            return [
+                name for name in unexpected if self._get_file_id((*parent, name)) not in aliases
+            ]
+        return unexpected
+
+    def _list_deletable(self, root: PathParts) -> list[PathParts]:
+        """Return the deletable entries at and below `root`, each directory after its contents."""
+        deletable: dict[PathParts, None] = {}
+        pending = [root]
+        while pending:
+            parts = pending.pop()
+            if self._is_excluded(parts):
+                names = None
+            else:
+                names = self._list_names(parts) if self._is_dir(parts) else []
+            if names is not None and self._is_selected(parts):
+                deletable[parts] = None
+            else:
+                for length in range(len(root), len(parts)):
+                    deletable.pop(parts[:length], None)
+            pending += ((*parts, name) for name in names or ())
+        return list(reversed(deletable))
+
+    def _is_excluded(self, parts: PathParts) -> bool:
+        path_filter = self._options.path_filter
+        return is_staging_dir_name(parts[-1]) or path_filter.is_excluded("/".join(parts))
+
+    def _is_selected(self, parts: PathParts) -> bool:
+        path_filter = self._options.path_filter
+        return not is_staging_dir_name(parts[-1]) and path_filter.is_selected("/".join(parts))
+
+    def _is_dir(self, parts: PathParts) -> bool:
+        found = self._dirs.open(parts[:-1]).stat(parts[-1])
+        return found is not None and found.kind == "directory"
+
+    def _get_file_id(self, parts: PathParts) -> FileId | None:
+        found = self._dirs.open(parts[:-1]).stat(parts[-1])
+        return None if found is None else found.file_id
+
+
+def _group_by_directory(
+    entries: Iterable[tuple[PathParts, EntryKind]],
+) -> dict[PathParts, set[str]]:
+    """Return the names in each directory that `entries` list or imply."""
+    names: dict[PathParts, set[str]] = {(): set()}
+    for parts, kind in entries:
+        if kind == "directory":
+            names.setdefault(parts, set())
+        for length in reversed(range(len(parts))):
+            is_known = parts[:length] in names
+            names.setdefault(parts[:length], set()).add(parts[length])
+            if is_known:
+                break
+    return names
+
+
+def _format_paths(paths: Iterable[PathParts]) -> str:
+    names = ["/".join(parts)[:_MAX_PATH_CHARS_IN_MESSAGE] or "." for parts in paths]
+    return format_truncated_list(names, _MAX_PATHS_IN_MESSAGE)
