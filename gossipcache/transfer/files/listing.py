@@ -24,7 +24,7 @@ from msgspec import Meta
 
 from gossipcache.errors import IntegrityError, NotFound, ProtocolError
 from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
-from gossipcache.protocol.codec import CompactRecord, decode, encode, encode_builtins
+from gossipcache.protocol.codec import CompactRecord, convert, encode
 from gossipcache.protocol.index import Index
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Count, Digest, Manifest
 from gossipcache.system.filesystem import DiskFile
@@ -153,8 +153,8 @@ def encode_listing(listing: Listing) -> bytes:
 def decode_listing(data: bytes) -> Listing:
     """Parse a listing, raising `ProtocolError` unless it is canonical and safe to unpack.
 
-    Malicious CBOR can expand a hundredfold in memory, so we check the structure of each batch of
-    entries before decoding it.
+    We parse the CBOR ourselves, because malicious input can expand a hundredfold in a general
+    decoder.
     """
     if len(data) > MAX_LISTING_BYTES:
         raise ProtocolError(f"listing is too long: {len(data)} bytes (limit {MAX_LISTING_BYTES})")
@@ -163,12 +163,11 @@ def decode_listing(data: bytes) -> Listing:
     try:
         count, offset = _parse_header(data)
         while len(entries) < count:
-            batch, start = min(_DECODE_BATCH_ENTRIES, count - len(entries)), offset
-            for _ in range(batch):
-                offset = _skip_entry(data, offset)
-            # Prefix the batch with a CBOR array header, so that it decodes on its own.
-            part = encode_builtins([0] * batch)[:-batch] + data[start:offset]
-            entries += decode(part, list[TreeEntry], MAX_LISTING_BYTES)
+            batch = []
+            for _ in range(min(_DECODE_BATCH_ENTRIES, count - len(entries))):
+                fields, offset = _parse_entry(data, offset)
+                batch.append(fields)
+            entries += convert(batch, list[TreeEntry])
     except IndexError:
         offset = -1
     if offset != len(data):
@@ -189,24 +188,29 @@ def _parse_header(data: bytes) -> tuple[int, int]:
     return count, offset
 
 
-def _skip_entry(data: bytes, offset: int) -> int:
-    """Return the offset just past the entry at `offset`, without decoding it.
+def _parse_entry(data: bytes, offset: int) -> tuple[list[int | bytes], int]:
+    """Return the fields of the entry at `offset`, and the offset after it.
 
     Raises `ProtocolError` if the entry is malformed, and `IndexError` if it is truncated.
     """
-    head, offset = data[offset], offset + 1
-    if not 0x82 <= head <= 0x85:
+    count, offset = data[offset] - 0x80, offset + 1
+    if not 2 <= count <= 5:
         raise ProtocolError("malformed listing entry")
-    for _ in range(head - 0x80):
-        kind = data[offset] >> 5
-        if kind in (_CBOR_UINT, _CBOR_BYTES):
+    fields: list[int | bytes] = []
+    for _ in range(count):
+        head = data[offset]
+        if head >> 5 == _CBOR_BYTES:
+            size, start = _read_cbor_argument(data, offset)
+            fields.append(data[start : (offset := start + size)])
+        elif head >> 5 == _CBOR_UINT:
             number, offset = _read_cbor_argument(data, offset)
-            offset += number if kind == _CBOR_BYTES else 0
-        elif data[offset] in (_CBOR_FALSE, _CBOR_TRUE):
+            fields.append(number)
+        elif head in (_CBOR_FALSE, _CBOR_TRUE):
+            fields.append(head == _CBOR_TRUE)
             offset += 1
         else:
             raise ProtocolError("unexpected field type in listing entry")
-    return offset
+    return fields, offset
 
 
 def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
@@ -217,6 +221,8 @@ def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
     info = data[offset] & 0x1F
     if info < 24:
         return info, offset + 1
+    if info == 24 and data[offset + 1] >= 24:  # A shortcut for digests and most paths.
+        return data[offset + 1], offset + 2
     if info not in _CBOR_ARGUMENT_BYTES or offset + 1 + _CBOR_ARGUMENT_BYTES[info] > len(data):
         raise IndexError
     end = offset + 1 + _CBOR_ARGUMENT_BYTES[info]
@@ -249,29 +255,34 @@ def verify_listing(raw: bytes, manifest: Manifest) -> Listing:
     return listing
 
 
-def _sort_key(entry: TreeEntry) -> list[bytes]:
-    return entry.path.split(b"/")
+def _sort_key(entry: TreeEntry) -> bytes:
+    """Return a key that orders paths by component, since NUL sorts before any byte of a name."""
+    return entry.path.replace(b"/", b"\0")
 
 
 def _validate_listing(listing: Listing) -> None:
     if len(listing.entries) > MAX_ENTRIES:
         raise ProtocolError(f"too many entries (limit {MAX_ENTRIES})")
-    previous: list[bytes] = []
+    previous_key = previous_parent = b""
     directories = 0
     for entry in listing.entries:
-        parts = _sort_key(entry)
-        if parts[:-1] != previous[:-1]:
-            directories += len(parts) - 1 - _count_common_parents(previous, parts)
-        for part in parts:
-            _validate_name(part, entry.path)
-        if previous and parts <= previous:
-            raise ProtocolError(f"duplicate or out-of-order entry: {entry.path!r}")
+        path, key = entry.path, _sort_key(entry)
+        name_start = path.rfind(b"/") + 1
+        _validate_name(path[name_start:], path)
+        if (parent := path[:name_start]) != previous_parent:
+            parts = path.split(b"/")
+            known = _count_common_parents(previous_parent.split(b"/"), parts)
+            for part in parts[known:-1]:
+                _validate_name(part, path)
+                directories += 1
+        if key <= previous_key:
+            raise ProtocolError(f"duplicate or out-of-order entry: {path!r}")
         # Because of the sort order, an entry's descendants would immediately follow it.
-        if previous and parts[: len(previous)] == previous:
-            raise ProtocolError(f"entry is nested under another entry: {entry.path!r}")
+        if key.startswith(previous_key + b"\0"):
+            raise ProtocolError(f"entry is nested under another entry: {path!r}")
         if isinstance(entry, SymlinkEntry):
             validate_symlink(entry)
-        previous = parts
+        previous_key, previous_parent = key, parent
     if directories > MAX_DIRECTORIES:
         raise ProtocolError(f"too many directories (limit {MAX_DIRECTORIES})")
 
@@ -287,7 +298,7 @@ def _count_common_parents(path: list[bytes], other: list[bytes]) -> int:
 
 
 def _validate_name(name: bytes, path: bytes) -> None:
-    if name in (b"", b".", b"..") or b"\0" in name or len(name) > MAX_NAME_BYTES:
+    if name in (b"", b".", b"..") or 0 in name or len(name) > MAX_NAME_BYTES:
         raise ProtocolError(f"invalid relative path: {path!r}")
 
 
