@@ -42,6 +42,11 @@ class _Extent:
     source: BlobId
     offset: int
 
+    def is_continued_by(self, other: _Extent) -> bool:
+        """Return whether `other` directly follows this extent, in the download and in `source`."""
+        end = (self.start + self.size, self.source, self.offset + self.size)
+        return end == (other.start, other.source, other.offset)
+
 
 class LocalDedup:
     """A finder and reader for the parts of a download that are already stored locally.
@@ -151,8 +156,14 @@ class LocalDedup:
         """Add an extent for each file that is in the store, given its digest, size and offset."""
         locations = self._locate_files_in_store({digest: size for digest, size, _ in files if size})
         for digest, size, start in files:
-            if digest in locations:
-                self._extents.append(_Extent(start, size, *locations[digest]))
+            if digest not in locations:
+                continue
+            extent = _Extent(start, size, *locations[digest])
+            # Merge runs of unchanged files, because each extent costs an open of its source.
+            if self._extents and (last := self._extents[-1]).is_continued_by(extent):
+                self._extents[-1] = _Extent(last.start, last.size + size, last.source, last.offset)
+            else:
+                self._extents.append(extent)
 
     def _locate_files_in_store(
         self, wanted: Mapping[bytes, int]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import PurePath
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -153,3 +154,17 @@ def test_dedup_scans_only_most_recently_used_listings(
     for name, is_found in (("a", False), ("b", True), ("c", True)):
         local = LocalDedup(local_store.store, manifest_for(OLD[name], cid="other"))
         assert bool(local.copyable_pieces) is is_found
+
+
+def test_dedup_opens_source_once_for_run_of_unchanged_files(
+    local_store: StoreHarness, remote_store: StoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {f"{number:02}": random_content(PIECE // 10, number) for number in range(50)}
+    local_store.import_directory("old", files)
+    signed = remote_store.import_directory("new", files | {"00": b"changed"})
+    local = find_local_matches(local_store, remote_store, signed)
+    open_complete = Mock(wraps=local_store.store.open_complete)
+    monkeypatch.setattr(local_store.store, "open_complete", open_complete)
+    pieces = read_copyable_pieces(local)
+    assert pieces == split_pieces(remote_store.content(signed.task_id), pieces)
+    assert open_complete.call_count == len(pieces) > 0
