@@ -10,11 +10,14 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.transfer.files.mtimes import pack_mtimes
+
+if TYPE_CHECKING:
+    from gossipcache.system.filesystem import Buffer
 
 READ_CHUNK_BYTES = 1024 * 1024
 
@@ -81,7 +84,7 @@ class ImportSource(NamedTuple):
             tree = scan_tree(disk, path, follow_links=follow_links, path_filter=path_filter)
         except OSError as error:
             raise from_os_error(error) from error
-        parts = serialize_tree(disk, path, tree, follow_links=follow_links)
+        parts = _read_ahead(serialize_tree(disk, path, tree, follow_links=follow_links))
         return SourceStream(_map_os_errors(parts), tree.packed_mtimes, tree.skipped)
 
     def _iter_file_chunks(self) -> Iterator[bytes]:
@@ -90,7 +93,18 @@ class ImportSource(NamedTuple):
                 yield part
 
 
-def _map_os_errors(parts: Iterator[bytes]) -> Iterator[bytes]:
+def _read_ahead(parts: Iterator[Buffer]) -> Iterator[Buffer]:
+    """Yield `parts`, producing the next one in a thread while the caller sends the current one."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    with ThreadPoolExecutor(max_workers=1) as executor:
+        upcoming = executor.submit(next, parts, None)
+        while (part := upcoming.result()) is not None:
+            upcoming = executor.submit(next, parts, None)
+            yield part
+
+
+def _map_os_errors(parts: Iterator[Buffer]) -> Iterator[Buffer]:
     """Yield `parts`, translating `OSError` into the matching gossipcache error."""
     try:
         yield from parts
@@ -101,7 +115,8 @@ def _map_os_errors(parts: Iterator[bytes]) -> Iterator[bytes]:
 class SourceStream(NamedTuple):
     """The streamed content of a directory, a pipe or a device."""
 
-    parts: Iterator[bytes]
+    parts: Iterator[Buffer]
+    """Each part is valid only until the next one is requested."""
     times: bytes = b""
     """The packed modification times of a directory's files."""
     skipped: Sequence[str] = ()

@@ -57,6 +57,11 @@ _CLONE_UNSUPPORTED_ERRNOS = frozenset(
 )
 # Without O_NONBLOCK, opening a path that turns out to be a FIFO would block the worker forever.
 _OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
+_FILE_KINDS: dict[int, Literal["file", "directory", "link", "other"]] = {
+    stat.S_IFREG: "file",
+    stat.S_IFDIR: "directory",
+    stat.S_IFLNK: "link",
+}
 _ACCESS_FLAGS: dict[OpenMode, int] = {
     "read": os.O_RDONLY,
     "write": os.O_RDWR,
@@ -540,16 +545,16 @@ def _lstat(name: PurePath | str, dir_fd: int | None = None) -> FileStat | None:
 
 def _to_file_stat(result: os.stat_result) -> FileStat:
     return FileStat(
-        kind=_get_file_kind(result.st_mode),
-        inode=result.st_ino,
-        size=result.st_size,
-        mtime_ns=result.st_mtime_ns,
-        ctime_ns=result.st_ctime_ns,
-        mode=stat.S_IMODE(result.st_mode),
-        allocated_bytes=result.st_blocks * 512,
-        device=result.st_dev,
-        owner=result.st_uid,
-        links=result.st_nlink,
+        _FILE_KINDS.get(stat.S_IFMT(result.st_mode), "other"),
+        result.st_ino,
+        result.st_size,
+        result.st_mtime_ns,
+        result.st_ctime_ns,
+        stat.S_IMODE(result.st_mode),
+        result.st_blocks * 512,
+        result.st_dev,
+        result.st_uid,
+        result.st_nlink,
     )
 
 
@@ -628,14 +633,6 @@ def _sync_file_system(path: PurePath) -> None:
         os.sync()
     finally:
         os.close(descriptor)
-
-
-def _get_file_kind(mode: int) -> Literal["file", "directory", "link", "other"]:
-    if stat.S_ISREG(mode):
-        return "file"
-    if stat.S_ISDIR(mode):
-        return "directory"
-    return "link" if stat.S_ISLNK(mode) else "other"
 
 
 class _OsErrorTranslator:

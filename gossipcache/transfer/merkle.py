@@ -31,7 +31,8 @@ def hash_leaf(data: Buffer) -> bytes:
 
 
 @lru_cache(maxsize=4)
-def _hash_zeros(size: int) -> bytes:
+def hash_zeros(size: int) -> bytes:
+    """Return the digest of a leaf of `size` zeros."""
     return hash_leaf(bytes(size))
 
 
@@ -108,7 +109,7 @@ class DigestTree:
 
     def find_zero_pieces(self, blob: BlobInfo) -> list[int]:
         """Return the indexes of the full-size pieces that contain only zeros."""
-        zeros = _hash_zeros(blob.leaf_size) * (blob.piece_size // blob.leaf_size)
+        zeros = hash_zeros(blob.leaf_size) * (blob.piece_size // blob.leaf_size)
         if zeros not in self.digests:
             return []
         return [
@@ -118,7 +119,7 @@ class DigestTree:
     def count_zero_leaves(self, blob: BlobInfo, leaves: range) -> int:
         """Return how many of `leaves` contain only zeros."""
         start, stop = leaves.start * DIGEST_BYTES, leaves.stop * DIGEST_BYTES
-        return self.digests.count(_hash_zeros(blob.leaf_size), start, stop)
+        return self.digests.count(hash_zeros(blob.leaf_size), start, stop)
 
 
 def hash_leaves(data: Buffer, leaf_size: int) -> DigestTree:

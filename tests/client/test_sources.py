@@ -22,7 +22,8 @@ from tests.fakes.served import FakeDaemon
 
 
 def read_source(path: str | Path) -> bytes:
-    return b"".join(ImportSource.from_path(str(path)).open_stream(follow_links=False).parts)
+    stream = ImportSource.from_path(str(path)).open_stream(follow_links=False)
+    return b"".join(map(bytes, stream.parts))
 
 
 def test_regular_files_are_opened_as_descriptors(tmp_path: Path) -> None:

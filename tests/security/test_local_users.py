@@ -19,7 +19,7 @@ from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import Home
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.fd_passing import pack_fds
-from gossipcache.transfer.files.ingest_tree import read_tree_files, scan_tree
+from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 
@@ -90,8 +90,10 @@ def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
     parcel = SendSource(str(shared), follow_links=False)
     (shared / "open").rename(tmp_path / "before")
     (shared / "open").symlink_to(tmp_path / "private")
+    parts = serialize_tree(disk, shared, found, follow_links=False)
+    next(parts)  # The listing.
     with pytest.raises(SourceChanged):
-        next(read_tree_files(disk, shared, found, follow_links=False))
+        next(parts)
     with closing(SourceReader(parcel)) as reader, pytest.raises(SourceChanged):
         next(reader.iter_parts(parcel.file_offsets))
 

@@ -262,9 +262,16 @@ async def _ingest_stream(
         )
 
     ingester = await run(create_ingester)
+
+    async def feed(chunk: Buffer) -> None:
+        if isinstance(ingester, StreamIngester):
+            await run(partial(ingester.feed, chunk))
+        else:  # A few bytes can stand for a hole that takes minutes to hash.
+            await services.run_cancellable_in_thread(partial(ingester.feed, chunk))
+
     try:
         async for chunk in stream:
-            await retry_after_eviction(services, partial(run, partial(ingester.feed, chunk)))
+            await retry_after_eviction(services, partial(feed, chunk))
             tracker.done_bytes += len(chunk)
         return await run(ingester.finish)
     finally:

@@ -46,6 +46,12 @@ def read_chunks(
         count -= len(view)
 
 
+def iter_zeros(count: int) -> Iterator[memoryview]:
+    """Yield `count` zeros, as views of a buffer that stays in the CPU cache."""
+    for at in range(0, count, len(_ZEROS)):
+        yield memoryview(_ZEROS)[: count - at]
+
+
 def has_same_bytes(
     file: DiskFile, source: DiskFile, start: int, size: int, progress: ByteProgressCallback
 ) -> bool:

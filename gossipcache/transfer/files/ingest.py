@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
 from pathlib import PurePath
+from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
 from gossipcache.errors import NotPermitted, SourceChanged, UsageError
 from gossipcache.protocol.blob import BlobInfo
-from gossipcache.system.env import SerialWorkerFactory
 from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStat
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
@@ -30,9 +30,13 @@ from gossipcache.transfer.files.chunks import (
     write_sparse,
 )
 from gossipcache.transfer.files.materialize import CopyMethod
-from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.merkle import DigestTree, hash_zeros
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.rows import LinkStamp
+
+if TYPE_CHECKING:
+    # This module imports Trio, which would delay `gossipcache import` by 0.2 s.
+    from gossipcache.system.env import SerialWorkerFactory
 
 _MAX_SYMLINK_HOPS = 40
 
@@ -85,6 +89,14 @@ class LeafHasher:
             data = data[len(part) :]
             if self._leaf_bytes == self._leaf_size:
                 self._finish_leaf()
+
+    def update_zeros(self, count: int) -> None:
+        """Append `count` zeros. Leaves that contain nothing else all have the same digest."""
+        head = min(count, -self._leaf_bytes % self._leaf_size)
+        leaves, tail = divmod(count - head, self._leaf_size)
+        self.update(memoryview(bytes(head)))
+        self._digests += hash_zeros(self._leaf_size) * leaves
+        self.update(memoryview(bytes(tail)))
 
     def finish(self) -> bytes:
         """Finish the last leaf, and return the concatenated digests."""

@@ -2,15 +2,22 @@
 
 The client reads the directory with its own permissions (`scan_tree`, `serialize_tree`), and the
 node stores the resulting stream (`TreeStreamIngester`).
+
+The stream starts with a header and the listing, without digests. The contents of the files follow
+in frames, each of which has a header and data. A header consists of two 64-bit integers: the number
+of bytes in holes (in all files, or before the frame's data), and the size of what follows.
 """
 
 from __future__ import annotations
 
+import struct
+from collections import deque
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import PurePath
+from typing import NamedTuple
 
 import msgspec
 from blake3 import blake3
@@ -18,10 +25,14 @@ from blake3 import blake3
 from gossipcache.errors import NoSpace, ProtocolError, UsageError
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES
-from gossipcache.system.filesystem import Buffer, Disk, FileStat, decode_path, encode_path
+from gossipcache.system.filesystem import Buffer, Disk, FileStat, encode_path
 from gossipcache.transfer.files.atomic_write import is_staging_dir_name
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
+    LARGE_CHUNK_BYTES,
+    ByteProgressCallback,
+    ignore_progress,
+    iter_zeros,
     read_chunks,
     write_sparse,
 )
@@ -52,12 +63,11 @@ from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.rows import Segment
 
 _PLACEHOLDER_DIGEST = bytes(DIGEST_BYTES)
-_LENGTH_PREFIX_BYTES = 8
+_HEADER = struct.Struct(">QQ")
 _FOLLOW_LINKS_HINT = "add --follow-links to include the targets of symlinks instead"
 
 
-@dataclass(frozen=True)
-class ScannedEntry:
+class ScannedEntry(NamedTuple):
     """A listing entry that has no digest yet, along with its source path and stat result."""
 
     entry: TreeEntry
@@ -93,31 +103,113 @@ class ScannedTree:
 
 def serialize_tree(
     disk: Disk, path: PurePath, tree: ScannedTree, *, follow_links: bool
-) -> Iterator[bytes]:
+) -> Iterator[Buffer]:
     """Yield the directory at `path` as a stream for `TreeStreamIngester`.
 
     The stream preserves names, contents, executable bits, empty directories, and relative symlinks
     that stay inside the tree. With `follow_links`, symlinks are replaced by their targets.
+
+    Two buffers are used in turn, so a part stays valid while the next one is being produced.
 
     Raises:
         SourceChanged: If the directory has changed since it was scanned.
         UsageError: If it cannot be represented as a listing.
     """
     draft = encode_listing(tree.draft_listing)
-    yield len(draft).to_bytes(_LENGTH_PREFIX_BYTES, "big") + draft
-    for chunk in read_tree_files(disk, path, tree, follow_links=follow_links):
-        yield bytes(chunk)
+    stats = (found.file_stat for found in tree.entries.values() if found.file_stat.kind == "file")
+    all_holes = sum(max(0, found.size - found.allocated_bytes) for found in stats)
+    yield _HEADER.pack(all_holes, len(draft)) + draft
+    frame = _FrameBuffer(min(tree.draft_listing.content_size, LARGE_CHUNK_BYTES))
+    for entry in tree.draft_listing.files():
+        if entry.size:
+            yield from _read_file(disk, tree.entries[entry.path], frame)
+    yield frame.flush()
+    unseen = dict(tree.entries)
+    for relative, base, name, file_stat in _walk(disk, path, follow_links, tree.path_filter, []):
+        if relative not in unseen or unseen.pop(relative).file_stat != file_stat:
+            raise make_source_changed_error(base / name)
+    for missing in unseen.values():
+        raise make_source_changed_error(missing.path)
 
 
-class TreeIngester:
+class _FrameBuffer:
+    """The frame that is being filled. Small files share one, which saves system calls."""
+
+    def __init__(self, capacity_bytes: int) -> None:
+        size = _HEADER.size + capacity_bytes
+        self._buffer, self._previous = memoryview(bytearray(size)), memoryview(bytearray(size))
+        self.hole_bytes = 0
+        self.data_bytes = 0
+
+    @property
+    def free_space(self) -> memoryview:
+        return self._buffer[_HEADER.size + self.data_bytes :]
+
+    def flush(self) -> memoryview:
+        """Return the encoded frame, and start the next one."""
+        _HEADER.pack_into(self._buffer, 0, self.hole_bytes, self.data_bytes)
+        frame = self._buffer[: _HEADER.size + self.data_bytes]
+        self._buffer, self._previous = self._previous, self._buffer
+        self.hole_bytes = self.data_bytes = 0
+        return frame
+
+
+def _read_file(disk: Disk, scanned: ScannedEntry, frame: _FrameBuffer) -> Iterator[memoryview]:
+    """Add a file to `frame`, and yield each frame that it completes."""
+    done, size = 0, scanned.file_stat.size
+    may_have_holes = scanned.file_stat.allocated_bytes < size
+    with closing(open_source_file(disk, scanned.path)) as file:
+        while done < size:
+            start, end = file.find_data(done, size) if may_have_holes else (done, size)
+            if frame.data_bytes and (done < start or not frame.free_space):
+                yield frame.flush()
+            view = frame.free_space[: end - start]
+            # This also detects a symlink that was swapped in for a parent directory.
+            if file.read_into(start, view) < len(view) or file.stat() != scanned.file_stat:
+                raise make_source_changed_error(scanned.path)
+            frame.hole_bytes += start - done
+            frame.data_bytes += len(view)
+            done = start + len(view)
+
+
+class _FileHasher:
+    """An incremental hasher that splits the concatenated files of a listing, and hashes each."""
+
+    def __init__(self, draft: Listing) -> None:
+        self._draft = draft
+        self._sizes = (entry.size for entry in draft.files() if entry.size)
+        self._remaining_bytes = next(self._sizes, 0)
+        self._state = blake3()
+        self._digests: list[bytes] = []
+
+    def update(self, data: memoryview) -> None:
+        while data:
+            part, data = data[: self._remaining_bytes], data[self._remaining_bytes :]
+            self._state.update(part)
+            self._remaining_bytes -= len(part)
+            if not self._remaining_bytes:
+                self._digests.append(self._state.digest())
+                self._state.reset()
+                self._remaining_bytes = next(self._sizes, 0)
+
+    def finish(self) -> Listing:
+        """Return the listing with the digests filled in."""
+        digests, empty = iter(self._digests), blake3().digest()
+        entries = (
+            msgspec.structs.replace(entry, digest=next(digests) if entry.size else empty)
+            if isinstance(entry, FileEntry)
+            else entry
+            for entry in self._draft.entries
+        )
+        return Listing(1, tuple(entries))
+
+
+class _TreeWriter:
     """A writer that stages a directory's files, and then the listing with their digests."""
 
-    def __init__(self, staging: Staging, draft: Listing, leaf_size: int) -> None:
-        # Digests have a fixed length, so the draft is the same size as the final listing.
-        self._listing_size = listing_size = len(encode_listing(draft))
+    def __init__(self, staging: Staging, draft: Listing, listing_size: int, leaf_size: int) -> None:
+        self._listing_size = listing_size
         self._size = size = draft.measure_blob(listing_size, leaf_size)
-        staging.reserve(size)
-        self._draft = draft
         self._segments = draft.choose_segments(listing_size, leaf_size)
         self._file = staging.create(size, [Segment(*extent) for extent in self._segments])
         self._leaf_size = leaf_size
@@ -125,62 +217,57 @@ class TreeIngester:
         """The total size of the leaves that overlap the listing, which are hashed last."""
         self._offset = listing_size
         self._tail_hasher = LeafHasher(leaf_size)
-        self._remaining_files = draft.locate_files(listing_size, leaf_size)
-        self._digests: list[bytes] = []
-        self._remaining_bytes = 0
-        """Bytes still expected for the current file."""
-        self._file_hasher = blake3()
-        self._has_file = False
-        self._advance_to_next_file()
+        self._file_hasher = _FileHasher(draft)
+        self._runs: deque[range] = deque()
+        """The ranges of adjacent files that are not complete yet. Padding separates them."""
+        for entry, start in draft.locate_files(listing_size, leaf_size):
+            is_adjacent = self._runs and self._runs[-1].stop == start
+            if entry.size:
+                end = start + entry.size
+                self._runs.append(range(self._runs.pop().start if is_adjacent else start, end))
 
-    def feed(self, data: Buffer) -> None:
+    def write(self, data: memoryview) -> None:
         """Append file data, in listing order. Raises `ProtocolError` if there is too much."""
-        view = memoryview(data).cast("B")
-        while view:
-            if not self._has_file:
-                raise ProtocolError("directory content is longer than its listing declares")
-            part = view[: min(self._remaining_bytes, CHUNK_BYTES)]
+        while data:
+            part = data[: self._claim(min(len(data), CHUNK_BYTES))]
             write_sparse(self._file.write_at, self._offset, part)
             self._file_hasher.update(part)
-            self._hash_leaves(part)
-            self._remaining_bytes -= len(part)
-            view = view[len(part) :]
-            if not self._remaining_bytes:
-                self._digests.append(self._file_hasher.digest())
-                self._advance_to_next_file()
+            self._tail_hasher.update(part[max(0, self._head_size - self._offset) :])
+            self._offset += len(part)
+            data = data[len(part) :]
 
-    def _hash_leaves(self, data: memoryview) -> None:
-        self._tail_hasher.update(data[max(0, self._head_size - self._offset) :])
-        self._offset += len(data)
+    def write_zeros(self, count: int, progress: ByteProgressCallback) -> None:
+        """Append a hole, like `write`."""
+        while count:
+            size = self._claim(count)
+            for zeros in iter_zeros(size):
+                self._file_hasher.update(zeros)
+                progress(self._offset)
+            self._skip_to(self._offset + size)
+            count -= size
 
-    def _skip_padding(self, end: int) -> None:
+    def _claim(self, count: int) -> int:
+        """Skip any padding, and return how many of the next `count` bytes are adjacent."""
+        if not self._runs:
+            raise ProtocolError("directory content is longer than its listing declares")
+        run = self._runs[0]
+        self._skip_to(run.start)
+        if self._offset + count >= run.stop:
+            return self._runs.popleft().stop - self._offset
+        return count
+
+    def _skip_to(self, end: int) -> None:
         if self._offset < end:
-            self._hash_leaves(memoryview(bytes(end - self._offset)))
-
-    def _advance_to_next_file(self) -> None:
-        """Move on to the next non-empty file, recording the digests of any empty ones."""
-        for entry, offset in self._remaining_files:
-            self._skip_padding(offset)
-            self._has_file, self._remaining_bytes, self._file_hasher = True, entry.size, blake3()
-            if entry.size:
-                return
-            self._digests.append(self._file_hasher.digest())
-        self._skip_padding(self._size)
-        self._has_file = False
+            self._tail_hasher.update_zeros(max(0, end - max(self._offset, self._head_size)))
+            self._offset = end
 
     def finish(self) -> IngestResult:
         """Write the listing and return the digests. Raises `ProtocolError` if data is missing."""
-        if self._has_file:
+        if self._runs:
             raise ProtocolError("directory content is shorter than its listing declares")
-        digests = iter(self._digests)
-        listing = encode_listing(
-            build_listing(
-                msgspec.structs.replace(entry, digest=next(digests))
-                if isinstance(entry, FileEntry)
-                else entry
-                for entry in self._draft.entries
-            )
-        )
+        self._skip_to(self._size)
+        # Digests have a fixed length, so the listing has the same size as the draft.
+        listing = encode_listing(self._file_hasher.finish())
         self._file.write_at(0, listing)
         head, buffer = LeafHasher(self._leaf_size), memoryview(bytearray(CHUNK_BYTES))
         for chunk in read_chunks(self._file, 0, self._head_size, buffer):
@@ -207,48 +294,82 @@ class TreeStreamIngester:
         self._staging = staging
         self._leaf_size = leaf_size
         self._head = bytearray()
-        """Buffers the listing until it is complete."""
-        self._ingester: TreeIngester | None = None
+        """Buffers the listing, or the header of a frame, until it is complete."""
+        self._writer: _TreeWriter | None = None
+        self._frame_bytes = 0
+        """The data that the current frame still has to deliver."""
+        self._received_bytes = 0
+        self._reserved_bytes = 0
+        self._blob_size = 0
 
-    def feed(self, data: Buffer) -> None:
+    def feed(self, data: Buffer, progress: ByteProgressCallback = ignore_progress) -> None:
         """Consume the next bytes of the stream, which may be split at any point.
 
         Raises:
             ProtocolError: If the stream is malformed.
             NoSpace: If the store is full. The call may be retried with the same data.
         """
-        if self._ingester is not None:
-            self._ingester.feed(data)
-            return
+        view = memoryview(data).cast("B")
+        received_bytes = self._received_bytes + len(view)
+        if self._writer is None:
+            view = self._read_listing(view)
+        else:  # The sender may have announced more holes than there are.
+            self._reserve(received_bytes)
+        self._received_bytes = received_bytes
+        self._read_frames(view, progress)
+
+    def _reserve(self, total_bytes: int) -> None:
+        if (missing := min(total_bytes, self._blob_size) - self._reserved_bytes) > 0:
+            self._staging.reserve(missing)
+            self._reserved_bytes += missing
+
+    def _read_listing(self, data: memoryview) -> memoryview:
+        """Buffer `data`, create the writer if the listing is complete, and return the rest."""
         before = len(self._head)
-        self._head += memoryview(data).cast("B")
-        end = _LENGTH_PREFIX_BYTES + int.from_bytes(self._head[:_LENGTH_PREFIX_BYTES], "big")
-        if (
-            len(self._head) >= _LENGTH_PREFIX_BYTES
-            and end > _LENGTH_PREFIX_BYTES + MAX_LISTING_BYTES
-        ):
+        self._head += data
+        if len(self._head) < _HEADER.size:
+            return data[:0]
+        hole_bytes, listing_size = _HEADER.unpack_from(self._head)
+        if listing_size > MAX_LISTING_BYTES:
             raise ProtocolError("directory listing is too long")
-        if len(self._head) < max(end, _LENGTH_PREFIX_BYTES):
-            return
-        draft = decode_listing(bytes(self._head[_LENGTH_PREFIX_BYTES:end]))
+        if len(self._head) < (end := _HEADER.size + listing_size):
+            return data[:0]
+        draft = decode_listing(bytes(self._head[_HEADER.size : end]))
+        self._blob_size = draft.measure_blob(listing_size, self._leaf_size)
         try:
-            self._ingester = TreeIngester(self._staging, draft, self._leaf_size)
+            self._reserve(max(self._blob_size - hole_bytes, len(self._head)))
         except NoSpace:
             del self._head[before:]
             raise
-        self._ingester.feed(bytes(self._head[end:]))
+        self._writer = _TreeWriter(self._staging, draft, listing_size, self._leaf_size)
         self._head.clear()
+        return data[end - before :]
+
+    def _read_frames(self, data: memoryview, progress: ByteProgressCallback) -> None:
+        while data:
+            assert self._writer is not None
+            part = data[: self._frame_bytes or _HEADER.size - len(self._head)]
+            data = data[len(part) :]
+            if self._frame_bytes:
+                self._writer.write(part)
+                self._frame_bytes -= len(part)
+                continue
+            self._head += part
+            if len(self._head) == _HEADER.size:
+                hole_bytes, self._frame_bytes = _HEADER.unpack(self._head)
+                self._head.clear()
+                self._writer.write_zeros(hole_bytes, progress)
 
     def finish(self) -> IngestResult:
         """Finish the stream and return its size and digests."""
-        if self._ingester is None:
-            raise ProtocolError("directory stream ended before the end of its listing")
-        return self._ingester.finish()
+        if self._writer is None or self._head or self._frame_bytes:
+            raise ProtocolError("directory stream is truncated")
+        return self._writer.finish()
 
     def close(self) -> None:
         """Close the file. This is idempotent."""
-        if self._ingester is not None:
-            self._ingester.close()
+        if self._writer is not None:
+            self._writer.close()
 
 
 def scan_tree(
@@ -256,8 +377,27 @@ def scan_tree(
 ) -> ScannedTree:
     """List the directory at `path` recursively. Raises `UsageError` or `SourceChanged`."""
     tree = ScannedTree(path_filter=path_filter)
-    root = resolve_symlink(disk, path)
-    pending = [(root, b"", frozenset((_get_file_id(disk.stat(root)),)))]
+    found = _walk(disk, path, follow_links, path_filter, tree.skipped)
+    for relative, directory, name, file_stat in found:
+        source = directory / name
+        entry = _build_listing_entry(disk, source, relative, file_stat)
+        tree.entries[relative] = ScannedEntry(entry, source, file_stat)
+    if path_filter.has_patterns and not tree.entries:
+        raise UsageError(
+            f"cannot select files in {path}: no file matches", "check --include and --exclude"
+        )
+    return tree
+
+
+def _walk(
+    disk: Disk, path: PurePath, follow_links: bool, path_filter: PathFilter, skipped: list[str]
+) -> Iterator[tuple[bytes, PurePath, str, FileStat]]:
+    """Yield the relative path, source and stat result of each entry of the listing.
+
+    The source is a path and a name to append to it, because joining them costs as much as stat(2).
+    """
+    root, has_patterns = resolve_symlink(disk, path), path_filter.has_patterns
+    pending = [(root, "", frozenset((_get_file_id(disk.stat(root)),)))]
     while pending:
         directory, prefix, ancestors = pending.pop()
         names, is_empty = disk.list_dir(directory), True
@@ -268,16 +408,17 @@ def scan_tree(
                     f"cannot share {path}: it is a node's home directory and contains secret keys",
                     "specify only the files that you want to share",
                 )
-            tree.skipped.append(str(directory))
+            skipped.append(str(directory))
             continue
-        for name in names:
-            entry_path, relative = directory / name, prefix + encode_path(name)
-            if path_filter.is_excluded(decode_path(relative)):
-                continue
-            is_selected = path_filter.is_selected(decode_path(relative))
-            file_stat = disk.stat(entry_path)
+        if has_patterns:
+            names = [name for name in names if not path_filter.is_excluded(prefix + name)]
+        with closing(disk.open_dir(directory)) as handle:
+            stats = [handle.stat(name) for name in names]
+        for name, file_stat in zip(names, stats, strict=True):
+            base, suffix, relative = directory, name, prefix + name
+            is_selected = not has_patterns or path_filter.is_selected(relative)
             if file_stat is not None and file_stat.kind == "link" and follow_links:
-                entry_path, file_stat = resolve_and_stat(disk, entry_path)
+                (base, file_stat), suffix = resolve_and_stat(disk, directory / name), ""
                 if file_stat is None and is_selected:
                     raise UsageError(
                         f"cannot follow symlink {directory / name}: its target does not exist",
@@ -286,38 +427,27 @@ def scan_tree(
             if not is_selected and (file_stat is None or file_stat.kind != "directory"):
                 continue
             if file_stat is None:
-                raise make_source_changed_error(entry_path)
+                raise make_source_changed_error(base / suffix)
             if file_stat.kind == "other" or (
                 file_stat.kind == "directory" and is_staging_dir_name(name)
             ):
-                tree.skipped.append(str(directory / name))
+                skipped.append(str(directory / name))
                 continue
             is_empty = False
-            if file_stat.kind == "directory":
-                if _get_file_id(file_stat) in ancestors:
-                    raise UsageError(
-                        f"cannot follow symlink {directory / name}: it points to an ancestor",
-                        "remove the symlink, or omit --follow-links",
-                    )
-                pending.append((entry_path, relative + b"/", ancestors | {_get_file_id(file_stat)}))
-            else:
-                tree.entries[relative] = ScannedEntry(
-                    _build_listing_entry(disk, entry_path, relative, file_stat),
-                    entry_path,
-                    file_stat,
+            if file_stat.kind != "directory":
+                yield encode_path(relative), base, suffix, file_stat
+            elif file_stat.file_id in ancestors:
+                raise UsageError(
+                    f"cannot follow symlink {directory / name}: it points to an ancestor",
+                    "remove the symlink, or omit --follow-links",
                 )
-        if is_empty and prefix and path_filter.is_selected(decode_path(prefix[:-1])):
+            else:
+                pending.append((base / suffix, f"{relative}/", ancestors | {file_stat.file_id}))
+        if is_empty and prefix and path_filter.is_selected(prefix[:-1]):
             file_stat = disk.stat(directory)
-            if file_stat is None:
+            if file_stat is None or file_stat.kind != "directory":
                 raise make_source_changed_error(directory)
-            tree.entries[prefix[:-1]] = ScannedEntry(
-                DirectoryEntry(prefix[:-1]), directory, file_stat
-            )
-    if path_filter.has_patterns and not tree.entries:
-        raise UsageError(
-            f"cannot select files in {path}: no file matches", "check --include and --exclude"
-        )
-    return tree
+            yield encode_path(prefix[:-1]), directory, "", file_stat
 
 
 def _get_file_id(file_stat: FileStat | None) -> tuple[int, int]:
@@ -331,6 +461,8 @@ def _build_listing_entry(
         return FileEntry(
             relative, file_stat.size, bool(file_stat.mode & 0o100), _PLACEHOLDER_DIGEST
         )
+    if file_stat.kind == "directory":
+        return DirectoryEntry(relative)
     link = SymlinkEntry(relative, encode_path(disk.read_symlink(path)))
     try:
         validate_symlink(link)
@@ -340,31 +472,3 @@ def _build_listing_entry(
             cause = "its target is an absolute path"
         raise UsageError(f"cannot include symlink {path}: {cause}", _FOLLOW_LINKS_HINT) from error
     return link
-
-
-def read_tree_files(
-    disk: Disk, path: PurePath, tree: ScannedTree, *, follow_links: bool
-) -> Iterator[memoryview]:
-    """Yield the contents of all files in listing order, reusing one buffer for every chunk.
-
-    Raises `SourceChanged` if the directory has changed since it was scanned.
-    """
-    buffer = memoryview(bytearray(CHUNK_BYTES))
-    for entry in tree.draft_listing.files():
-        scanned, done = tree.entries[entry.path], 0
-        with closing(open_source_file(disk, scanned.path, scanned.file_stat)) as file:
-            while done < entry.size:
-                chunk_view = buffer[: min(len(buffer), entry.size - done)]
-                if file.read_into(done, chunk_view) != len(chunk_view):
-                    raise make_source_changed_error(scanned.path)
-                done += len(chunk_view)
-                yield chunk_view
-        if disk.stat(scanned.path) != scanned.file_stat:
-            raise make_source_changed_error(scanned.path)
-    rescanned = scan_tree(
-        disk, path, follow_links=follow_links, path_filter=tree.path_filter
-    ).entries
-    for relative in sorted(tree.entries.keys() | rescanned.keys()):
-        if tree.entries.get(relative) != rescanned.get(relative):
-            known = tree.entries.get(relative) or rescanned[relative]
-            raise make_source_changed_error(known.path)

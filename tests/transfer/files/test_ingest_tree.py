@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from gossipcache.errors import ProtocolError, SourceChanged, UsageError
+from gossipcache.errors import NoSpace, ProtocolError, SourceChanged, UsageError
+from gossipcache.model.config import StoreConfig
 from gossipcache.transfer.files import ingest_tree as ingest_tree_module
 from gossipcache.transfer.files.atomic_write import OutputOptions, StagedOutput, staging_dir_name
 from gossipcache.transfer.files.ingest import IngestResult
@@ -24,9 +27,10 @@ PIECE = 1000
 def directory(os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Create a directory with files of several sizes, an empty subdirectory and a symlink.
 
-    One file is executable, and the largest spans two read chunks.
+    One file is executable, and the largest spans two frames.
     """
-    monkeypatch.setattr(ingest_tree_module, "CHUNK_BYTES", 2 * PIECE)
+    monkeypatch.setattr(ingest_tree_module, "CHUNK_BYTES", PIECE + 1)
+    monkeypatch.setattr(ingest_tree_module, "LARGE_CHUNK_BYTES", 2 * PIECE)
     path = Path(os_harness.root) / "folder"
     (path / "sub" / "empty").mkdir(parents=True)
     for name, size in (("a", 0), ("b", 1), ("sub/c", 3 * PIECE), ("sub-d", PIECE - 1)):
@@ -54,7 +58,7 @@ def listed_paths(ingested: IngestResult, data: bytes) -> list[str]:
 
 def serialize_directory(harness: StoreHarness, path: Path) -> Iterator[bytes]:
     found = scan_tree(harness.disk, path, follow_links=False)
-    return serialize_tree(harness.disk, path, found, follow_links=False)
+    return map(bytes, serialize_tree(harness.disk, path, found, follow_links=False))
 
 
 @pytest.mark.parametrize("part_bytes", [1, 7, 1000, 10**6])
@@ -97,7 +101,8 @@ def test_truncated_or_overlong_tree_stream_is_rejected(
     os_harness: StoreHarness, directory: Path
 ) -> None:
     sent = b"".join(serialize_directory(os_harness, directory))
-    for wrong in (b"", sent[:5], sent[:50], sent[:-1], sent + b"x", b"\xff" * 100):
+    extra = struct.pack(">QQ", 1, 0)
+    for wrong in (b"", sent[:5], sent[:50], sent[:-1], sent + b"x", sent + extra, b"\xff" * 100):
         stream = TreeStreamIngester(os_harness.store.stage(), leaf_size=PIECE)
         with pytest.raises(ProtocolError):  # noqa: PT012 (some are refused only at the end)
             stream.feed(wrong)
@@ -186,10 +191,56 @@ def test_serialize_tree_detects_change_before_sending_remaining_files(
 ) -> None:
     parts = serialize_directory(os_harness, directory)
     next(parts)
-    assert next(parts) == (directory / "b").read_bytes()
-    (directory / "b").write_bytes(b"more")
-    with pytest.raises(SourceChanged, match="/b changed"):
+    next(parts)
+    (directory / "sub" / "c").write_bytes(b"more")
+    with pytest.raises(SourceChanged, match="/c changed"):
         next(parts)
+
+
+@pytest.mark.parametrize("change", ["write", "create", "remove"])
+def test_serialize_tree_fails_when_directory_changes_after_file_was_read(
+    os_harness: StoreHarness, directory: Path, change: str
+) -> None:
+    parts = serialize_directory(os_harness, directory)
+    next(parts)
+    next(parts)
+    if change == "remove":
+        (directory / "b").unlink()
+    else:
+        (directory / ("b" if change == "write" else "new")).write_bytes(b"more")
+    with pytest.raises(SourceChanged):
+        list(parts)
+
+
+def write_sparse_files(directory: Path) -> None:
+    """Add files with leading, inner and trailing holes, one of which is too small to be aligned."""
+    for name, size, offsets in (("0", 9000, [8999]), ("x", 2**22, [0, 2**21]), ("y", 2**20, [])):
+        with (directory / name).open("wb") as file:
+            for offset in offsets:
+                os.pwrite(file.fileno(), b"!", offset)
+            file.truncate(size)
+
+
+def test_holes_are_not_sent_and_hash_like_zeros(os_harness: StoreHarness, directory: Path) -> None:
+    write_sparse_files(directory)
+    assert len(b"".join(serialize_directory(os_harness, directory))) < 2**18
+    sparse, _, _ = ingest_directory(os_harness, directory)
+    for name in "0xy":
+        (directory / name).write_bytes((directory / name).read_bytes())
+    dense, _, _ = ingest_directory(os_harness, directory)
+    assert (sparse.digest, sparse.tree.digests) == (dense.digest, dense.tree.digests)
+
+
+def test_only_data_counts_against_quota(os_harness: StoreHarness, directory: Path) -> None:
+    os_harness.config = StoreConfig(quota_bytes=2**20)
+    os_harness.reopen()
+    write_sparse_files(directory)
+    head, *_ = serialize_directory(os_harness, directory)
+    ingest_directory(os_harness, directory)
+    with closing(TreeStreamIngester(os_harness.store.stage(), leaf_size=PIECE)) as stream:
+        stream.feed(head)
+        with pytest.raises(NoSpace):  # The sender announced holes, but sends data.
+            stream.feed(struct.pack(">QQ", 0, 2**21) + b"x" * 2**21)
 
 
 def test_new_hard_link_does_not_fail_directory_import(
