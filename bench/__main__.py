@@ -29,6 +29,7 @@ from bench.seek import measure_seek
 from bench.small_files import measure_small_files
 from bench.stat import measure_latency
 from bench.transfers import measure_one_to_four, measure_one_to_twenty, measure_two_hosts
+from bench.wan import measure_wan
 from bench.watchers import measure_watchers
 
 BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
@@ -42,6 +43,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "small-files": measure_small_files,
     "overload": measure_overload,
     "stat": measure_latency,
+    "wan": measure_wan,
     "seek": measure_seek,
     "watchers": measure_watchers,
     "s3": measure_s3,
@@ -58,6 +60,7 @@ NEEDS_NAMESPACES = {
     "one-to-twenty",
     "profile",
     "seek",
+    "wan",
     "long-partition",
 }
 DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192}
@@ -78,7 +81,7 @@ DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192}
 @click.option(
     "--baseline",
     type=click.Path(path_type=Path, exists=True, resolve_path=True),
-    help="A checkout of another commit, for gil to compare with.",
+    help="A checkout of another commit, for gil and wan to compare with.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 def main(

@@ -241,7 +241,7 @@ def start_libtorrent(
 
 def time_disk_write(path: Path, size_bytes: int) -> Sample:
     """Time a sequential write followed by fsync, as a baseline for disk throughput."""
-    block = memoryview(bytearray(4 * MIB))
+    block = memoryview(os.urandom(4 * MIB))
     started, cpu_before_s = time.perf_counter(), time.process_time()
     with path.open("wb", buffering=0) as file:
         for start in range(0, size_bytes, len(block)):

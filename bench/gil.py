@@ -11,15 +11,13 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from statistics import median
 
 from bench.contenders import NODE_PORT
 from bench.measure import MIB, Sample, run_interleaved, time_concurrent_commands, write_random_file
-from bench.netns import Machine, create_network
-from bench.nodes import NodeProcess, run_cluster
+from bench.netns import create_network
+from bench.nodes import NodeProcess, list_checkouts, run_cluster, use_checkout
 from bench.report import MEMORY_GOAL_MIB, BenchmarkParams, Figure, Report
 
 GIB = 2**30
@@ -85,13 +83,14 @@ def measure_gil(job: BenchmarkParams) -> Report:
     write_random_file(file, job.size_bytes)
     source = Path(__file__).with_name("gil_meter.c")
     subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", meter, source, "-ldl"], check=True)
-    checkouts = {"current": None} | ({"baseline": job.baseline} if job.baseline else {})
+    variables = [f"LD_PRELOAD={meter}", f"GIL_METER_DIR={job.directory}"]
+    variables.append(f"GOSSIPCACHE_GATEWAY_LISTEN={GATEWAY_ADDRESS}")
     with ExitStack() as stack:
         pairs = {}
-        for name, checkout in checkouts.items():
+        for name, checkout in list_checkouts(job.baseline).items():
             directory = job.directory / name
             network = stack.enter_context(create_network(directory, 2))
-            machines = list(map(partial(_load_meter, meter, checkout), network.machines))
+            machines = [use_checkout(each, checkout, *variables) for each in network.machines]
             nodes = stack.enter_context(run_cluster(machines, directory / "nodes", NODE_PORT))
             nodes[0].run_command("import", "-i", "bench", str(file))
             pairs[name] = _MeteredPair(nodes, job.directory, job.size_bytes)
@@ -100,14 +99,6 @@ def measure_gil(job: BenchmarkParams) -> Report:
     figures = _build_figures(pairs["current"], pairs.get("baseline"))
     memory = f"peak memory of a node, {job.size_bytes // MIB} MiB file"
     return Report([*figures, Figure(memory, peak_mib, "MiB", at_most=MEMORY_GOAL_MIB)])
-
-
-def _load_meter(meter: Path, checkout: Path | None, machine: Machine) -> Machine:
-    variables = [f"LD_PRELOAD={meter}", f"GIL_METER_DIR={meter.parent}"]
-    variables.append(f"GOSSIPCACHE_GATEWAY_LISTEN={GATEWAY_ADDRESS}")
-    if checkout is not None:
-        variables.append(f"PYTHONPATH={checkout}")
-    return replace(machine, enter=[*machine.enter, *variables])
 
 
 def _build_figures(current: _MeteredPair, baseline: _MeteredPair | None) -> list[Figure]:

@@ -227,6 +227,30 @@ class Network:
         machine.run("tc", "qdisc", "replace", "dev", "eth0", *bucket)
         self._run_on_router("tc", "qdisc", "replace", "dev", machine.name, *bucket)
 
+    @contextmanager
+    def add_delay(self, one_way_s: float, loss_fraction: float) -> Iterator[None]:
+        """Delay and randomly drop all packets between the machines during the block."""
+        script = str(Path(__file__).with_name("delay_line.py"))
+        command = [
+            *self._router,
+            sys.executable,
+            script,
+            "delay",
+            f"{one_way_s}",
+            f"{loss_fraction}",
+        ]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+            try:
+                assert process.stdout is not None
+                process.stdout.readline()
+                self._run_on_router("ip", "link", "set", "delay", "txqueuelen", "10000", "up")
+                self._run_on_router("ip", "route", "add", "default", "dev", "delay", "table", "7")
+                for machine in self.machines:
+                    self._run_on_router("ip", "rule", "add", "iif", machine.name, "table", "7")
+                yield
+            finally:
+                process.kill()
+
     def add_machine(self, name: str, directory: Path, holder: subprocess.Popen[str]) -> Machine:
         """Attach the namespaces of the `holder` process to the router as a new machine."""
         address = f"10.77.0.{len(self.machines) + 1}"

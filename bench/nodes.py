@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.measure import Process, Sample, time_concurrent_commands
@@ -45,6 +45,17 @@ class NodeProcess:
             rb"^gossipcache_downloads 0", subprocess.check_output(command, cwd=self.home), re.M
         ):
             time.sleep(POLL_INTERVAL_S)
+
+
+def list_checkouts(baseline: Path | None) -> dict[str, Path]:
+    """Return the checkouts to compare, by name."""
+    current = {"current": Path(__file__).resolve().parent.parent}
+    return current if baseline is None else current | {"baseline": baseline}
+
+
+def use_checkout(machine: Machine, checkout: Path, *variables: str) -> Machine:
+    """Return `machine` with commands that import `checkout` and get `NAME=VALUE` variables."""
+    return replace(machine, enter=[*machine.enter, f"PYTHONPATH={checkout}", *variables])
 
 
 @contextmanager
