@@ -14,6 +14,7 @@ import trio
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ExportResult
+from gossipcache.protocol.blob import LEAF_BYTES, choose_piece_size
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
 from sim.faults import Kill
@@ -23,9 +24,10 @@ from sim.network.fabric import LinkProfile
 CID = "broadcast"
 SCHEDULER_COUNT = 9
 PIECE_BYTES = 1024
-PIECE_WEIGHT = 4096
-"""Scale factor that makes one piece take as long to send as 4 MiB."""
-PIECE_COUNT = 256
+FILE_BYTES = 2**30
+PIECE_COUNT = FILE_BYTES // choose_piece_size(FILE_BYTES, LEAF_BYTES)
+PIECE_WEIGHT = FILE_BYTES // (PIECE_COUNT * PIECE_BYTES)
+"""Scale factor that makes a piece take as long to send as a real one."""
 LINK_BYTES_PER_S = 125e6
 """The default upload and download rate of each link: 1 Gbit/s."""
 GIGABIT_LINK = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
@@ -37,8 +39,7 @@ ZONES = ("a", "b", "c", "d", "e")
 MAX_COPIES_INTO_ZONE = 1.2
 SHARED_HOST_BYTES_PER_S = 1e9
 """The receive rate of one process on a shared host. The seed is faster because it only sends."""
-STAGGERED_PIECE_COUNT = 128
-STAGGER_INTERVAL_S = 0.06
+STAGGER_INTERVAL_S = 0.12
 MAX_STAGGERED_SEED_COPIES = 1.5
 MAX_WASTED_PERCENT = 1.0
 WARMUP_S = 3.0
@@ -117,7 +118,7 @@ async def broadcast_with_staggered_starts(ctx: ScenarioContext) -> None:
     """Stagger the downloads and check that even a fast seed uploads only about one copy."""
     rates = {f"n{number}": SHARED_HOST_BYTES_PER_S for number in range(ctx.nodes)}
     rates[SEED_NODE] *= 8
-    trial = _BroadcastTrial(ctx, rates=rates, pieces=STAGGERED_PIECE_COUNT)
+    trial = _BroadcastTrial(ctx, rates=rates)
     await trial.run(stagger_s=STAGGER_INTERVAL_S)
     copies = trial.count_copies_sent(SEED_NODE)
     if copies > MAX_STAGGERED_SEED_COPIES:
@@ -141,17 +142,16 @@ class _BroadcastTrial:
         *,
         rates: Mapping[str, float] | None = None,
         zones: Sequence[str] = ("",),
-        pieces: int = PIECE_COUNT,
     ) -> None:
         """Configure a broadcast. `rates` overrides `LINK_BYTES_PER_S` for individual nodes."""
         self._ctx = ctx
         self._cluster = ctx.cluster
         self._rates = rates or {}
         self._zones = zones
-        self._size = pieces * PIECE_BYTES
+        self._size = PIECE_COUNT * PIECE_BYTES
         self._children = [f"n{number}" for number in range(1, ctx.nodes)]
         fastest = max(self._rates.get(name, LINK_BYTES_PER_S) for name in self._children)
-        self._bound_s = min_broadcast_time_s(pieces, len(self._children), fastest)
+        self._bound_s = min_broadcast_time_s(PIECE_COUNT, len(self._children), fastest)
         self._started_at = 0.0
         self._durations_s: dict[str, float] = {}
         self._results: dict[str, ExportResult] = {}
