@@ -121,6 +121,10 @@ class FetchRequest(NamedTuple):
     """Whether to wait until the node's copy is flushed to disk."""
     path_filter: PathFilter = ALL_PATHS
     """Selects the files of a directory. Only their pieces are downloaded."""
+    output_device: int | None = None
+    """The `st_dev` of the destination, if the caller is able to move files there."""
+    defer_verification: bool = False
+    """Whether a cached file may be verified while the caller copies it, instead of beforehand."""
 
 
 class ExportRequest(NamedTuple):

@@ -172,11 +172,33 @@ class ControlClient:
         full, the node writes the content to `scratch_fd` instead and no descriptor is returned.
         Without `scratch_fd`, this raises `NoSpace`.
         """
+        with self.open_fetch(request, on_progress, scratch_fd) as (result, fds, _):
+            return result, fds
+
+    @contextmanager
+    def open_fetch(
+        self,
+        request: FetchRequest,
+        on_progress: RawProgressCallback | None = None,
+        scratch_fd: int | None = None,
+    ) -> Iterator[tuple[dict[str, Any], list[int], Callable[[], None]]]:
+        """Provide the outcome of `fetch`, and a function that waits until it is verified.
+
+        That function raises `IntegrityError`; see `FetchRequest.defer_verification`.
+        """
+
+        def wait_until_verified() -> None:
+            if not result["is_verified"]:
+                _unwrap_result(response.read_final_line(None))
+
         path = task_url_path(request.task.cid, "fetch")
         with closing(
             self._send("POST", path, None, request_fields(request), file=scratch_fd)
         ) as response:
-            return _unwrap_result(response.read_final_line(on_progress)), response.take_fds()
+            result = _unwrap_result(response.skip_progress(on_progress))
+            if result["is_verified"]:
+                response.finish()
+            yield result, response.take_fds(), wait_until_verified
 
     def import_path(
         self,
@@ -458,11 +480,16 @@ class _ApiResponse:
             )
         return _parse_json_object(text)
 
-    def read_final_line(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
+    def skip_progress(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
         """Pass progress lines to `on_progress`, and return the line that follows them."""
         while "progress" in (line := self.read_json_line()):
             if on_progress is not None:
                 on_progress(line["progress"])
+        return line
+
+    def read_final_line(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
+        """Call `skip_progress`, and finish the response unless it reports an error."""
+        line = self.skip_progress(on_progress)
         if "error" not in line:
             self.finish()
         return line

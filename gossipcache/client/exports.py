@@ -15,6 +15,7 @@ import time
 from binascii import a2b_base64
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from pathlib import PurePath
 from threading import Thread
@@ -27,7 +28,14 @@ from gossipcache.client.api import (
     task_query_fields,
     task_url_path,
 )
-from gossipcache.errors import Conflict, NoSpace, NotPermitted, UsageError, from_os_error
+from gossipcache.errors import (
+    Conflict,
+    IntegrityError,
+    NoSpace,
+    NotPermitted,
+    UsageError,
+    from_os_error,
+)
 from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
 
@@ -98,8 +106,38 @@ def _export_to_path(
     Thread(
         target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
     ).start()
-    target = PurePath(path)
-    opened = _open_content(client, request.fetch_request, target, on_progress)
+    # Setting the mtime of a moved file would look like an edit to the node.
+    device = None if request.times else _find_plain_device(path)
+    fetch = request.fetch_request._replace(output_device=device)
+    write = partial(_fetch_and_materialize, client, PurePath(path), request, on_progress)
+    if request.timeout_s is None:
+        with suppress(_CorruptCopy):
+            return write(fetch._replace(defer_verification=True))
+    return write(fetch)
+
+
+class _CorruptCopy(Exception):
+    """We copied a corrupt file. A fetch that verifies it first will repair it."""
+
+
+def _find_plain_device(path: str) -> int | None:
+    """Return the device of a destination, unless new files inherit a group, an ACL or a label."""
+    directory = path if os.path.isdir(path) else os.path.dirname(path)
+    with suppress(OSError):
+        status = os.stat(directory)
+        if not (status.st_mode & stat.S_ISGID or os.listxattr(directory)):
+            return status.st_dev
+    return None
+
+
+def _fetch_and_materialize(
+    client: ControlClient,
+    target: PurePath,
+    request: ExportRequest,
+    on_progress: RawProgressCallback | None,
+    fetch: FetchRequest,
+) -> tuple[dict[str, Any], str]:
+    opened = _open_content(client, fetch, target, on_progress)
     with opened as (result, content, link):
         from gossipcache.system.disk import OsDisk
         from gossipcache.transfer.files.atomic_write import OutputOptions
@@ -176,22 +214,38 @@ def _open_content(
 ) -> Iterator[tuple[dict[str, Any], ContentFile, bool]]:
     """Fetch a task, and provide the node's result, the content and whether it may be linked."""
     fds: list[int] = []
-    if not request.path_filter.has_patterns:  # A selection always needs a scratch file.
-        with suppress(NoSpace):
-            result, fds = client.fetch(request, on_progress)
-    from gossipcache.system.disk import OsDisk
-    from gossipcache.transfer.files.materialize import ContentFile, open_scratch_output
+
+    def wait_until_verified() -> None:
+        if not result["is_verified"]:
+            try:
+                wait_for_node()
+            except IntegrityError as error:
+                raise _CorruptCopy from error
 
     with ExitStack() as stack:
+        if not request.path_filter.has_patterns:  # A selection always needs a scratch file.
+            with suppress(NoSpace):
+                result, fds, wait_for_node = stack.enter_context(
+                    client.open_fetch(request, on_progress)
+                )
+        from gossipcache.system.disk import OsDisk
+        from gossipcache.transfer.files.materialize import ContentFile, open_scratch_output
+
         file: DiskFile
         if not fds:  # Even if the store is full, the destination may be on another disk.
             output = stack.enter_context(
                 closing(open_scratch_output(OsDisk(), target, f"{os.urandom(8).hex()}-scratch"))
             )
             file = stack.enter_context(closing(output.create_scratch_file()))
-            result, fds = client.fetch(request, on_progress, file.fileno())
+            result, fds, wait_for_node = stack.enter_context(
+                client.open_fetch(request, on_progress, file.fileno())
+            )
         if fds:
             file = stack.enter_context(_adopt_fds(fds, result, target))
+        # If another user owned a linked or moved file, they could modify the output later.
+        status = os.fstat(fds[0]) if fds else None
+        is_owned = status is None or status.st_uid == os.geteuid()
+        may_move = is_owned and status is not None and status.st_gid == os.getegid()
         content = ContentFile(
             file,
             result["size"],
@@ -203,9 +257,9 @@ def _open_content(
             verified_mtime_ns=result["verified_mtime_ns"],
             leaf_size=result["leaf_size"],
             linkable_offsets=result["linkable_offsets"],
+            movable_paths={at: PurePath(path) for at, path in result["movable_paths"] if may_move},
+            wait_until_verified=wait_until_verified,
         )
-        # If another user owned the linked file, they could modify the output later.
-        is_owned = not fds or os.fstat(fds[0]).st_uid == os.geteuid()
         yield result, content, result["may_link"] and is_owned
 
 

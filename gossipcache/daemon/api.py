@@ -137,7 +137,11 @@ _NODE_LIMIT_PARSERS: FieldParsers = {
     "task_download_rate": parse_bandwidth,
     "max_uploads": IntRangeParser(1),
 }
-_FETCH_PARSERS: FieldParsers = {**_READ_PARSERS, "umask": parse_umask}
+_FETCH_PARSERS: FieldParsers = {
+    **_READ_PARSERS,
+    "umask": parse_umask,
+    "output_device": IntRangeParser(0),
+}
 _IMPORT_PARSERS: FieldParsers = {
     **_OPTIONAL_TIMEOUT_PARSERS,
     "ttl_s": parse_optional_seconds,

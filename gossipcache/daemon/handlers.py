@@ -437,13 +437,16 @@ async def import_batch(call: ApiCall, parse: ParamsParser[ImportRequest]) -> Non
 async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
     """Respond with a file descriptor for the content, followed by one for each segment.
 
-    If the store is full, the content is written to the file that the client passed instead.
+    If the store is full, the content is written to the file that the client passed instead. If
+    the result is not verified yet, it is followed by a second result or an error.
     """
     exchange = call.exchange
     if not exchange.request.is_unix_socket:
         raise NotPermitted(
             "cannot pass a file descriptor over TCP", "use GET /v1/tasks/{cid}/content instead"
         )
+    if call.uid is not None:
+        request = request._replace(output_device=None)
     with ExitStack() as stack:
         async with _open_received_file(exchange, None) as fallback_file:
 
@@ -465,6 +468,9 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
         )
         line = encode_line({"result": export.result, "used_fallback": used_fallback})
         await exchange.write(line, fds)
+        if export.verify is not None:
+            await export.verify()
+            await exchange.write(encode_line({"result": {"is_verified": True}}))
     await exchange.finish()
 
 

@@ -209,6 +209,10 @@ class FetchResult(Struct, frozen=True):
     """The offset and size of each range that is passed as a separate file."""
     linkable_offsets: tuple[int, ...] = ()
     """The offsets of the segments that `may_link` applies to."""
+    movable_paths: tuple[tuple[int, str], ...] = ()
+    """The offset and path of each file that the caller may move out of the store."""
+    is_verified: bool = True
+    """False if the caller must wait for the outcome of the verification before using its copy."""
     executable: bool = False
     times: bytes = b""
     """File modification times, as packed by `transfer.files.mtimes`."""

@@ -293,7 +293,7 @@ class Node:
         ):
             handle = await run_with_progress(progress, work)
         result = replace(handle.result, warnings=(*warnings, *handle.result.warnings))
-        return export.ExportHandle(handle.file, result)
+        return export.ExportHandle(handle.file, result, handle.verify)
 
     async def export_inline(
         self, requests: Sequence[FetchRequest]

@@ -43,6 +43,8 @@ write.
 """
 _MIN_SENDFILE_BYTES = 64 * 1024
 """A smaller range is read and written instead, which takes fewer system calls."""
+WRITE_BEHIND_BYTES = 16 * 2**20
+_SYNC_FILE_RANGE_WRITE = 2
 _RENAME_FLAGS: dict[RenameMode, int] = {"replace": 0, "new": 1, "exchange": 2}
 """RENAME_NOREPLACE and RENAME_EXCHANGE of renameat2(2)."""
 _PUNCH_HOLE_FLAGS = 3
@@ -93,6 +95,8 @@ class OsFile:
         self._translate_errors = _OsErrorTranslator(path, name)
         self._write_lock = threading.Lock()
         """The kernel serializes writes to a file. Blocking here keeps writers from spinning."""
+        self._unflushed_bytes: int | None = None
+        """The bytes written since writeback was last started, if write-behind is enabled."""
         self._known_data = range(0)
         """The last run of data found. On tmpfs, SEEK_HOLE takes time proportional to its length."""
 
@@ -133,6 +137,18 @@ class OsFile:
                 count = os.pwrite(self._require_fd(), view[:WRITE_CHUNK_BYTES], offset)
                 offset += count
                 view = view[count:]
+        if self._unflushed_bytes is not None:
+            self._unflushed_bytes += memoryview(data).nbytes
+            if self._unflushed_bytes >= WRITE_BEHIND_BYTES:
+                self._start_writeback()
+
+    def enable_write_behind(self) -> None:
+        self._unflushed_bytes = 0
+
+    def _start_writeback(self) -> None:
+        self._unflushed_bytes, whole_file = 0, (ctypes.c_int64(0), ctypes.c_int64(0))
+        with suppress(OSError):  # This does not consume a write error, so `sync` reports it.
+            _call_libc("sync_file_range", self._require_fd(), *whole_file, _SYNC_FILE_RANGE_WRITE)
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
         """Copy a range of `source` with sendfile(2) where possible, skipping holes."""
@@ -213,6 +229,10 @@ class OsDisk:
 
     def open(self, path: PurePath, mode: OpenMode) -> OsFile:
         return _open_regular_file(path, mode)
+
+    def duplicate(self, file: DiskFile) -> OsFile:
+        assert isinstance(file, OsFile)
+        return OsFile(os.dup(file.fileno()), PurePath("the cached file"))
 
     def open_dir(self, path: PurePath) -> OsDirHandle:
         with _OsErrorTranslator(path):

@@ -65,6 +65,9 @@ class DiskFile(Protocol):
     def stat(self) -> FileStat:
         """Return the file's metadata, like fstat(2)."""
 
+    def enable_write_behind(self) -> None:
+        """Start flushing large writes in the background, so that `sync` has little left to do."""
+
     def sync(self) -> None:
         """Flush all writes to stable storage."""
 
@@ -83,6 +86,9 @@ class ReadOnlyFile:
 
     def find_data(self, start: int, end: int) -> tuple[int, int]:
         return start, end
+
+    def enable_write_behind(self) -> None:
+        pass
 
     def write_at(self, offset: int, data: Buffer) -> None:
         raise PermissionError("file is read-only")
@@ -240,6 +246,9 @@ class Disk(Protocol):
         Modes `read` and `write` (read-write) require an existing file. `create` creates a file with
         mode 0600 and fails if one exists.
         """
+
+    def duplicate(self, file: DiskFile) -> DiskFile:
+        """Return another handle for an open file, even if it has been moved or deleted."""
 
     def open_dir(self, path: PurePath) -> DirHandle:
         """Open a directory, following symlinks."""

@@ -147,6 +147,10 @@ class SegmentedFile:
             allocated_bytes=sum(stat.allocated_bytes for stat in stats),
         )
 
+    def enable_write_behind(self) -> None:
+        for file in self.list_files():
+            file.enable_write_behind()
+
     def sync(self) -> None:
         for file in self.list_files():
             file.sync()

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
+from pathlib import PurePath
 
 import trio
 from msgspec.structs import replace
@@ -112,6 +113,8 @@ class SimNode(Node):
         """Export a task like `export`, and also return the version that was written."""
         started, run = trio.current_time(), self.services.env.workers.run
         fetch_request = _to_fetch_request(request)
+        if not request.times and (parent := self.services.env.disk.stat(request.path.parent)):
+            fetch_request = fetch_request._replace(output_device=parent.device)
         try:
             handle = await self.open_export(fetch_request, progress=progress)
         except NoSpace:  # The cache is full, so download to the destination disk.
@@ -150,6 +153,7 @@ class SimNode(Node):
             verified_mtime_ns=result.verified_mtime_ns,
             leaf_size=result.leaf_size,
             linkable_offsets=result.linkable_offsets,
+            movable_paths={offset: PurePath(path) for offset, path in result.movable_paths},
         )
         token = self.services.env.entropy(8).hex()
 

@@ -241,6 +241,7 @@ class Fleet:
 
     def _create_disk(self, name: str) -> SimDisk:
         disk = SimDisk(timing=DiskTiming())
+        disk.medium.supports_reflinks = name[-1] not in "13579"  # A mix of XFS and ext4.
         disk.make_dirs(HOME)
         for directory in (HOME.parent.parent, HOME.parent):
             disk.sync_dir(directory)

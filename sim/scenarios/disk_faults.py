@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
+from operator import methodcaller
 from pathlib import PurePath
 
 import trio
@@ -12,6 +13,8 @@ import trio
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.transfer.download.writer import DETACHED_COPY_DELAY_S
+from gossipcache.transfer.store.store import MIN_DETACHED_LEAVES
 from sim.cluster.cluster import HOME, PIECE_BYTES
 from sim.cluster.invariants import final_checks
 from sim.cluster.machine import DATA_DIR, NodeKilled, SimMachine
@@ -140,6 +143,44 @@ async def child_power_loss_after_export(ctx: ScenarioContext) -> None:
     await final_checks.check_store(cluster, "n1")
     await cluster.export("n1", CID)
     await cluster.export("n2", CID)
+
+
+@scenario("moved-export")
+async def moved_export(ctx: ScenarioContext) -> None:
+    """Edit, delete or crash right after exports that moved their file out of the store.
+
+    The node may lose its cached copy, but must never serve or modify the user's file.
+    """
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    rng, machine = cluster.streams.get("scenario"), cluster.machines["n1"]
+    for action in ("edit", "delete", "kill", "power loss"):
+        await cluster.import_content("n0", action, (MIN_DETACHED_LEAVES + 5) * PIECE_BYTES)
+        disk, path = machine.disk, DATA_DIR / action
+        disk.make_dirs(DATA_DIR)
+        request = ExportRequest(TaskQuery(action), path)
+        await cluster.run_on_node("n1", methodcaller("export", request))
+        blob = cluster.find_blob("n1", action)
+        if blob is None or not cluster.node("n1").services.store.is_detached(blob.blob_id):
+            cluster.report_violation("the export did not return before its file was cached")
+        await trio.sleep(rng.uniform(0, 1.2 * DETACHED_COPY_DELAY_S))
+        if action == "edit":
+            with closing(disk.open(path, "write")) as file:
+                file.write_at(rng.randrange(file.size()), b"edited")
+        elif action == "delete":
+            disk.remove(path)
+        else:
+            await ctx.faults.inject(Kill(node="n1") if action == "kill" else PowerLoss(node="n1"))
+            await ctx.faults.inject(Restart(node="n1"))
+            await cluster.wait_converged(ctx.nodes)
+        output = machine.read_file(path)
+        async with trio.open_nursery() as nursery:
+            for name in ("n1", "n2"):
+                nursery.start_soon(cluster.export, name, action)
+        await trio.sleep(1)
+        await final_checks.check_store(cluster, "n1")
+        if machine.read_file(path) != output:
+            cluster.report_violation(f"n1 modified the user's file after {action!r}")
 
 
 @scenario("rotten-index")

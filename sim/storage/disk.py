@@ -190,6 +190,11 @@ class SimDisk(DiskFaultState):
         directory, name = self._lookup_parent(path)
         return self.open_in(directory, name, path, mode)
 
+    def duplicate(self, file: DiskFile) -> SimFile:
+        """Return another, read-only handle for an open file."""
+        assert isinstance(file, SimFile)
+        return SimFile(self, file.inode, file.path, writable=False)
+
     def open_in(self, directory: DirInode, name: str, path: PurePath, mode: OpenMode) -> SimFile:
         """Open a regular file in `directory`."""
         if mode != "create":
@@ -324,7 +329,7 @@ class SimDisk(DiskFaultState):
 
     def clone_in(self, source: DiskFile, directory: DirInode, name: str, path: PurePath) -> bool:
         """Create a reflink copy of `source` in `directory`."""
-        if not isinstance(source, SimFile):
+        if not (self.medium.supports_reflinks and isinstance(source, SimFile)):
             return False
         origin = source.inode
         self.open_in(directory, name, path, "create").close()

@@ -75,6 +75,9 @@ class SimFile:
         self._check_open()
         return self._disk.stat_inode(self.inode)
 
+    def enable_write_behind(self) -> None:
+        """Do nothing, because write-behind makes no promise of durability."""
+
     def sync(self) -> None:
         """Make all writes durable, like fsync(2)."""
         self._check_open()

@@ -249,6 +249,7 @@ class Medium:
     defects: list[Defect] = field(default_factory=list)
     vanished: dict[PurePath, None] = field(default_factory=dict)
     """Paths of the files removed by a vanished-file fault."""
+    supports_reflinks: bool = True
     entries_created: int = 0
     """Number of directory entries created or replaced so far."""
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -52,6 +52,8 @@ class ExportHandle:
 
     file: DiskFile
     result: FetchResult
+    verify: Callable[[], Awaitable[None]] | None = None
+    """Set if the content is not verified yet. Raises `IntegrityError` if it is corrupt."""
 
 
 async def open_export(
@@ -171,21 +173,29 @@ async def _fetch_and_open(
     """Get a blob into the store and open it, repairing any pieces that turn out to be corrupt."""
     index, blob_id = services.store.index, reference.blob_id
     received: Counter[NodeId] = Counter()
+    device = None if request.link or request.sync else request.output_device
 
     async def fetch_and_open() -> ExportHandle:
         if not index.has_complete_blob(blob_id):
             tracker.start_phase("export", reference.size)
-        download = await fetch_blob(
+        fetch = partial(
+            fetch_blob,
             services,
             reference,
             tracker=tracker,
             needs_digest=request.task.digest is not None,
-            needs_sync=request.sync,
         )
+        download = await fetch(needs_sync=request.sync, output_device=device)
+        movable = services.store.claim_movable_files(blob_id) if device is not None else {}
+        if not movable and services.store.is_detached(blob_id):
+            await fetch(needs_sync=True)  # Another export has the files, so wait for our own copy.
         needs_check = download.resumed_bytes > 0  # Other pieces were verified as they arrived.
         received.update(download.bytes_by_source)
         download = DownloadResult(received, max(0, reference.size - received.total()))
         result = _build_result(services, reference.signed, download)
+        result = replace(
+            result, movable_paths=tuple((at, str(path)) for at, path in movable.items())
+        )
         return await _open_blob(services, request, reference.signed, result, tracker, needs_check)
 
     with services.store.lease(blob_id):
@@ -215,7 +225,10 @@ async def _open_blob(
 ) -> ExportHandle:
     """Open a complete, leased blob. With `needs_check`, verify it through the returned file."""
     store, manifest, blob_id = services.store, signed.manifest, signed.blob_id
-    if needs_check:
+    is_deferred = (
+        needs_check and request.defer_verification and manifest.kind == "file" and not request.link
+    )
+    if needs_check and not is_deferred:
         tracker.start_phase("verify", manifest.size)
 
     def open_blob(progress: Callable[[int], None]) -> ExportHandle:
@@ -225,10 +238,14 @@ async def _open_blob(
         file = store.open_complete(blob_id)
         cleanup.callback(file.close)
         mtime_ns = file.stat().mtime_ns  # This also opens all segments while we hold the lease.
-        if needs_check:
-            new_worker = services.env.workers.serial_worker
-            verify_all_pieces(file, manifest.blob, store.load_tree(blob_id), new_worker, progress)
         opened = replace(result, segments=tuple(map_segments(file)), verified_mtime_ns=mtime_ns)
+        if needs_check:
+            tree, new_worker = store.load_tree(blob_id), services.env.workers.serial_worker
+            verify = partial(verify_all_pieces, file, manifest.blob, tree, new_worker)
+            if is_deferred:
+                verify_later = partial(services.run_cancellable_in_thread, verify)
+                return ExportHandle(file, replace(opened, is_verified=False), verify_later)
+            verify(progress)
         if request.link and manifest.kind == "tree":
             offsets = tuple(_prepare_segment_links(store, signed, file, request.umask))
             opened = replace(opened, may_link=bool(offsets), linkable_offsets=offsets)

@@ -403,6 +403,7 @@ async def open_blob(
     fetch_all: bool = True,
     linger_s: float = 0.0,
     source: NodeId | None = None,
+    output_device: int | None = None,
 ) -> AsyncIterator[DownloadHandle | None]:
     """Lease a blob, store `reference`, and yield the blob's download, or None if it is complete.
 
@@ -414,6 +415,7 @@ async def open_blob(
     with services.store.lease(blob_id):
         index.touch(blob_id, services.records.clock.confirmed_time())
         blob = index.find_blob(blob_id)
+        needs_sync = needs_sync or services.store.is_detached(blob_id)  # Its files will change.
         if blob is not None and (blob.state == "complete" if needs_sync else blob.is_complete):
             if not index.is_referenced(blob_id, reference.task_id):
                 with suppress(NoSpace):  # The lease suffices for reading.
@@ -436,6 +438,7 @@ async def open_blob(
             fetch_all=fetch_all,
             linger_s=linger_s,
             source=source,
+            output_device=output_device,
         ) as download:
             yield download
 
@@ -449,6 +452,7 @@ async def fetch_blob(
     needs_sync: bool = True,
     is_wanted: bool = False,
     source: NodeId | None = None,
+    output_device: int | None = None,
 ) -> DownloadResult:
     """Get a whole blob into the store, and verify its digest if required or if that is its name."""
     async with open_blob(
@@ -459,6 +463,7 @@ async def fetch_blob(
         needs_sync=needs_sync,
         is_wanted=is_wanted,
         source=source,
+        output_device=output_device,
     ) as download:
         result = DownloadResult({}, reference.size)
         if download is not None:

@@ -158,6 +158,7 @@ class _Caller:
     handle: DownloadHandle
     reference: Reference
     source: NodeId | None
+    output_device: int | None
 
     @property
     def origin(self) -> tuple[TaskId, NodeId | None]:
@@ -249,6 +250,8 @@ class _SharedDownload:
             pieces |= caller.handle.priority_pieces
             fetch_all |= caller.handle.fetch_all
         may_seek = any(caller.handle.may_seek for caller in self._callers) or not self._callers
+        is_sole_caller = len(self._callers) == 1
+        self._demand.output_device = self._callers[0].output_device if is_sole_caller else None
         self._demand.update(pieces, fetch_all=fetch_all, may_seek=may_seek)
 
     def _on_progress(self, progress: DownloadProgress) -> None:
@@ -499,6 +502,7 @@ class DownloadManager:
         fetch_all: bool = True,
         linger_s: float = 0.0,
         source: NodeId | None = None,
+        output_device: int | None = None,
     ) -> AsyncIterator[DownloadHandle]:
         """Attach to the download of a blob, starting it if necessary, and hold a lease on it.
 
@@ -515,6 +519,7 @@ class DownloadManager:
             linger_s: How long to keep downloading if this caller is the last to leave. Only
                 readers linger, so this also keeps requests short enough for seeking.
             source: A parent to use instead of asking the task's schedulers.
+            output_device: See `PieceDemand`.
         """
         shared = await self._get_or_start_download(reference.signed, compute_digest, reclaim_space)
         piece_count = reference.signed.manifest.piece_count
@@ -525,7 +530,7 @@ class DownloadManager:
             fetch_all=fetch_all,
             may_seek=linger_s > 0,
         )
-        caller = _Caller(handle, reference, source)
+        caller = _Caller(handle, reference, source, output_device)
         with self._downloader.store.lease(reference.blob_id):
             try:
                 shared.attach(caller)

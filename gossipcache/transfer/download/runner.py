@@ -110,6 +110,8 @@ class PieceDemand:
         """Whether to fetch the remaining pieces as well."""
         self.may_seek = False
         """See `DemandChanged`."""
+        self.output_device: int | None = None
+        """Set if the only caller is an export to this device; see `Store.finish_download`."""
         self.present_pieces = 0
         """The bitmap of the pieces that were written when `on_progress` was last called."""
         self.has_failed = False
@@ -667,7 +669,7 @@ class _DownloadRunner:
             self._parent_source.report_pieces(have if self._is_cached else (), reports)
 
     async def _finalize(self) -> None:
-        await self._writer.finalize()
+        await self._writer.finalize(self._demand.output_device)
         self._report_to_scheduler()
         if self._demand.on_written is not None:
             self._demand.on_written(self._build_result())

@@ -25,6 +25,9 @@ from gossipcache.transfer.merkle import DigestTree, hash_leaf
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
+DETACHED_COPY_DELAY_S = 0.1
+"""Lets an export finish before the copy of its files competes with it for the CPU."""
+
 
 class IncomingPiece:
     """The `PieceSink` for one request.
@@ -222,15 +225,19 @@ class PieceWriter:
 
     # Completion
 
-    async def finalize(self) -> None:
-        """Make the blob readable. Call this after every piece has been written."""
-        await self._workers.run(self._finalize)
+    async def finalize(self, output_device: int | None = None) -> None:
+        """Make the blob readable. Call this after every piece has been written.
 
-    def _finalize(self) -> None:
+        See `Store.finish_download` for `output_device`.
+        """
+        await self._workers.run(partial(self._finalize, output_device))
+
+    def _finalize(self, output_device: int | None) -> None:
         self._stop_writes()
         if self._into is None:
             hasher = self._content_hasher
-            self._store.finish_download(self._blob_id, [] if hasher is None else [hasher.finish()])
+            digests = [] if hasher is None else [hasher.finish()]
+            self._store.finish_download(self._blob_id, digests, output_device)
 
     async def sync(self) -> None:
         """Make a finalized blob durable, and disable further checkpoints.
@@ -239,6 +246,8 @@ class PieceWriter:
         """
         self._can_checkpoint = False
         with trio.CancelScope(shield=True):
+            if self._store.is_detached(self._blob_id):
+                await trio.sleep(DETACHED_COPY_DELAY_S)
             await self._workers.run(self._sync)
         self._is_synced = True
 

@@ -18,6 +18,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import PurePath
+from stat import S_ISGID
 from typing import Literal
 from zlib import crc32
 
@@ -356,6 +357,28 @@ class StagedOutput:
         self._created[parts] = "file"
         if attributes is not None:
             self._record_file(parts, attributes)
+
+    def move_in(
+        self, path: PurePath, file: DiskFile, parts: PathParts, attributes: FileAttributes
+    ) -> bool:
+        """Stage the open `file` by renaming it from `path`, and return whether that was possible.
+
+        We refuse if a new file would inherit a group or an ACL, because a renamed file does not.
+        """
+        directory, name = self._ensure_parent_dir(parts)
+        parent = directory.stat()
+        if parent is None or parent.mode & S_ISGID or directory.creation_mode(0o777, 0o777):
+            return False
+        try:
+            with closing(self._disk.open_dir(path.parent)) as source:
+                found = source.stat(path.name)
+                if found is None or found.file_id != file.stat().file_id:
+                    return False  # The path is gone, or we are in another mount namespace.
+                source.rename(path.name, directory, name, "new")
+        except OSError:
+            return False
+        self._record_file(parts, attributes)
+        return True
 
     def _record_file(
         self, parts: PathParts, attributes: FileAttributes, *, has_mode: bool = False

@@ -118,6 +118,7 @@ class StreamIngester:
     def __init__(self, disk: Disk, staging: Staging, *, want_sha256: bool, leaf_size: int) -> None:
         self._staging = staging
         self._file = disk.open(staging.path, "create")
+        self._file.enable_write_behind()
         self._hasher = _ContentHasher(want_sha256, leaf_size)
 
     def feed(self, data: Buffer) -> None:
@@ -211,6 +212,7 @@ def ingest_file(
     else:
         with closing(disk.open(staging.path, "create")) as copy:
             copy.truncate(before.size)
+            copy.enable_write_behind()
             _hash_and_copy(source, copy, before.size, hasher, new_worker, progress)
     after = source.stat()
     if hasher.size != before.size or LinkStamp.from_stat(before) != LinkStamp.from_stat(after):

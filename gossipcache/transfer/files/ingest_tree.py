@@ -212,6 +212,7 @@ class _TreeWriter:
         self._size = size = draft.measure_blob(listing_size, leaf_size)
         self._segments = draft.choose_segments(listing_size, leaf_size)
         self._file = staging.create(size, [Segment(*extent) for extent in self._segments])
+        self._file.enable_write_behind()
         self._leaf_size = leaf_size
         self._head_size = min(-(-listing_size // leaf_size) * leaf_size, size)
         """The total size of the leaves that overlap the listing, which are hashed last."""

@@ -1,15 +1,15 @@
 """Write the content of a task to a path atomically, as a file or a directory.
 
 This runs in the client process, with the permissions of its user. The content arrives as an open
-file that has already been verified.
+file that the node verifies.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import repeat
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Literal
@@ -67,6 +67,10 @@ class ContentFile:
     """See `Listing.locate_files`."""
     linkable_offsets: Collection[int] = ()
     """The offsets of the segments of a directory that may be hard-linked."""
+    movable_paths: Mapping[int, PurePath] = field(default_factory=dict)
+    """The paths from which the file or its segments may be moved to the output, by offset."""
+    wait_until_verified: Callable[[], None] = lambda: None
+    """Raises `IntegrityError` if the node finds the file to be corrupt while we copy it."""
 
     def iter_mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
         """Return the modification time for each of `count` files. None means the current time."""
@@ -127,6 +131,7 @@ def _materialize_file(
         output.reserve_paths([(parts, "file")])
         attributes = FileAttributes(content.executable, next(content.iter_mtimes_ns(options, 1)))
         method = _stage_file(output, parts, content, attributes, link=link, progress=progress)
+        content.wait_until_verified()
         check_unmodified(content.file, content.verified_mtime_ns)
         output.apply_metadata()
         output.commit()
@@ -144,6 +149,10 @@ def _stage_file(
 ) -> CopyMethod:
     if content.is_temporary and _try_hard_link(output, parts, content.file, attributes):
         return "link" if link else "copy"
+    if (path := content.movable_paths.get(0)) and output.move_in(
+        path, content.file, parts, attributes
+    ):
+        return "copy"
     if method := _share_file(output, parts, content.file, attributes, link=link):
         return method
     with closing(output.create_file(parts, attributes)) as file:
@@ -237,9 +246,12 @@ def _materialize_tree(
             parts = split_output_path(entry.path)
             segment = segments.get((start, entry.size))
             may_link = link and start in content.linkable_offsets
+            path = content.movable_paths.get(start)
             if segment and may_link and _try_hard_link(output, parts, segment, None):
                 best = "link"
-            elif _keep_file(output, parts, content.file, start, entry.size, attributes, progress):
+            elif _keep_file(
+                output, parts, content.file, start, entry.size, attributes, progress
+            ) or (segment and path and output.move_in(path, segment, parts, attributes)):
                 pass
             elif segment and output.reflink(segment, parts, attributes):
                 best = best if best == "link" else "reflink"

@@ -6,6 +6,9 @@
 A file is created under its final name, and becomes part of the store when a row names its number.
 Startup removes all other files. Numbers are never reused, so a row cannot lead to the wrong content
 after a crash. Removing a packed blob punches a hole, and a pack is deleted with its last blob.
+
+A *detached* file is one that a user may move out of the store at any time. We read it through an
+open descriptor until it has been copied; see `Store.finish_download`.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ class ContentFiles:
         self._last_number = max([0, *map(_parse_number, disk.list_dir(directory))])
         self._blobs_per_pack: Counter[int] = Counter()
         self._supports_holes: bool | None = None
+        self._detached: dict[int, DiskFile] = {}
 
     def get_path(self, number: int) -> PurePath:
         return self.directory / str(number)
@@ -143,16 +147,44 @@ class ContentFiles:
                 results[blob_id] = staging, Location(staging.number, offset if is_pack else None)
         return results
 
+    def detach(self, number: int) -> None:
+        """Keep a file open for reading, so that we no longer depend on its path."""
+        self._detached[number] = self._disk.open(self.get_path(number), "read")
+
+    def is_detached(self, number: int) -> bool:
+        return number in self._detached
+
+    def supports_reflinks(self, blob: Blob) -> bool:
+        """Return whether the file system can clone files, by trying it on a blob's sidecar."""
+        path = self.get_path(self.allocate_number())
+        sidecar_path = self.get_sidecar_path(blob.location.file_number)
+        with closing(self._disk.open(sidecar_path, "read")) as sidecar:
+            is_cloned = self._disk.clone(sidecar, path)
+        self._disk.remove(path)
+        return is_cloned
+
+    def _open_number(self, number: int, mode: OpenMode) -> DiskFile:
+        with self._lock:
+            if number in self._detached:
+                return self._disk.duplicate(self._detached[number])
+        return self._disk.open(self.get_path(number), mode)
+
+    def _stat_number(self, number: int) -> FileStat | None:
+        with self._lock:
+            if number in self._detached:
+                return self._detached[number].stat()
+        return self._disk.stat(self.get_path(number))
+
     def stat(self, blob: Blob) -> FileStat | None:
         """Return the metadata of a blob's file. For a packed blob, the size is that of the blob."""
-        stat = self._disk.stat(self.get_path(blob.location.file_number))
+        stat = self._stat_number(blob.location.file_number)
         offset = blob.location.pack_offset
         if stat is None or offset is None:
             return stat
         return dataclasses.replace(stat, size=max(0, min(stat.size - offset, blob.size)))
 
     def stat_segment(self, segment: Segment) -> FileStat | None:
-        return self._disk.stat(self.get_path(segment.file_number))
+        return self._stat_number(segment.file_number)
 
     def create(self, number: int, size: int) -> DiskFile:
         """Create a sparse file.
@@ -170,7 +202,7 @@ class ContentFiles:
 
     def open(self, blob: Blob, mode: OpenMode) -> DiskFile:
         """Open a blob's content. A packed blob is always read-only."""
-        file = self._disk.open(self.get_path(blob.location.file_number), mode)
+        file = self._open_number(blob.location.file_number, mode)
         if (offset := blob.location.pack_offset) is not None:
             return PackedContent(file, offset, blob.size)
         return self.attach_segments(file, blob.size, blob.segments, mode)
@@ -184,11 +216,11 @@ class ContentFiles:
         frozen = {at for at, item in enumerate(segments) if item.stamp and mode == "write"}
 
         def open_segment(position: int) -> DiskFile:
-            path = self.get_path(segments[position].file_number)
+            number = segments[position].file_number
             if mode == "write" and position not in frozen:
                 with suppress(PermissionError):  # It has been completed and linked by now.
-                    return self._disk.open(path, mode)
-            return self._disk.open(path, "read")
+                    return self._open_number(number, mode)
+            return self._open_number(number, "read")
 
         extents = [(item.offset, item.size) for item in segments]
         return SegmentedFile(base, size, extents, open_segment, frozen)
@@ -213,6 +245,10 @@ class ContentFiles:
 
     def remove(self, number: int) -> None:
         """Delete a file and its sidecar, if they exist."""
+        with self._lock:
+            detached = self._detached.pop(number, None)
+        if detached is not None:
+            detached.close()
         self._disk.remove(self.get_path(number))
         self._blobs_per_pack.pop(number, None)
         with suppress(OSError):

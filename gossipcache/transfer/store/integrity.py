@@ -24,7 +24,7 @@ from gossipcache.transfer.files.chunks import (
     write_sparse,
 )
 from gossipcache.transfer.files.listing import read_listing
-from gossipcache.transfer.merkle import DigestTree, hash_leaves
+from gossipcache.transfer.merkle import DigestTree, hash_leaf, hash_leaves
 
 HASH_BUFFER_BYTES = 2**18
 """Small enough to stay in the CPU cache between reading and hashing."""
@@ -45,18 +45,26 @@ def find_corrupt_pieces(
     return tuple(corrupt)
 
 
-def copy_readable_pieces(
-    source: DiskFile, target: DiskFile, info: BlobInfo, pieces: Iterable[int]
-) -> None:
-    """Copy `pieces` to a new file without verifying them, skipping those that are unreadable."""
+def copy_intact_pieces(
+    source: DiskFile, target: DiskFile, info: BlobInfo, tree: DigestTree, pieces: Iterable[int]
+) -> list[int]:
+    """Copy `pieces` to a new file, verifying each leaf on the way, and return the intact ones."""
+    buffer, intact = memoryview(bytearray(info.leaf_size)), []
+
+    def copy_leaf(leaf: int) -> bool:
+        offset, data = leaf * info.leaf_size, buffer[: info.leaf_length(leaf)]
+        is_read = source.read_into(offset, data) == len(data)
+        if is_valid := is_read and hash_leaf(data) == tree.get_leaf_digest(leaf):
+            write_sparse(target.write_at, offset, data)
+        return is_valid
+
     for index in pieces:
-        offset = index * info.piece_size
         try:
-            data = source.read_at(offset, info.piece_length(index))
+            if all(map(copy_leaf, info.get_leaves(index))):
+                intact.append(index)
         except OSError as error:
             raise_unless_corruption(error)
-        else:
-            write_sparse(target.write_at, offset, memoryview(data))
+    return intact
 
 
 def verify_all_pieces(

@@ -134,6 +134,10 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         return self.size - sum(segment.size for segment in self.segments)
 
     @property
+    def file_numbers(self) -> list[int]:
+        return [self.location.file_number, *(segment.file_number for segment in self.segments)]
+
+    @property
     def is_complete(self) -> bool:
         """Whether every piece is readable, though not necessarily durable."""
         return self.state in ("written", "complete")

@@ -50,6 +50,9 @@ _log = logging.getLogger(__name__)
 # Other loggers collapse repeated events into one line.
 _audit_log = logging.getLogger("gossipcache.audit")
 
+MIN_DETACHED_LEAVES = 64
+"""Copying a smaller file does not delay an export noticeably."""
+
 ReferenceUpdate = Callable[[TaskId, Sequence[Reference]], Sequence[Reference | RemovalReason]]
 """Maps each of a task's references to its new value, or to the reason for removing it."""
 
@@ -88,6 +91,8 @@ class Store:
         """Old rows whose content could not be freed yet."""
         self.unsynced: dict[BlobId, None] = {}
         """Written blobs that could not be synced at startup. `sync_download` repairs them."""
+        self._movable: dict[BlobId, dict[int, PurePath]] = {}
+        """The detached files that no export has claimed yet, by their offset in the blob."""
         self.files = ContentFiles(disk, root / "content")
         self.index = StoreIndex(disk, root / "index")
         self.sidecars = Sidecars(disk, self.files, self.index)
@@ -547,6 +552,7 @@ class Store:
             for item in old.segments:
                 is_shared = self.index.is_shared(item)
                 is_durable = is_shared or old.blob_id not in self.unsynced
+                is_durable = is_durable and not self.files.is_detached(item.file_number)
                 if is_durable and self.segments.can_keep(item, old, tree):
                     segments.append(self.segments.stamp(item))
                 else:
@@ -555,16 +561,21 @@ class Store:
             if extra_bytes > 0:
                 staging.reserve(extra_bytes)
             pieces = PieceSet.full(info.piece_count) if old.state == "suspect" else old.have
-            with closing(staging.create(info.size, segments)) as copy:
-                with suppress(FileNotFoundError), closing(self.files.open(old, "read")) as file:
-                    integrity.copy_readable_pieces(file, copy, info, pieces)
-                corrupt = integrity.find_corrupt_pieces(copy, info, tree, pieces)
-            have = pieces.without_pieces(corrupt)
+            have = PieceSet.empty(info.piece_count)
+            with (
+                closing(staging.create(info.size, segments)) as copy,
+                suppress(FileNotFoundError),
+                closing(self.files.open(old, "read")) as file,
+            ):
+                copy.enable_write_behind()
+                have = have.with_pieces(
+                    integrity.copy_intact_pieces(file, copy, info, tree, pieces)
+                )
             blob = replace(
                 self._create_row(info, Location(staging.number), round_up_to_block(old.base_size)),
                 state="complete" if have.complete else "partial",
                 checkpoint=b"" if have.complete else have.to_bytes(),
-                has_lost_pieces=not have.complete and (old.has_lost_pieces or bool(corrupt)),
+                has_lost_pieces=not have.complete and (old.has_lost_pieces or have != pieces),
                 segments=tuple(
                     item if item.stamp else self.segments.stamp(item) for item in staging.segments
                 ),
@@ -598,14 +609,20 @@ class Store:
                 durable = self.index.get_blob(blob_id).durable.with_pieces(pieces)
                 self._update_blob(blob, "required", checkpoint=durable.to_bytes())
 
-    def finish_download(self, blob_id: BlobId, digests: Sequence[str] = ()) -> None:
+    def finish_download(
+        self, blob_id: BlobId, digests: Sequence[str] = (), output_device: int | None = None
+    ) -> None:
         """Make a blob readable once every piece is written. Call `sync_download` next.
 
-        `digests` are any content digests that the caller computed along the way.
+        `digests` are any content digests that the caller computed along the way. For
+        `output_device`, see `_detach`.
         """
         with self._lock:
             blob, _ = self._check_files(blob_id)
             if blob.state == "partial":
+                if output_device is not None:
+                    with suppress(NoSpace, OSError):
+                        self._detach(blob, output_device)
                 known = tuple(dict.fromkeys((*blob.digests, *digests)))
                 segments = tuple(s if s.stamp else self.segments.stamp(s) for s in blob.segments)
                 self._update_blob(
@@ -619,10 +636,55 @@ class Store:
         if not self.index.has_complete_blob(blob_id):
             raise IntegrityError("the cached file was modified during the download", "try again")
 
+    def _detach(self, blob: Blob, device: int) -> None:
+        """Offer the large files of a blob to an export, which can move them to its output.
+
+        This takes the second copy off the user's clock, because `sync_download` makes it instead.
+        Nothing happens unless the store is on `device`, has the space, and cannot make reflinks.
+        """
+        whole = Segment(0, blob.size, blob.location.file_number)
+        files = list(filter(self.segments.is_private, blob.segments or [whole]))
+        stat = self.files.stat(blob)
+        if (
+            stat is None
+            or stat.device != device
+            or sum(item.size for item in files) < MIN_DETACHED_LEAVES * blob.info.leaf_size
+            or blob.size > self.quota.measure_free_bytes() - self.quota.measure_min_free_bytes()
+            or self.files.supports_reflinks(blob)
+        ):
+            return
+        for item in files:
+            self.files.detach(item.file_number)
+        paths = {item.offset: self.files.get_path(item.file_number) for item in files}
+        self._movable[blob.blob_id] = paths
+
+    def is_detached(self, blob_id: BlobId) -> bool:
+        """Return whether a blob is read from files that may be a user's. This does not block."""
+        blob = self.index.find_blob(blob_id)
+        return blob is not None and any(map(self.files.is_detached, blob.file_numbers))
+
+    def claim_movable_files(self, blob_id: BlobId) -> dict[int, PurePath]:
+        """Return the paths of the detached files by offset, only once. This does not block."""
+        return self._movable.pop(blob_id, {})
+
+    def _copy_detached(self, blob: Blob) -> None:
+        """Replace the detached files of a blob with private copies, or else give up its pieces."""
+        try:
+            self._rewrite(blob, self.load_tree(blob.blob_id))
+        except (GossipcacheError, OSError):
+            self.abort_download(blob.blob_id)
+            raise
+        finally:
+            self._movable.pop(blob.blob_id, None)
+        if not self.index.has_complete_blob(blob.blob_id):
+            raise IntegrityError("the exported file was modified before it could be cached")
+
     def sync_download(self, blob_id: BlobId) -> None:
-        """Make a written blob durable. On `NoSpace` or `OSError`, it becomes partial again."""
+        """Make a written blob durable. If that fails, it becomes partial again."""
         blob = self.index.get_blob(blob_id)
-        if blob.state == "written" and blob_id in self.unsynced:
+        if self.is_detached(blob_id):
+            self._copy_detached(blob)
+        elif blob.state == "written" and blob_id in self.unsynced:
             self._rewrite(blob, self.load_tree(blob_id))
         elif blob.state == "written":
             try:
@@ -637,7 +699,13 @@ class Store:
     def abort_download(self, blob_id: BlobId) -> None:
         """Undo `finish_download` after a failed sync, keeping only the checkpointed pieces."""
         blob = self.index.get_blob(blob_id)
-        if blob.state == "written":
+        if self.is_detached(blob_id):
+            # A later download must not write to the user's files, so we forget them.
+            self._movable.pop(blob_id, None)
+            self._update_blob(blob, "lazy", state="partial", checkpoint=b"")
+            for number in filter(self.files.is_detached, blob.file_numbers):
+                self.files.remove(number)
+        elif blob.state == "written":
             self._update_blob(blob, "lazy", state="partial")
 
     # Verifying

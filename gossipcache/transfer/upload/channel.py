@@ -76,7 +76,7 @@ class SuperSeedingCoordinator:
             self._wakeups[child].set()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ServedBlob:
     """A leased blob that is open for upload on one channel."""
 
@@ -96,17 +96,20 @@ class ServedBlob:
         return self.opened.info
 
     def find_row(self) -> Blob | None:
-        """Return the row that describes `file`, or None if the blob can no longer be served.
+        """Return the blob's row, or None if it can no longer be served."""
+        index = self.store.index
+        return index.find_blob(self.blob_id) if index.is_referenced(self.blob_id) else None
 
-        If the blob has moved, we keep serving the open file, provided that it is complete and not
-        linked to a user's file.
-        """
-        stored = self.store.index.find_blob(self.blob_id)
-        if stored is None or not self.store.index.is_referenced(self.blob_id):
-            return None
-        if stored.location == self.opened.location:
-            return stored
-        return self.opened if self.opened.is_complete and self.opened.link is None else None
+    async def reopen_if_moved(self, workers: WorkerPool) -> Blob | None:
+        """Return the row that describes `file`, after opening the blob again if it has moved."""
+        while (stored := self.find_row()) is not None and stored.location != self.opened.location:
+            file = await workers.run(partial(self.store.open, self.blob_id))
+            self.close()
+            self.file, self.opened = file, stored
+        return stored
+
+    def close(self) -> None:
+        self.file.close()
 
     def get_available_pieces(self, stored: Blob) -> int:
         """Return the bitmap of the pieces that can be served right now."""
@@ -241,7 +244,7 @@ class UploadSession:
 
     async def _serve_next_request(self) -> None:
         async with self._limits.upload_slot(self._child, self._send_queue_status):
-            stored = self._blob.find_row()  # Check again, since the wait can take minutes.
+            stored = await self._blob.reopen_if_moved(self._workers)  # We may have waited minutes.
             if stored is None or not self._requests:
                 return
             request_id = next(iter(self._requests))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import trio
 
@@ -190,11 +190,7 @@ class PieceServer:
         except OSError:
             self._metrics.count("piece_read_errors")
             return "unreadable"
-        stack.callback(file.close)
-        stored = store.index.get_blob(blob_id)
-        if stored.location != found.location:
-            return "busy"  # The row lists our pieces, so it must describe the file that we opened.
-        return ServedBlob(store, self._live_pieces, tree, file, stored)
+        return stack.enter_context(closing(ServedBlob(store, self._live_pieces, tree, file, found)))
 
 
 async def _receive_open_request(channel: PieceChannel) -> OpenBlobRequest:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import io
 import tarfile
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -18,7 +17,7 @@ from gossipcache.node.commands import read as reading
 from gossipcache.requests import ExportRequest, FetchRequest
 from gossipcache.transfer.files import ingest_tree
 from gossipcache.transfer.files.ingest import IngestResult
-from gossipcache.transfer.files.listing import Listing, TreeEntry, build_listing
+from gossipcache.transfer.files.listing import Listing, build_listing, encode_listing
 from sim.cluster.client import SimNode
 from tests.node.content.helpers import get_content_path
 from tests.node.harness import (
@@ -110,7 +109,7 @@ def test_export_refetches_corrupt_piece(timeout_s: float) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
         with suppress(TimedOut):
-            await world.export("n1", "report", timeout_s=timeout_s)
+            await world.export("n1", "report", timeout_s=timeout_s, sync=True)
         path = get_content_path(world, "n1", "report")
         world.machines["n1"].disk.flip_bit(path, 0)
         result = await world.export("n1", "report")
@@ -375,8 +374,9 @@ def test_range_read_returns_nothing_when_member_has_wrong_digest(
 ) -> None:
     size, header_bytes = 2 * PIECE_BYTES, tarfile.BLOCKSIZE
 
-    def forge_listing(entries: Iterable[TreeEntry]) -> Listing:
-        return build_listing(replace(entry, digest=bytes(32)) for entry in entries)
+    def forge_listing(listing: Listing) -> bytes:
+        entries = (replace(entry, digest=bytes(32)) for entry in listing.entries)
+        return encode_listing(build_listing(entries))
 
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
@@ -384,7 +384,7 @@ def test_range_read_returns_nothing_when_member_has_wrong_digest(
         machine.disk.make_dirs(directory)
         machine.write_user_file("tree/a", b"x" * size)
         machine.write_user_file("tree/b", b"x" * 200 * PIECE_BYTES)
-        monkeypatch.setattr(ingest_tree, "build_listing", forge_listing)
+        monkeypatch.setattr(ingest_tree, "encode_listing", forge_listing)
         imported = await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(directory, None))
         )

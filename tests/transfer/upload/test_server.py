@@ -111,6 +111,16 @@ async def is_closed_by_parent(channel: FakeChannel) -> bool:
             return True
 
 
+async def fetch_piece(channel: FakeChannel, index: int) -> bytearray:
+    buffer = bytearray(PIECE)
+    channel.expect_piece(1, BufferSink(buffer))
+    await channel.send(request(1, index))
+    while isinstance(response := await channel.receive(), Have):
+        pass
+    assert response == PieceArrived(1, PIECE)
+    return buffer
+
+
 async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
     parent.harness.import_bytes(CONTENT)
     async with open_channel(parent) as channel:
@@ -309,7 +319,7 @@ async def test_queued_request_is_refused_when_task_is_deleted(
         assert await channel.receive() == BlobRefused(code="not_found")
 
 
-async def test_blob_is_refused_as_busy_when_it_moves_during_open(
+async def test_new_file_is_served_when_blob_moves_during_open(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def open_then_import(blob_id: BlobId) -> DiskFile:
@@ -321,7 +331,8 @@ async def test_blob_is_refused_as_busy_when_it_moves_during_open(
     parent.harness.begin_download(CONTENT, SIGNED)
     monkeypatch.setattr(parent.store, "open", open_then_import)
     async with open_channel(parent) as channel:
-        assert await send_open_blob(channel) == BlobRefused(code="busy")
+        await send_open_blob(channel)
+        assert await fetch_piece(channel, 4) == CONTENT[4 * PIECE : 5 * PIECE]
 
 
 async def test_blob_is_served_while_any_name_refers_to_it(parent: SwarmNode) -> None:
@@ -373,12 +384,13 @@ async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) 
 
 async def test_linked_file_is_not_served_after_store_copies_it(parent: SwarmNode) -> None:
     """The store no longer checks whether the user has modified the file."""
-    parent.harness.import_linked(parent.harness.write_source("mine", CONTENT))
+    path = parent.harness.write_source("mine", CONTENT)
+    parent.harness.import_linked(path)
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
         parent.harness.commit([make_reference(manifest_for(CONTENT, cid="second"))])
-        await channel.send(request(1, 4))
-        assert await channel.receive() == BlobRefused(code="not_found")
+        parent.harness.disk.open(path, "write").write_at(4 * PIECE, b"edited")
+        assert await fetch_piece(channel, 4) == CONTENT[4 * PIECE : 5 * PIECE]
 
 
 async def test_blob_is_refused_during_cooldown_after_read_error(
@@ -1029,6 +1041,4 @@ async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
         await wait_all_tasks_blocked()
         parent.harness.delete()
         parent.harness.import_bytes(CONTENT)
-        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
-        await channel.send(request(1, 4))
-        assert await channel.receive() == BlobRefused(code="not_found")
+        assert await fetch_piece(channel, 4) == CONTENT[4 * PIECE : 5 * PIECE]

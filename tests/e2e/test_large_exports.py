@@ -1,0 +1,94 @@
+"""Tests for the shortcuts of a plain export: moving the download, and deferring verification."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gossipcache.testing import LocalNode, cluster
+from gossipcache.transfer.store.store import MIN_DETACHED_LEAVES
+
+LEAF_BYTES = 16 * 1024
+SIZE = 2 * MIN_DETACHED_LEAVES * LEAF_BYTES
+
+
+@pytest.fixture(scope="module")
+def nodes() -> Iterator[list[LocalNode]]:
+    with cluster(2, {"transfer.leaf_size_bytes": LEAF_BYTES}) as started:
+        yield list(started)
+
+
+def publish(node: LocalNode, name: str, directory: Path, *, is_tree: bool = False) -> bytes:
+    """Import random content as a file, or as the file `weights` in a directory."""
+    content, source = os.urandom(SIZE), directory / "source"
+    source.mkdir()
+    (source / "weights").write_bytes(content)
+    node.import_file(source if is_tree else source / "weights", name)
+    return content
+
+
+def list_cached_files(node: LocalNode) -> list[Path]:
+    return [path for path in node.home.rglob("content/*") if path.name.isdecimal()]
+
+
+@pytest.mark.parametrize("is_tree", [False, True])
+def test_export_is_independent_of_cache_when_file_was_moved(
+    nodes: list[LocalNode], tmp_path: Path, is_tree: bool
+) -> None:
+    publisher, node = nodes
+    name = f"moved-{is_tree}"
+    content = publish(publisher, name, tmp_path, is_tree=is_tree)
+    first, second = (tmp_path / n / ("weights" if is_tree else "") for n in ("first", "second"))
+    node.export(name, tmp_path / "first")
+    status = first.stat()
+    assert (status.st_nlink, status.st_mode & stat.S_IWUSR) == (1, stat.S_IWUSR)
+    with first.open("r+b") as file:
+        assert file.read() == content
+        file.seek(0)
+        file.write(b"edited")
+    node.export(name, tmp_path / "second")
+    assert second.read_bytes() == content
+    assert first.read_bytes() == b"edited" + content[6:]
+    assert not any(path.samefile(first) for path in list_cached_files(node))
+
+
+def test_cache_is_filled_when_output_is_deleted_immediately(
+    nodes: list[LocalNode], tmp_path: Path
+) -> None:
+    publisher, node = nodes
+    content = publish(publisher, "deleted", tmp_path)
+    node.export("deleted", tmp_path / "output")
+    (tmp_path / "output").unlink()
+    node.export("deleted", tmp_path / "output", local=True)
+    assert (tmp_path / "output").read_bytes() == content
+
+
+def test_output_inherits_group_when_directory_is_setgid(
+    nodes: list[LocalNode], tmp_path: Path
+) -> None:
+    publisher, node = nodes
+    publish(publisher, "shared", tmp_path)
+    group = 12345 if os.geteuid() == 0 else os.getgroups()[-1]
+    os.chown(tmp_path, -1, group)
+    tmp_path.chmod(0o2770)
+    node.export("shared", tmp_path / "output")
+    assert (tmp_path / "output").stat().st_gid == group
+
+
+def test_export_repairs_copy_when_deferred_verification_fails(
+    nodes: list[LocalNode], tmp_path: Path
+) -> None:
+    publisher, node = nodes
+    content = publish(publisher, "corrupt", tmp_path)
+    node.export("corrupt", tmp_path / "first", sync=True)
+    (cached,) = (path for path in list_cached_files(node) if path.read_bytes() == content)
+    with cached.open("r+b") as file:
+        file.seek(SIZE // 2)
+        file.write(b"corrupt")
+    result = node.export("corrupt", tmp_path / "second")
+    assert (tmp_path / "second").read_bytes() == content
+    assert 0 < sum(result.bytes_by_source.values()) < SIZE
