@@ -122,7 +122,8 @@ class OsFile:
         if start not in (data := self._known_data):
             descriptor = self._require_fd()
             try:
-                data_start = os.lseek(descriptor, start, os.SEEK_DATA)
+                if (data_start := os.lseek(descriptor, start, os.SEEK_DATA)) >= end:
+                    return end, end
                 data = range(data_start, os.lseek(descriptor, data_start, os.SEEK_HOLE))
             except OSError as error:
                 is_trailing_hole = error.errno == errno.ENXIO

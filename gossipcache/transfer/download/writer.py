@@ -147,9 +147,9 @@ class PieceWriter:
         assert self._tree is not None
         size = self._blob.piece_size
         holes = [index for index in self._tree.find_zero_pieces(self._blob) if index not in present]
-        zeros = memoryview(bytes(size if holes else 0))
         for index in holes:
-            write_sparse(self.file.write_at, index * size, zeros, self.file.punch_hole)
+            if not self.file.punch_hole(index * size, size):
+                self.file.write_at(index * size, bytes(size))
         self._unsynced += holes
         return present.with_pieces(holes)
 

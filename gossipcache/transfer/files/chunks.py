@@ -35,15 +35,19 @@ def read_chunks(
 ) -> Iterator[memoryview]:
     """Yield `count` bytes from `offset` as views of `buffer`, which is reused for each chunk.
 
+    Holes are not read, because that would fill the page cache with zeros.
     Raises `IntegrityError` if the file is too short.
     """
-    while count:
-        view = buffer[: min(count, len(buffer))]
-        if file.read_into(offset, view) != len(view):
-            raise IntegrityError("unexpected end of file: the file was truncated")
-        yield view
-        offset += len(view)
-        count -= len(view)
+    end = offset + count
+    while offset < end:
+        data_start, data_end = file.find_data(offset, end)
+        yield from iter_zeros(data_start - offset)
+        for at in range(data_start, data_end, len(buffer)):
+            view = buffer[: data_end - at]
+            if file.read_into(at, view) != len(view):
+                raise IntegrityError("unexpected end of file: the file was truncated")
+            yield view
+        offset = data_end
 
 
 def iter_zeros(count: int) -> Iterator[memoryview]:

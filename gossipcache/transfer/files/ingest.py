@@ -27,6 +27,7 @@ from gossipcache.transfer.files.chunks import (
     ByteProgressCallback,
     ignore_progress,
     inline_worker,
+    iter_zeros,
     write_sparse,
 )
 from gossipcache.transfer.files.materialize import CopyMethod
@@ -153,6 +154,13 @@ class _ContentHasher:
         self.update_leaf_hashes(data)
         self.update_content_hash(data)
 
+    def update_zeros(self, count: int) -> None:
+        """Append a hole. The content digest has no shortcut, since it depends on each position."""
+        self._leaves.update_zeros(count)
+        self.size += count
+        for zeros in iter_zeros(count):
+            self.update_content_hash(zeros)
+
     def update_leaf_hashes(self, data: memoryview) -> None:
         self._leaves.update(data)
         self.size += len(data)
@@ -259,6 +267,11 @@ def _hash_and_copy(
     with new_worker() as hash_worker, new_worker() as write_worker:
         while hasher.size < size:
             offset = hasher.size
+            if file.find_data(offset, size)[0] >= offset + chunk_bytes:
+                hash_worker.wait()
+                hasher.update_zeros(chunk_bytes)
+                progress(hasher.size)
+                continue
             # Alternate buffers, because the workers may still be using the previous one.
             buffer = next(buffers)[: min(chunk_bytes, size - offset)]
             chunk = buffer[: file.read_into(offset, buffer)]

@@ -160,7 +160,11 @@ def _read_file(disk: Disk, scanned: ScannedEntry, frame: _FrameBuffer) -> Iterat
     may_have_holes = scanned.file_stat.allocated_bytes < size
     with closing(open_source_file(disk, scanned.path)) as file:
         while done < size:
-            start, end = file.find_data(done, size) if may_have_holes else (done, size)
+            start, end = done, size
+            if may_have_holes:  # Small holes are read, because each one would need a frame.
+                data_start, _ = file.find_data(done, size)
+                start = data_start if data_start - done >= CHUNK_BYTES else done
+                end = min(start + CHUNK_BYTES, size)
             if frame.data_bytes and (done < start or not frame.free_space):
                 yield frame.flush()
             view = frame.free_space[: end - start]

@@ -24,7 +24,7 @@ from gossipcache.transfer.files.chunks import (
     write_sparse,
 )
 from gossipcache.transfer.files.listing import read_listing
-from gossipcache.transfer.merkle import DigestTree, hash_leaf, hash_leaves
+from gossipcache.transfer.merkle import DigestTree, hash_leaf, hash_leaves, hash_zeros
 
 HASH_BUFFER_BYTES = 2**18
 """Small enough to stay in the CPU cache between reading and hashing."""
@@ -169,7 +169,10 @@ def _is_piece_intact(
 
 
 def _hash_leaf(file: DiskFile, info: BlobInfo, leaf: int, buffer: memoryview) -> bytes:
+    start, size = leaf * info.leaf_size, info.leaf_length(leaf)
+    if file.find_data(start, start + size)[0] == start + size:
+        return hash_zeros(size)
     hasher = blake3()
-    for chunk in read_chunks(file, leaf * info.leaf_size, info.leaf_length(leaf), buffer):
+    for chunk in read_chunks(file, start, size, buffer):
         hasher.update(chunk)
     return hasher.digest()
