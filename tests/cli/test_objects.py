@@ -332,6 +332,16 @@ def test_export_to_default_name_requires_overwrite_when_file_exists(
     assert (files / "a").read_bytes() == b"data"
 
 
+def test_export_delete_removes_nothing_when_file_is_saved_in_directory(
+    run: RunCli, daemon: FakeDaemon, files: Path
+) -> None:
+    daemon.node.tasks["a", ""] = b"data"
+    (files / "other").touch()
+    assert run("export", "a", "./", "--delete").code == 0
+    assert (files / "a").read_bytes() == b"data"
+    assert (files / "other").exists()
+
+
 def test_paths_resolve_symlinks_before_dot_dot(
     run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -68,6 +68,20 @@ def test_mtimes_are_exported_on_request_and_do_not_affect_cid(
     assert (again["cid"], again["already_present"]) == (cid, True)
 
 
+def test_times_updates_mtime_of_identical_file_in_place(
+    importer: Node, exporter: Node, tmp_path: Path
+) -> None:
+    source, copy = tmp_path / "folder" / "a", tmp_path / "copy" / "a"
+    source.parent.mkdir()
+    source.write_text("times")
+    os.utime(source, ns=(0, 10**18))
+    cid = importer.import_file(source.parent)["cid"]
+    exporter.export(cid, copy.parent)
+    inode = copy.stat().st_ino
+    exporter.export(cid, copy.parent, times=True, overwrite=True)
+    assert (copy.stat().st_ino, copy.stat().st_mtime_ns) == (inode, 10**18)
+
+
 def test_export_warns_that_stream_has_no_mtime(
     importer: Node, exporter: Node, tmp_path: Path
 ) -> None:
