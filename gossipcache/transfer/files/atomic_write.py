@@ -697,6 +697,9 @@ class DirHandleCache:
 
         The handle stays valid until `_MAX_OPEN_DIRS` other directories have been opened.
         """
+        if (cached := self._open.pop(parts, None)) is not None:
+            self._open[parts] = cached
+            return cached
         length = len(parts)
         while length and parts[:length] not in self._open:
             length -= 1
@@ -708,7 +711,7 @@ class DirHandleCache:
             if end > length + 1:
                 directory.close()
             directory = self._check_not_replaced(parts[:end], inner)
-        return self._add_to_cache(parts, directory) if length < len(parts) else directory
+        return self._add_to_cache(parts, directory) if parts else directory
 
     def mkdir(self, parts: PathParts) -> DirHandle:
         """Create a directory and return its handle."""

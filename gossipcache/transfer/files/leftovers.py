@@ -177,11 +177,10 @@ def _group_by_directory(
     for parts, kind in entries:
         if kind == "directory":
             names.setdefault(parts, set())
-        for length in reversed(range(len(parts))):
-            is_known = parts[:length] in names
-            names.setdefault(parts[:length], set()).add(parts[length])
-            if is_known:
-                break
+        while (parent := parts[:-1]) not in names:
+            names[parent] = {parts[-1]}
+            parts = parent
+        names[parent].add(parts[-1])
     return names
 
 
