@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import Disk
-from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree, hash_leaf
+from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree, hash_leaf, hash_zeros
 from gossipcache.transfer.store.files import ContentFiles, may_be_linked
 from gossipcache.transfer.store.index import StoreIndex
 from gossipcache.transfer.store.rows import Blob, LinkStamp, Segment
@@ -87,8 +87,12 @@ class Segments:
                 self._disk.open(self._files.get_path(segment.file_number), "read")
             ) as file:
                 for leaf in leaves:
-                    data = file.read_at(leaf * info.leaf_size - segment.offset, info.leaf_size)
-                    if hash_leaf(data.ljust(info.leaf_size, b"\0")) != tree.get_leaf_digest(leaf):
+                    start, size = leaf * info.leaf_size - segment.offset, info.leaf_size
+                    if file.find_data(start, start + size)[0] == start + size:
+                        digest = hash_zeros(size)
+                    else:
+                        digest = hash_leaf(file.read_at(start, size).ljust(size, b"\0"))
+                    if digest != tree.get_leaf_digest(leaf):
                         return False
         except OSError:
             return False

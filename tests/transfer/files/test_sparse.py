@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from blake3 import blake3
@@ -59,6 +60,21 @@ def test_sparse_file_round_trip_does_not_read_holes(
     assert output.stat().st_blocks * 512 < SIZE // 8
     assert manifest.root == hash_leaves(os_harness.content(), LEAF_SIZE).root
     assert in_directory or manifest.digest == f"blake3:{blake3(source.read_bytes()).hexdigest()}"
+
+
+def test_new_version_shares_sparse_segment_without_reading_holes(
+    os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = import_sparse_file(os_harness, in_directory=True)
+    source.with_name("other").touch()
+    staging = os_harness.store.stage()
+    ingested, _ = ingest_tree(os_harness.disk, staging, source.parent, leaf_size=LEAF_SIZE)
+    signed, pread = manifest_for_ingest(ingested, cid="new"), Mock(wraps=os.pread)
+    monkeypatch.setattr(os, "pread", pread)
+    os_harness.commit_staged(make_reference(signed), ingested, staging)
+    old, new = os_harness.blob(), os_harness.blob(signed.task_id)
+    assert new.segments[0].file_number == old.segments[0].file_number
+    assert sum(call.args[1] for call in pread.call_args_list) < SIZE // 8
 
 
 @pytest.mark.parametrize("damage", ["data in hole", "hole in data"])
