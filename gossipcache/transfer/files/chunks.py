@@ -50,6 +50,11 @@ def read_chunks(
         offset = data_end
 
 
+def is_hole(file: DiskFile, start: int, size: int) -> bool:
+    """Return whether the file system reports a range as a hole."""
+    return file.find_data(start, start + size)[0] == start + size
+
+
 def iter_zeros(count: int) -> Iterator[memoryview]:
     """Yield `count` zeros, as views of a buffer that stays in the CPU cache."""
     for at in range(0, count, len(_ZEROS)):
@@ -87,8 +92,8 @@ def write_sparse(
     for at in range(0, len(chunk), _MIN_HOLE_BYTES):
         part = chunk[at : at + _MIN_HOLE_BYTES]
         # Comparing memoryviews is slow, so test the first byte and then compare a copy.
-        is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
-        if is_hole and punch(offset + at, len(part)):
+        is_zero = not part[0] and bytes(part) == _ZEROS[: len(part)]
+        if is_zero and punch(offset + at, len(part)):
             if start < at:
                 write(offset + start, chunk[start:at])
             start = at + len(part)

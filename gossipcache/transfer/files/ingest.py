@@ -27,6 +27,7 @@ from gossipcache.transfer.files.chunks import (
     ByteProgressCallback,
     ignore_progress,
     inline_worker,
+    is_hole,
     iter_zeros,
     write_sparse,
 )
@@ -267,7 +268,7 @@ def _hash_and_copy(
     with new_worker() as hash_worker, new_worker() as write_worker:
         while hasher.size < size:
             offset = hasher.size
-            if file.find_data(offset, size)[0] >= offset + chunk_bytes:
+            if size - offset >= chunk_bytes and is_hole(file, offset, chunk_bytes):
                 hash_worker.wait()
                 hasher.update_zeros(chunk_bytes)
                 progress(hasher.size)

@@ -20,6 +20,7 @@ from gossipcache.transfer.files.chunks import (
     ByteProgressCallback,
     ignore_progress,
     inline_worker,
+    is_hole,
     read_chunks,
     write_sparse,
 )
@@ -53,6 +54,8 @@ def copy_intact_pieces(
 
     def copy_leaf(leaf: int) -> bool:
         offset, data = leaf * info.leaf_size, buffer[: info.leaf_length(leaf)]
+        if is_hole(source, offset, len(data)):
+            return hash_zeros(len(data)) == tree.get_leaf_digest(leaf)
         is_read = source.read_into(offset, data) == len(data)
         if is_valid := is_read and hash_leaf(data) == tree.get_leaf_digest(leaf):
             write_sparse(target.write_at, offset, data)
@@ -170,7 +173,7 @@ def _is_piece_intact(
 
 def _hash_leaf(file: DiskFile, info: BlobInfo, leaf: int, buffer: memoryview) -> bytes:
     start, size = leaf * info.leaf_size, info.leaf_length(leaf)
-    if file.find_data(start, start + size)[0] == start + size:
+    if is_hole(file, start, size):
         return hash_zeros(size)
     hasher = blake3()
     for chunk in read_chunks(file, start, size, buffer):

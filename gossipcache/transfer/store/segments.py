@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import Disk
+from gossipcache.transfer.files.chunks import is_hole
 from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree, hash_leaf, hash_zeros
 from gossipcache.transfer.store.files import ContentFiles, may_be_linked
 from gossipcache.transfer.store.index import StoreIndex
@@ -88,7 +89,7 @@ class Segments:
             ) as file:
                 for leaf in leaves:
                     start, size = leaf * info.leaf_size - segment.offset, info.leaf_size
-                    if file.find_data(start, start + size)[0] == start + size:
+                    if is_hole(file, start, size):
                         digest = hash_zeros(size)
                     else:
                         digest = hash_leaf(file.read_at(start, size).ljust(size, b"\0"))

@@ -13,7 +13,7 @@ from blake3 import blake3
 from gossipcache.system.disk import OsFile
 from gossipcache.transfer.files.ingest import LeafHasher
 from gossipcache.transfer.merkle import hash_leaves
-from gossipcache.transfer.store.integrity import verify_digest
+from gossipcache.transfer.store.integrity import copy_intact_pieces, verify_digest
 from tests.fakes.manifests import make_reference, manifest_for_ingest
 from tests.transfer.samples import StoreHarness, export_task, ingest, ingest_tree
 
@@ -78,14 +78,24 @@ def test_new_version_shares_sparse_segment_without_reading_holes(
 
 
 @pytest.mark.parametrize("damage", ["data in hole", "hole in data"])
-def test_verify_detects_corruption_of_sparse_file(os_harness: StoreHarness, damage: str) -> None:
+def test_verify_and_copy_detect_corruption_of_sparse_file(
+    os_harness: StoreHarness, damage: str
+) -> None:
     import_sparse_file(os_harness, in_directory=False)
     with closing(os_harness.disk.open(os_harness.content_path(), "write")) as file:
         if damage == "data in hole":
             file.write_at(SIZE - 1, b"x")
         else:
             file.punch_hole(0, 2**24)
-    assert len(os_harness.store.verify(os_harness.blob().blob_id)) == 1
+    blob, store = os_harness.blob(), os_harness.store
+    with (
+        closing(os_harness.disk.open(os_harness.content_path(), "read")) as file,
+        closing(os_harness.disk.open(os_harness.root / "copy", "create")) as copy,
+    ):
+        pieces, tree = range(blob.info.piece_count), store.load_tree(blob.blob_id)
+        intact = copy_intact_pieces(file, copy, blob.info, tree, pieces)
+    (corrupt,) = store.verify(blob.blob_id)
+    assert intact == [index for index in pieces if index != corrupt]
 
 
 @pytest.mark.parametrize("before", [0, 3, 4])
