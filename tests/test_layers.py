@@ -70,7 +70,7 @@ UNSIMULATED = (
     "__main__", "cli", "client", "daemon", "direct", "httpd", "testing",
     "home.config_file", "home.directory", "home.host",
     "system.daemonize", "system.disk", "system.fd_passing", "system.fork_safety",
-    "system.real_env", "system.sockets",
+    "system.real_env", "system.sockets", "system.tcp_stream",
 )  # fmt: skip
 ALLOWED_SYSTEM_APIS = {
     # OpenSSL loads keys only from files.
@@ -81,8 +81,10 @@ ALLOWED_SYSTEM_APIS = {
     "gateway.huggingface.commits": {"datetime"},
     # The upstream Hub is on the internet and may redirect to hosts that need a DNS lookup.
     "gateway.huggingface.upstream": {"socket", "trio.socket"},
-    # Worker threads encrypt and send records while the event loop keeps running.
-    "net.aead_stream": {"os", "select", "time"},
+    # It runs only over real sockets, whose speed it measures.
+    "net.aead_stream": {"time"},
+    # A constant.
+    "transfer.files.atomic_write": {"stat"},
     # Locks between worker threads.
     "transfer.store.files": {"threading"},
     "transfer.store.index": {"threading"},
