@@ -52,6 +52,8 @@ PidFile none
 StrictModes no
 UsePAM no
 LogLevel ERROR
+# Skip the start-up files of root's shell, whose time would count against rsync.
+SetEnv HOME={directory}
 Subsystem sftp internal-sftp
 """
 
