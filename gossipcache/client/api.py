@@ -557,10 +557,13 @@ class ContentStream:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self._response.close()
+        self.close()
 
     def __iter__(self) -> Iterator[bytes]:
         return self._parts
+
+    def close(self) -> None:
+        self._response.close()
 
     def finish(self) -> dict[str, Any]:
         """Discard the remaining content, and return the final result or raise the node's error."""

@@ -7,11 +7,13 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from gossipcache.client.api import (
+    ContentStream,
     ControlClient,
     Upload,
     request_fields,
@@ -19,7 +21,7 @@ from gossipcache.client.api import (
     task_url_path,
 )
 from gossipcache.client.arguments import require_byte_view
-from gossipcache.errors import Interrupted
+from gossipcache.errors import GossipcacheError, Interrupted
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import ImportRequest, TaskQuery
 
@@ -40,6 +42,7 @@ class ContentInfo(NamedTuple):
 
     size: int
     blob_id: str
+    is_cached: bool
 
 
 def read_range(
@@ -59,7 +62,7 @@ def read_range(
         for part in content:
             write(part)
         result = content.finish()
-        return ContentInfo(result["total"], result["blob_id"])
+        return ContentInfo(result["total"], result["blob_id"], result["is_cached"])
 
 
 class TaskFile(io.RawIOBase):
@@ -68,8 +71,11 @@ class TaskFile(io.RawIOBase):
     See `Cache.open` for the meaning of `path` and `whole`.
 
     A large read is a single request. Small reads are served from a readahead window that grows
-    while access is sequential. No connection is held between reads, and `find_node` is called for
-    each request because an idle node may have exited.
+    while access is sequential. `find_node` is called for each request because an idle node may
+    have exited.
+
+    Once the window is at its limit and the node has all content, one request streams the rest of
+    the file. Only then is a connection held between reads, and the node may close it at any time.
     """
 
     def __init__(
@@ -81,6 +87,8 @@ class TaskFile(io.RawIOBase):
         whole: bool = True,
     ) -> None:
         super().__init__()
+        self._stream: ContentStream | None = None
+        """The content that follows the window."""
         self._whole = whole
         self._path = path
         self._find_node = find_node
@@ -92,10 +100,16 @@ class TaskFile(io.RawIOBase):
         """The size of the next readahead window."""
         self._last_request_end = 0
         self._size = 0
+        self._is_cached = False
         if whole:  # Start the download now; the first read waits for it.
             self._fill_readahead_window(only_if_cached=True)
         else:
             self._request_range(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
+
+    def close(self) -> None:
+        """Close the file, and its connection to the node if it has one."""
+        self._close_stream()
+        super().close()
 
     def readable(self) -> bool:
         """Return True, because the file is always readable."""
@@ -127,7 +141,8 @@ class TaskFile(io.RawIOBase):
         count = max(0, min(len(view), self._size - self._offset))
         if not count:
             return 0
-        if not 0 <= self._offset - self._window_start < len(self._window):
+        is_in_window = 0 <= self._offset - self._window_start < len(self._window)
+        if not (is_in_window or self._try_advance_stream()):
             is_sequential = 0 < self._offset == self._last_request_end
             window_bytes = 2 * self._window_bytes if is_sequential else MIN_READAHEAD_BYTES
             self._window_bytes = min(window_bytes, MAX_READAHEAD_BYTES)
@@ -146,6 +161,37 @@ class TaskFile(io.RawIOBase):
             self._request_range(buffer.write, self._offset, None)
             self._advance_offset(buffer.tell())
         return buffer.getvalue()
+
+    def _try_advance_stream(self) -> bool:
+        """Move the window to the next part of the stream, starting one if that is worthwhile."""
+        is_sequential = self._offset == self._last_request_end
+        if not (is_sequential and self._is_cached and self._window_bytes == MAX_READAHEAD_BYTES):
+            return False
+        # After any exception we cannot tell how much of the stream was consumed, so we drop it.
+        stream, self._stream, self._window_bytes = self._stream, None, MIN_READAHEAD_BYTES
+        with suppress(GossipcacheError):  # If the cause persists, the next request raises it.
+            stream = stream or self._find_node().stream_content(
+                task_url_path(self._task.cid, "content"),
+                query=self._build_query() | {"resumable": True},
+                start=self._offset,
+            )
+            part = next(iter(stream), b"")
+            self._window, self._window_start = memoryview(part), self._offset
+            self._last_request_end += len(part)
+            if self._last_request_end < self._size:
+                self._stream, self._window_bytes = stream, MAX_READAHEAD_BYTES
+            else:
+                stream.finish()
+            return bool(part)
+        return False
+
+    def _close_stream(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.close()
+
+    def _build_query(self) -> dict[str, object]:
+        return task_query_fields(self._task) | {"path": self._path, "sparse": not self._whole}
 
     def _read_unbuffered(self, view: memoryview) -> int:
         filled = 0
@@ -176,13 +222,14 @@ class TaskFile(io.RawIOBase):
         *,
         only_if_cached: bool = False,
     ) -> None:
-        query = task_query_fields(self._task)
-        query |= {"path": self._path, "sparse": not self._whole, "only_if_cached": only_if_cached}
+        self._close_stream()
+        query = self._build_query() | {"only_if_cached": only_if_cached}
         client, cid = self._find_node(), self._task.cid
         content = read_range(client, write, cid, query, start, stop)
         # The first request resolves the name. Later ones stay with its blob if the name moves.
         self._task, self._size = self._task._replace(blob_id=content.blob_id), content.size
         self._last_request_end = self._size if stop is None else stop
+        self._is_cached = content.is_cached
 
 
 class TaskWriter(io.BufferedIOBase):

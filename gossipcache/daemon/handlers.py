@@ -467,7 +467,7 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
             else [stack.enter_context(_borrow_or_copy_fd(file)) for file in files]
         )
         line = encode_line({"result": export.result, "used_fallback": used_fallback})
-        await exchange.write(line, fds)
+        await exchange.write(line, fds=fds)
         if export.verify is not None:
             await export.verify()
             await exchange.write(encode_line({"result": {"is_verified": True}}))
@@ -491,6 +491,8 @@ async def fetch_batch(call: ApiCall, parse: ParamsParser[FetchRequest]) -> None:
 async def get_content(call: ApiCall, params: ContentParams) -> None:
     """Stream the content of a task, verifying each piece before it is sent."""
     exchange, task, timeout_s = call.exchange, params.task, params.timeout_s
+    if params.resumable:
+        exchange.mark_resumable()
     with trio.move_on_after(math.inf if timeout_s is None else timeout_s) as scope:
         async with call.node.open_reader(
             task,
@@ -611,7 +613,7 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
             async for chunk in chunks:
                 header = {"bytes": len(chunk), "total": reader.size, "kind": reader.kind}
                 async with write_lock:
-                    await exchange.write(encode_line(header) + chunk)
+                    await exchange.write(encode_line(header), chunk)
                 sent_bytes += len(chunk)
 
     await run_with_background(report_stalls, send_frames)
@@ -625,6 +627,7 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
         "version": reader.signed.manifest.generation,
         "blob_id": reader.signed.blob_id.hex(),
         "kind": reader.kind,
+        "is_cached": reader.is_cached,
         "sources": sources,
         "resumed_bytes": max(0, sent_bytes - sum(source.size_bytes for source in sources)),
     }

@@ -206,6 +206,8 @@ class ContentParams(NamedTuple):
     """Whether to download only the requested range, instead of prefetching the rest."""
     only_if_cached: bool = False
     """If the content is not cached locally, send only its size. Applies to framed responses."""
+    resumable: bool = False
+    """Whether the node may close the connection if the client stops reading."""
     local: bool = False
     timeout_s: float | None = None
 

@@ -233,7 +233,7 @@ class ObjectStore:
     @asynccontextmanager
     async def stream(
         self, reader: TaskReader, start: int, stop: int
-    ) -> AsyncIterator[AsyncIterator[bytes]]:
+    ) -> AsyncIterator[AsyncIterator[Buffer]]:
         """Provide the bytes from `start` to `stop`."""
         async with aclosing(reader.iter_chunks(start, stop)) as chunks:
             if reader.is_cached:

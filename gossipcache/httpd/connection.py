@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import ssl
+import struct
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -17,6 +18,7 @@ import trio
 
 from gossipcache.errors import Busy
 from gossipcache.httpd.body import BODY_BUFFER_BYTES, RawBodyReader
+from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, pack_fds, unpack_fds
 
 MAX_REQUEST_HEAD_BYTES = 32 * 1024
@@ -25,11 +27,17 @@ MAX_UNAUTHENTICATED_CONNECTIONS = 256
 RECEIVE_SIZE_BYTES = 256 * 1024
 MIN_SEND_PROGRESS_BYTES = 256 * 1024
 """A TCP client times out unless it reads at least this many bytes per `IDLE_TIMEOUT_S`."""
+THREADED_SEND_MIN_BYTES = 2**20
+"""A write of this size blocks in a thread, because the socket would wake the event loop often."""
+THREADED_SEND_TIMEOUT_US = 50_000
+"""How long that thread waits for the client. The event loop waits for slower ones."""
 IDLE_TIMEOUT_S = 60.0
 CONNECTION_SLOT_TIMEOUT_S = 10.0
 """How long a new connection waits for a slot when all of them are busy."""
 STALLED_CLIENT_GRACE_S = 5.0
 """A TCP client that stalls mid-request for this long can lose its slot to a new connection."""
+RESUMABLE_TIMEOUT_S = 5.0
+"""Replaces `IDLE_TIMEOUT_S` for a response that the client can resume, which costs it little."""
 FINAL_RESPONSE_TIMEOUT_S = 0.5
 """Time allowed for sending a final error response before the connection is closed."""
 
@@ -161,7 +169,9 @@ class ServerConnection:
         """Bytes that `iter_raw_body` read beyond the end of the body."""
         self._buffered_body_bytes = 0
         """How much of the body is still in h11's buffer, because it arrived with the head."""
-        self._unsent = b""
+        self.is_resumable = False
+        """Whether the client requests the rest of the current response again if we abort it."""
+        self._unsent: list[memoryview] = []
         """Bytes left over from a cancelled `send`. They go out first, to keep the framing valid."""
 
     async def acquire_slot(self) -> None:
@@ -200,14 +210,18 @@ class ServerConnection:
 
     @contextmanager
     def fail_if_client_stalls(self) -> Iterator[None]:
-        """Raise `BrokenResourceError` if a TCP client stalls within the block.
+        """Raise `BrokenResourceError` if a TCP client, or one that can resume, stalls in the block.
 
         Without this, slow clients could hold every slot (a Slowloris attack).
         """
-        if self._is_unix_socket:
+        if self.is_resumable:
+            timeout_s, grace_s = RESUMABLE_TIMEOUT_S, 0.0
+        elif not self._is_unix_socket:
+            timeout_s, grace_s = IDLE_TIMEOUT_S, STALLED_CLIENT_GRACE_S
+        else:
             yield
             return
-        with self.idle_scope(IDLE_TIMEOUT_S, STALLED_CLIENT_GRACE_S) as scope:
+        with self.idle_scope(timeout_s, grace_s) as scope:
             yield
         if scope.cancelled_caught:
             raise trio.BrokenResourceError("client timed out")
@@ -243,9 +257,9 @@ class ServerConnection:
 
     async def _receive(self) -> bytes:
         """Return some bytes, or b"" at EOF. Received descriptors are added to `fds`."""
-        if not self._is_unix_socket:
+        if self.scheme == "https":
             return bytes(await self._stream.receive_some(RECEIVE_SIZE_BYTES))
-        flags = socket.MSG_CMSG_CLOEXEC
+        flags = socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTWAIT  # See `_send_blocking`.
         try:
             data, ancillary, _, _ = await self._socket.recvmsg(
                 RECEIVE_SIZE_BYTES, FD_ANCILLARY_BYTES, flags
@@ -280,32 +294,53 @@ class ServerConnection:
 
         `fds` are passed along with the first byte.
         """
-        parts = [
-            part for event in events for part in self._h11.send_with_data_passthrough(event) or ()
-        ]
-        if self._unsent:
-            parts.insert(0, self._unsent)
-        data, sent = memoryview(parts[0] if len(parts) == 1 else b"".join(parts)), 0
-        step = len(data) if self._is_unix_socket else MIN_SEND_PROGRESS_BYTES
+        parts, self._unsent = self._unsent, []
+        for event in events:
+            parts += map(
+                memoryview, filter(None, self._h11.send_with_data_passthrough(event) or ())
+            )
+        if self.scheme == "https" and len(parts) > 1:
+            parts = [memoryview(b"".join(parts))]
         try:
-            while sent < len(data):
-                stop = min(sent + step, len(data))
+            while parts:
                 with self.fail_if_client_stalls():
-                    while sent < stop:
-                        sent += await self._send_some(data[sent:stop], fds)
-                        fds = ()
+                    sent_bytes = 0
+                    while parts and sent_bytes < MIN_SEND_PROGRESS_BYTES:
+                        count = await self._send_some(parts, fds)
+                        parts, fds, sent_bytes = _skip_bytes(parts, count), (), sent_bytes + count
         finally:
-            self._unsent = bytes(data[sent:])
+            self._unsent = parts
 
-    async def _send_some(self, data: memoryview, fds: Sequence[int]) -> int:
-        """Send as much of `data` as the socket accepts, and return the number of bytes sent."""
+    async def _send_some(self, parts: list[memoryview], fds: Sequence[int]) -> int:
+        """Send as much of `parts` as the socket accepts, and return the number of bytes sent."""
         if self.scheme == "https":
+            data = parts[0][:MIN_SEND_PROGRESS_BYTES]
             await self._stream.send_all(data)  # Cancelling this breaks the TLS stream.
             return len(data)
         try:
-            return await self._socket.sendmsg([data], pack_fds(*fds) if fds else [])
+            if fds or sum(map(len, parts)) < THREADED_SEND_MIN_BYTES:
+                return await self._socket.sendmsg(parts, pack_fds(*fds) if fds else [])
+            await trio.lowlevel.checkpoint_if_cancelled()
+            if not (count := await run_in_thread(partial(self._send_blocking, parts))):
+                await trio.lowlevel.wait_writable(self._socket)
+            return count
         except OSError as error:
             raise trio.BrokenResourceError("connection lost") from error
+
+    def _send_blocking(self, parts: list[memoryview]) -> int:
+        """Send `parts` in one system call, which ends early if the client is slow.
+
+        The socket is in blocking mode meanwhile, so a concurrent read needs MSG_DONTWAIT.
+        """
+        fd, timeval = self._socket.fileno(), struct.pack("ll", 0, THREADED_SEND_TIMEOUT_US)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval)
+        os.set_blocking(fd, True)
+        try:
+            return os.writev(fd, parts)
+        except BlockingIOError:
+            return 0
+        finally:
+            os.set_blocking(fd, False)
 
     @property
     def is_http10(self) -> bool:
@@ -342,6 +377,7 @@ class ServerConnection:
 
     def start_next_cycle(self) -> bool:
         """Prepare for the next request, and return whether the connection can be reused."""
+        self.is_resumable = False
         if self._unsent:  # The client did not read the whole response in time.
             return False
         if self._after_body is not None and self._h11.our_state is h11.DONE:
@@ -354,6 +390,15 @@ class ServerConnection:
             return False
         self._h11.start_next_cycle()
         return True
+
+
+def _skip_bytes(parts: list[memoryview], count: int) -> list[memoryview]:
+    """Return `parts` without their first `count` bytes."""
+    for index, part in enumerate(parts):
+        if count < len(part):
+            return [part[count:], *parts[index + 1 :]]
+        count -= len(part)
+    return []
 
 
 def _new_h11_connection() -> h11.Connection:

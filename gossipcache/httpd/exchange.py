@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import TypeVar, cast
 from urllib.parse import parse_qsl, unquote
 
 import h11
@@ -223,10 +223,17 @@ class Exchange:
         warnings = [(WARNING_HEADER, text) for text in self.warnings]
         return build_response_head(status, [*headers, *warnings, *close_header])
 
-    async def write(self, data: bytes, fds: Sequence[int] = ()) -> None:
-        """Send part of the response body, passing `fds` along with it."""
-        if data:
-            await self._connection.send(h11.Data(data=data), fds=fds)
+    def mark_resumable(self) -> None:
+        """Allow aborting the response if the client pauses, or if its slot is needed."""
+        self._connection.is_resumable = True
+
+    async def write(self, *parts: Buffer, fds: Sequence[int] = ()) -> None:
+        """Send more of the response body without copying it, passing `fds` along.
+
+        If this is cancelled, the rest of `parts` precedes the next write, so do not modify them.
+        """
+        if events := [h11.Data(data=cast("bytes", part)) for part in parts if part]:
+            await self._connection.send(*events, fds=fds)
 
     async def finish(self) -> None:
         """Complete the response."""

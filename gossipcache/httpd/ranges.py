@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager
 
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, parse_uint
+from gossipcache.system.filesystem import Buffer
 
 
 async def send_content(
@@ -14,7 +15,7 @@ async def send_content(
     size: int,
     etag: str,
     headers: Headers,
-    open_range: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[bytes]]] | None,
+    open_range: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[Buffer]]] | None,
 ) -> None:
     """Respond to GET or HEAD with `size` bytes of content, honoring the Range header.
 

@@ -40,6 +40,7 @@ from gossipcache.model.units import format_time
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.read_cache import ReadCache
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.sweep_queue import SweepQueue
 from gossipcache.protocol.codec import Message
@@ -108,6 +109,7 @@ class NodeContext:
     """The holders whose blobs are relayed without waiting for another dial to time out."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
     """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
+    read_cache: ReadCache = field(default_factory=ReadCache)
     recent_manifests: dict[tuple[TaskId, str], SignedManifest] = field(default_factory=dict)
     """The results of `fetch.resolve_for_later_read` by task and hex blob id, oldest first."""
     pending_dial_backs: dict[bytes, trio.Event] = field(default_factory=dict)

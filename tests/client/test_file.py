@@ -1,11 +1,13 @@
-"""Tests for writing through `Cache.open`, against a fake node behind the real control API."""
+"""Tests for the files of `Cache.open`, against a fake node behind the real control API."""
 
 from __future__ import annotations
 
 import gc
 import io
+import os
 import zipfile
 from array import array
+from collections.abc import Iterator
 from contextlib import closing
 from itertools import repeat
 
@@ -13,12 +15,14 @@ import pytest
 import trio
 
 from gossipcache import AsyncCache, Cache
-from gossipcache.client.file import WRITE_BUFFER_BYTES
-from gossipcache.errors import Interrupted, NoSpace, UsageError
+from gossipcache.client.file import MAX_READAHEAD_BYTES, WRITE_BUFFER_BYTES
+from gossipcache.errors import IntegrityError, Interrupted, NoSpace, UsageError
 from gossipcache.requests import ImportRequest
 from tests.fakes.served import FakeDaemon
 
 LARGE = bytes(WRITE_BUFFER_BYTES)
+STREAM_START = 2 * MAX_READAHEAD_BYTES
+"""A sequential reader has switched to a stream once it passes this offset."""
 
 
 def test_writer_streams_content_and_publishes_on_close(fake: FakeDaemon, cache: Cache) -> None:
@@ -118,3 +122,72 @@ async def test_async_open_publishes_unless_cancelled(fake: FakeDaemon) -> None:
     async with cache.open("x") as file:
         assert (await file.seek(1), await file.read(2), await file.tell()) == (1, b"at", 3)
     assert fake.node.tasks == {("x", ""): b"data"}
+
+
+@pytest.fixture
+def content(fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> bytes:
+    monkeypatch.setattr("tests.fakes.node.CHUNK_BYTES", 2**20)
+    data = fake.node.tasks["x", ""] = os.urandom(2 * STREAM_START + 1)
+    return data
+
+
+@pytest.fixture
+def streaming(fake: FakeDaemon, cache: Cache, content: bytes) -> Iterator[io.BufferedReader]:
+    """Yield a file that is in the middle of a stream, at `STREAM_START` + 1 MiB."""
+    with cache.open("x") as file:
+        for offset in range(0, STREAM_START + 2**20, 2**16):
+            assert file.read(2**16) == content[offset : offset + 2**16]
+        fake.node.requests.clear()
+        yield file
+
+
+def read_rest(file: io.BufferedReader) -> bytes:
+    return b"".join(iter(lambda: file.read(100_000), b""))
+
+
+def test_reader_sends_no_more_requests_when_access_is_sequential(
+    fake: FakeDaemon, streaming: io.BufferedReader, content: bytes
+) -> None:
+    assert content[streaming.tell() :] == read_rest(streaming)
+    assert not fake.node.requests
+
+
+@pytest.mark.parametrize("offset", [5, STREAM_START + 5 * 2**20])
+def test_reader_drops_stream_when_seeking(
+    streaming: io.BufferedReader, content: bytes, offset: int
+) -> None:
+    streaming.seek(offset)
+    assert read_rest(streaming) == content[offset:]
+
+
+def test_reader_resumes_when_node_closes_paused_stream(
+    fake: FakeDaemon, streaming: io.BufferedReader, content: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("gossipcache.httpd.connection.RESUMABLE_TIMEOUT_S", 0.0)
+        offset, data = streaming.tell(), streaming.read(6 * 2**20)
+    assert data + read_rest(streaming) == content[offset:]
+    assert fake.node.requests
+
+
+def test_reader_raises_node_error_when_stream_fails(
+    fake: FakeDaemon, cache: Cache, content: bytes
+) -> None:
+    fake.node.fail_after = STREAM_START + 2 * 2**20
+    with cache.open("x") as file, pytest.raises(IntegrityError):
+        read_rest(file)
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_reader_continues_in_parent_and_child_after_fork(
+    streaming: io.BufferedReader, content: bytes
+) -> None:
+    expected = content[streaming.tell() :]
+    if (child := os.fork()) == 0:
+        is_intact = False
+        try:
+            is_intact = read_rest(streaming) == expected
+        finally:
+            os._exit(0 if is_intact else 1)
+    assert os.waitpid(child, 0)[1] == 0
+    assert read_rest(streaming) == expected

@@ -22,6 +22,7 @@ from gossipcache.model.ids import AUXILIARY_PREFIX
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
+from gossipcache.system.filesystem import Buffer
 
 PART_PREFIX = f"{AUXILIARY_PREFIX}s3-parts/"
 """Followed by the path and the upload id. The tag is the part number, padded so that it sorts."""
@@ -94,7 +95,7 @@ class MultipartUpload:
         return parts
 
     @trio.as_safe_channel
-    async def iter_content(self, parts: Sequence[Manifest]) -> AsyncGenerator[bytes, None]:
+    async def iter_content(self, parts: Sequence[Manifest]) -> AsyncGenerator[Buffer, None]:
         """Yield the content of `parts`, and then check that the upload has not been aborted.
 
         Use it with `async with`. The generator runs in its own task, because it yields inside the

@@ -32,6 +32,7 @@ from gossipcache.node.content.fetch import (
     verify_digest,
 )
 from gossipcache.node.content.inline_fetch import InlineContent
+from gossipcache.node.content.read_cache import FileStamps, read_stamps
 from gossipcache.node.context import (
     MIN_REPORTED_STALL_S,
     NodeContext,
@@ -46,7 +47,7 @@ from gossipcache.protocol.index import (
 )
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import TaskQuery
-from gossipcache.system.filesystem import BytesFile, DiskFile, decode_path
+from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
 from gossipcache.transfer.files.listing import (
     FileEntry,
@@ -56,10 +57,11 @@ from gossipcache.transfer.files.listing import (
 )
 from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
-from gossipcache.transfer.store.integrity import read_leaf
-from gossipcache.transfer.store.rows import Location, Reference
+from gossipcache.transfer.store.integrity import read_leaves
+from gossipcache.transfer.store.rows import Blob, Reference
 
-CHUNK_BYTES = 256 * 1024
+MAX_INLINE_HASH_BYTES = 2**20
+"""Hashing more than this at a time would stall the event loop."""
 MAX_CACHED_ARCHIVE_ENTRIES = 100_000
 READAHEAD_BYTES = 16 * 2**20
 """When a reader blocks on a piece, this much of the data ahead of it is prioritized too."""
@@ -94,10 +96,13 @@ class TaskReader:
         self._archive: VirtualTar | None = None
         self._archive_member: TaskByteRange | None = None
         """The selected file, when reading a single file from a directory."""
-        self._content: tuple[DiskFile, DigestTree] | None = None
-        self._location: Location | None = None
-        """Where the blob was stored when `_content` was opened."""
-        self._cached_leaf: tuple[int, bytes] = (-1, b"")
+        self._tree = services.read_cache.find_tree(signed.blob_id)
+        self._file: DiskFile | None = None
+        self._blob: Blob | None = None
+        """The blob's row at the time when `_file` was opened."""
+        self._buffer = memoryview(b"")
+        """Verified content, which starts at `_buffer_offset`."""
+        self._buffer_offset = 0
 
     @property
     def kind(self) -> Literal["file", "tree"]:
@@ -169,7 +174,7 @@ class TaskReader:
 
     async def iter_chunks(
         self, start: int = 0, stop: int | None = None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[Buffer, None]:
         """Yield the bytes in the half-open range from `start` to `stop`."""
         for part in self._split_range(start, self.size if stop is None else min(stop, self.size)):
             if isinstance(part, bytes):
@@ -207,37 +212,64 @@ class TaskReader:
                 pass
             self._archive.verified_file_offsets.add(file.offset)
 
-    async def _iter_part(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
+    async def _iter_part(self, part: TaskByteRange) -> AsyncGenerator[Buffer, None]:
         """Yield `part`. If it is a whole file, withhold its last chunk until the digest matches."""
-        is_withheld = part.digest is not None or (self._archive is None and self._needs_digest)
-        hasher, last = blake3(), b""
+        hasher, remaining_bytes, last = blake3(), part.size, None
         async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
             async for chunk in chunks:
-                if part.digest is not None:
+                if part.digest is not None and len(chunk) > MAX_INLINE_HASH_BYTES:
+                    await self._services.env.workers.run(partial(hasher.update, chunk))
+                elif part.digest is not None:
                     hasher.update(chunk)
-                if is_withheld:
-                    chunk, last = last, chunk
-                if chunk:
+                remaining_bytes -= len(chunk)
+                if remaining_bytes or (part.digest is None and not self._needs_digest):
                     yield chunk  # noqa: ASYNC119 (no cancel scope)
+                else:
+                    last = chunk
         if part.digest is not None and hasher.digest() != part.digest:
             raise IntegrityError("digest mismatch: a file does not match the directory listing")
         if self._archive is None and part.file is None:
             await self.wait_complete()
-        if last:
+        if last is not None:
             yield last
 
-    async def _iter_content(self, start: int, stop: int) -> AsyncGenerator[bytes, None]:
+    async def _iter_content(self, start: int, stop: int) -> AsyncGenerator[memoryview, None]:
+        # After the first read we buffer whole leaves, because a leaf may hold many small files.
+        leaf_size = min(self._manifest.leaf_size, self._manifest.size)
+        is_small = not self._buffer and stop - start <= leaf_size // 2
+        while start < stop:
+            if not 0 <= start - self._buffer_offset < len(self._buffer):
+                await self._wait_for_data(start, stop)
+                if not (is_small and await self._try_buffer_verified(start, stop)):
+                    await self._buffer_leaves(start, stop)
+            chunk = self._buffer[start - self._buffer_offset : stop - self._buffer_offset]
+            start += len(chunk)
+            yield chunk
+
+    async def _try_buffer_verified(self, start: int, stop: int) -> bool:
+        """Buffer the start of a range without hashing it, if its leaf was verified recently."""
         leaf_size = self._manifest.leaf_size
-        for leaf in range(start // leaf_size, -(-stop // leaf_size)):
-            base = leaf * leaf_size
-            if self._cached_leaf[0] != leaf:
-                await self._wait_for_data(base, stop)
-                data = await self._services.env.workers.run(partial(self._read_leaf, leaf))
-                self._cached_leaf = leaf, data
-            data = self._cached_leaf[1]
-            high = min(stop - base, len(data))
-            for offset in range(max(start - base, 0), high, CHUNK_BYTES):
-                yield data[offset : min(offset + CHUNK_BYTES, high)]
+        verified = self._services.read_cache.find_verified(self.signed.blob_id, start // leaf_size)
+        if verified is None:
+            return False
+        stop = min(stop, (start // leaf_size + 1) * leaf_size)
+        data = await self._services.env.workers.run(partial(self._reread, start, stop, verified))
+        self._buffer, self._buffer_offset = memoryview(data), start
+        return bool(data)
+
+    async def _buffer_leaves(self, start: int, stop: int) -> None:
+        """Verify and buffer the first leaves of a range, as far as they have been downloaded."""
+        cache, leaf_size = self._services.read_cache, self._manifest.leaf_size
+        if not self.is_cached:
+            piece_size = self._manifest.piece_size
+            stop = min(stop, (start // piece_size + 1) * piece_size)
+        leaves = range(start // leaf_size, -(-stop // leaf_size))
+        size = cache.reserve_buffer(self, len(leaves) * leaf_size, self._services.env.cpu_count)
+        leaves = leaves[: max(1, size // leaf_size)]
+        data, stamps = await self._services.env.workers.run(partial(self._read_leaves, leaves))
+        self._buffer, self._buffer_offset = memoryview(data), leaves.start * leaf_size
+        if stamps:
+            cache.add_verified(self.signed.blob_id, leaves, stamps)
 
     async def _wait_for_data(self, offset: int, stop: int) -> None:
         if self._download is not None:
@@ -257,24 +289,47 @@ class TaskReader:
                     ) from error
                 raise
 
-    def _read_leaf(self, leaf: int) -> bytes:
-        file, tree = self._open_content()
-        return read_leaf(file, self._manifest.blob, tree, leaf)
+    def _read_leaves(self, leaves: range) -> tuple[bytes, FileStamps | None]:
+        """Read and verify `leaves`, and return them with the stamps that they had before."""
+        (file, tree), info = self._open_content(), self._manifest.blob
+        stop = min(leaves.stop * info.leaf_size, info.size)
+        stamps = self._read_stamps(file, leaves.start * info.leaf_size, stop)
+        return read_leaves(file, info, tree, leaves), stamps
+
+    def _reread(self, start: int, stop: int, verified: FileStamps) -> bytes:
+        """Read part of a verified leaf, or return b"" if it may have changed."""
+        file, _ = self._open_content()
+        data = file.read_at(start, stop - start)
+        stamps = self._read_stamps(file, start, stop)
+        return data if stamps and stamps <= verified else b""
+
+    def _read_stamps(self, file: DiskFile, start: int, stop: int) -> FileStamps | None:
+        store, blob_id, old = self._services.store, self.signed.blob_id, self._blob
+        stamps = read_stamps(file, start, stop)
+        # A file with a single link belongs to a user if it is detached, or the store gave it up.
+        if old is None or store.is_detached(blob_id):
+            return None
+        new = store.index.get_blob(blob_id)
+        is_ours = (new.location, new.segments, new.link) == (old.location, old.segments, None)
+        return stamps if is_ours else None
 
     def _open_content(self) -> tuple[DiskFile, DigestTree]:
         store, blob_id = self._services.store, self.signed.blob_id
         if (
-            self._content
+            self._file
+            and self._blob
             and self._download
-            and self._location != store.index.get_blob(blob_id).location
+            and self._blob.location != store.index.get_blob(blob_id).location
         ):
-            self._content[0].close()  # An import has completed the blob, in a new file.
-            self._content = None
-        if self._content is None:
-            self._location = store.index.get_blob(blob_id).location
-            tree, file = store.open_with_tree(blob_id)
-            self._content = file, tree
-        return self._content
+            self._file.close()  # An import has completed the blob, in a new file.
+            self._file = None
+        if self._file is None or self._tree is None:
+            self._blob = store.index.get_blob(blob_id)
+            if self._tree is None:
+                self._tree, self._file = store.open_with_tree(blob_id)
+            else:
+                self._file = store.open(blob_id)
+        return self._file, self._tree
 
     async def open(
         self,
@@ -286,7 +341,7 @@ class TaskReader:
         """Lease the blob and join its download until `stack` is closed."""
         self._was_current = reference.is_current
         if inline is not None:
-            self._content, self._needs_digest = (BytesFile(inline.data), inline.blob.tree), False
+            self._buffer, self._needs_digest = memoryview(inline.data), False
             return
         self._download = await stack.enter_async_context(
             open_blob(
@@ -299,6 +354,7 @@ class TaskReader:
             )
         )
         stack.push_async_callback(self._close)
+        stack.callback(self._services.read_cache.release_buffer, self)
         if self._download is None:
             await self._services.env.workers.run(self._open_content)
         else:
@@ -344,9 +400,11 @@ class TaskReader:
         """Declare that nothing before the last byte that was returned will be read again."""
 
     async def _close(self) -> None:
-        if self._content is not None:
+        if self._tree is not None and self._tree.leaf_count > 1:
+            self._services.read_cache.add_tree(self.signed.blob_id, self._tree)
+        if self._file is not None:
             with trio.CancelScope(shield=True):
-                await self._services.env.workers.run(self._content[0].close)
+                await self._services.env.workers.run(self._file.close)
 
 
 class _UncachedReader(TaskReader):
@@ -368,6 +426,7 @@ class _UncachedReader(TaskReader):
             with trio.CancelScope(shield=True):
                 await run(work)
 
+        stack.callback(self._services.read_cache.release_buffer, self)
         stack.push_async_callback(clean_up, staging.discard)
         self._scratch = await run(partial(staging.create, reference.size, ()))
         stack.push_async_callback(clean_up, self._scratch.close)
@@ -379,12 +438,16 @@ class _UncachedReader(TaskReader):
             await self._download.wait_started()
         self._archive = await self._load_archive(self._manifest.listing_size)
 
-    def _read_leaf(self, leaf: int) -> bytes:
-        # The download has verified the leaf, and the listing and each file have their own digests.
-        return self._scratch.read_at(leaf * self._manifest.leaf_size, self._manifest.leaf_size)
+    def _read_leaves(self, leaves: range) -> tuple[bytes, None]:
+        # The download has verified these, and the listing and each file have their own digests.
+        size = self._manifest.leaf_size
+        return self._scratch.read_at(leaves.start * size, len(leaves) * size), None
+
+    def _reread(self, start: int, stop: int, verified: FileStamps) -> bytes:
+        return b""  # The stamps belong to a copy in the store.
 
     async def discard_read_data(self) -> None:
-        if (stop := self._cached_leaf[0] * self._manifest.leaf_size) > 0:
+        if (stop := self._buffer_offset) > 0:
             await self._services.env.workers.run(partial(self._scratch.punch_hole, 0, stop))
 
 
@@ -430,7 +493,7 @@ class _CommitReader(TaskReader):
         assert self._archive_member is not None
         self._member = await self._open_member(stack, self._archive_member, prefetch)
 
-    async def _iter_part(self, part: TaskByteRange) -> AsyncGenerator[bytes, None]:
+    async def _iter_part(self, part: TaskByteRange) -> AsyncGenerator[Buffer, None]:
         file = part.file or part
         async with AsyncExitStack() as stack:
             member = self._member or await self._open_member(stack, file, None)

@@ -93,11 +93,15 @@ def verify_all_pieces(
         worker.wait()
 
 
-def read_leaf(file: DiskFile, info: BlobInfo, tree: DigestTree, leaf: int) -> bytes:
-    """Read one leaf, raising `IntegrityError` if it is corrupt."""
-    data = file.read_at(leaf * info.leaf_size, info.leaf_length(leaf))
-    if blake3(data).digest() != tree.get_leaf_digest(leaf):
-        raise make_corruption_error(f"the data at offset {leaf * info.leaf_size}")
+def read_leaves(file: DiskFile, info: BlobInfo, tree: DigestTree, leaves: range) -> bytes:
+    """Read consecutive leaves, raising `IntegrityError` if one is corrupt."""
+    size, start = info.leaf_size, leaves.start * info.leaf_size
+    data = file.read_at(start, min(leaves.stop * size, info.size) - start)
+    view = memoryview(data)
+    for leaf in leaves:
+        at = leaf * size - start
+        if blake3(view[at : at + size]).digest() != tree.get_leaf_digest(leaf):
+            raise make_corruption_error(f"the data at offset {leaf * size}")
     return data
 
 
