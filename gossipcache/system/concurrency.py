@@ -14,6 +14,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -95,13 +96,14 @@ async def for_each_concurrent(
     """Call `run` on every item, with at most `limit` calls in progress at a time."""
     pending = iter(items)
 
-    async def worker() -> None:
+    async def worker(first: T) -> None:
+        await run(first)
         for item in pending:
             await run(item)
 
     async with trio.open_nursery() as nursery:
-        for _ in range(limit):
-            nursery.start_soon(worker)
+        for item in islice(pending, limit):
+            nursery.start_soon(worker, item)
 
 
 async def map_concurrent(
@@ -122,7 +124,7 @@ async def map_concurrent(
             scope.cancel()
 
     with trio.CancelScope() as scope:
-        await for_each_concurrent(range(len(items)), run_one, limit=min(limit, len(items)))
+        await for_each_concurrent(range(len(items)), run_one, limit=limit)
     if failures:
         raise failures[0]
     return [results[index] for index in range(len(items))]
