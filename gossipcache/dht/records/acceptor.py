@@ -230,6 +230,10 @@ class Acceptor:
         else:
             self._set_in_memory(TaskId(key), value)
 
+    @property
+    def has_pending_writes(self) -> bool:
+        return bool(self._pending_writes)
+
     def pop_pending_writes(self) -> list[PendingWrite]:
         """Return and clear the changes that have yet to be persisted."""
         changes, self._pending_writes = self._pending_writes, []

@@ -349,8 +349,19 @@ class RecordServer:
             if proposal.key != NEXT_RING_KEY
         }
         known = self._snapshot_ring_state()
+        # A promise to ourselves as the only replica need not be durable, because a crash that loses
+        # it also ends the only round that relies on it. The value that it reports must be, though.
+        is_own_promise = (
+            isinstance(message, PaxosPrepareRequest)
+            and message.ring == self.acceptor.ring
+            and message.ring.members == (peer.node_id,) == (self._me,)
+        )
+        may_skip_log = is_own_promise and self._log.is_idle
         response = self.acceptor.handle_request(message, peer.node_id)
-        await self._log.commit()
+        if may_skip_log:
+            self.acceptor.pop_pending_writes()
+        else:
+            await self._log.commit()
         for key, old in before.items():
             self._wake_watches(key)
             if self.acceptor.get_register(key).value != old.value:
@@ -657,7 +668,9 @@ class RecordServer:
         if not self._dependencies.permissions.is_admitted(sender):
             raise NotReady("the scheduler does not know this node yet")
         changes = {TaskId(change.task_id): change for change in message.changes}
-        manifests, outcomes = await self._env.workers.run(partial(self._verify_manifests, changes))
+        verify = partial(self._verify_manifests, changes)
+        # One signature takes less time than a thread switch.
+        manifests, outcomes = verify() if len(changes) == 1 else await self._env.workers.run(verify)
         self._penalize_invalid_signatures(sender, outcomes)
         epoch = self.acceptor.ring.epoch
         for key in filter(self.reconfigurer.is_degraded, changes):

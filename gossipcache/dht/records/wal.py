@@ -52,6 +52,13 @@ class WriteAheadLog:
             self._acceptor.load_journal_entry(key, value)
         self._journal = journal
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no change of the acceptor is waiting to be written or synced."""
+        return not (
+            self._acceptor.has_pending_writes or self._open_batch.changes or self._lock.locked()
+        )
+
     async def commit(self) -> None:
         """Wait until all pending changes of the acceptor are durable.
 

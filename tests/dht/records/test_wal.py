@@ -7,7 +7,9 @@ from copy import deepcopy
 from dataclasses import replace
 from pathlib import PurePath
 from typing import TypeVar
+from unittest.mock import patch
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -15,8 +17,10 @@ from gossipcache.dht.records.acceptor import Acceptor
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.messages.paxos import Ballot, PaxosPrepareRequest
+from gossipcache.system.journal import Journal
 from gossipcache.system.metrics import Metrics
 from sim.storage.disk import SimDisk
+from tests.dht.records.harness import open_cluster
 from tests.fakes.env import InlineWorkers, fake_env
 from tests.fakes.identities import node_id
 
@@ -113,3 +117,27 @@ async def test_commit_waits_for_sync_when_change_is_in_another_batch(
     restarted = Scheduler(deepcopy(disk).crash())
     await restarted.log.open()
     assert restarted.replica.registers == scheduler.replica.registers != {}
+
+
+async def test_log_is_not_idle_until_changes_are_synced(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    scheduler = Scheduler(SimDisk())
+    await scheduler.start()
+    scheduler.promise(1)
+    states = [scheduler.log.is_idle]
+    nursery.start_soon(scheduler.log.commit)
+    for _ in range(2):
+        await trio.sleep(0.75)
+        states.append(scheduler.log.is_idle)
+    assert states == [False, False, True]
+
+
+@pytest.mark.parametrize(("schedulers", "writes"), [(1, 1), (2, 4)])
+async def test_promise_is_logged_unless_proposer_is_only_replica(
+    autojump_clock: MockClock, schedulers: int, writes: int
+) -> None:
+    async with open_cluster(schedulers) as cluster:
+        with patch.object(Journal, "write", autospec=True, side_effect=Journal.write) as write:
+            await cluster.nodes[0].publish("model")
+    assert write.call_count == writes
