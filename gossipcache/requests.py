@@ -13,6 +13,8 @@ from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 
 MAX_BATCHED_FILE_BYTES = 2**20
 """Larger files are imported and exported individually rather than in a batch."""
+MAX_SMALL_IMPORT_BYTES = 64 * 1024
+"""A single file of at most this size is sent in the request body, and appended to a pack."""
 MAX_BATCH_ENTRIES = 250
 
 

@@ -72,6 +72,7 @@ _ACCESS_FLAGS: dict[OpenMode, int] = {
 _OPEN_DIR_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _OPEN_FOR_SYNC_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
 _MAX_CONCURRENT_FSYNCS = 8
+_MAX_SYNC_THREADS = 256
 _RENAMEAT2_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _LINK_UNSUPPORTED_ERRNOS = frozenset(
     (errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS, errno.EINVAL)
@@ -228,6 +229,10 @@ class OsFile:
 class OsDisk:
     """A `Disk` backed by the local file system."""
 
+    def __init__(self) -> None:
+        # Threads start on demand. With a low limit, fast syncs would queue behind slow ones.
+        self._sync_threads = ThreadPoolExecutor(_MAX_SYNC_THREADS, "fsync")
+
     def open(self, path: PurePath, mode: OpenMode) -> OsFile:
         return _open_regular_file(path, mode)
 
@@ -311,8 +316,13 @@ class OsDisk:
             for path in path_by_device.values():
                 _sync_file_system(path)
         elif paths:
-            with ThreadPoolExecutor(len(paths)) as threads:
-                list(threads.map(_fsync_path, paths))
+            others = [self._sync_threads.submit(_fsync_path, path) for path in paths[1:]]
+            try:
+                _fsync_path(paths[0])
+            finally:
+                errors = [future.exception() for future in others]
+            for error in filter(None, errors):
+                raise error
 
     def free_bytes(self, path: PurePath) -> int:
         stats = os.statvfs(path)

@@ -38,7 +38,7 @@ def disk_usage_bytes(*paths: Path) -> int:
 
 def test_export_preserves_executable_bit(importer: Node, exporter: Node, tmp_path: Path) -> None:
     tool = tmp_path / "tool"
-    tool.write_text("#!/bin/sh\n")
+    tool.write_text("#!/bin/sh\n" + "#" * 2**17)  # A smaller file is packed, and cannot be linked.
     tool.chmod(0o755)
     importer.import_file(tool, "tool")
     exporter.export("tool", tmp_path / "copy", umask=0o027)

@@ -7,6 +7,9 @@ A file is created under its final name, and becomes part of the store when a row
 Startup removes all other files. Numbers are never reused, so a row cannot lead to the wrong content
 after a crash. Removing a packed blob punches a hole, and a pack is deleted with its last blob.
 
+Small blobs are appended to a recent pack, which saves creating two files and syncing the directory.
+Only one commit at a time may do so, because Linux reports a failed write to only one fsync(2).
+
 A *detached* file is one that a user may move out of the store at any time. We read it through an
 open descriptor until it has been copied; see `Store.finish_download`.
 """
@@ -19,12 +22,14 @@ from array import array
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import PurePath
 
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, NoSpace
 from gossipcache.model.ids import BlobId
+from gossipcache.requests import MAX_SMALL_IMPORT_BYTES
 from gossipcache.system.filesystem import (
     Disk,
     DiskFile,
@@ -32,11 +37,13 @@ from gossipcache.system.filesystem import (
     OpenMode,
     ReadOnlyFile,
 )
-from gossipcache.system.segmented_file import SegmentedFile
+from gossipcache.system.segmented_file import Extent, SegmentedFile
 from gossipcache.transfer.store.quota import SpaceQuota
 from gossipcache.transfer.store.rows import Blob, Location, Segment
 
 BLOCK_BYTES = 4096
+FULL_PACK_BYTES = 2**20
+"""A pack of this size is not appended to again."""
 
 
 class ContentFiles:
@@ -48,6 +55,10 @@ class ContentFiles:
         self._lock = threading.Lock()
         self._last_number = max([0, *map(_parse_number, disk.list_dir(directory))])
         self._blobs_per_pack: Counter[int] = Counter()
+        self._open_packs: dict[int, int] = {}
+        """The size of each synced pack that has space left."""
+        self._busy_packs: set[int] = set()
+        """The packs that a commit is appending to, which must not be deleted."""
         self._supports_holes: bool | None = None
         self._detached: dict[int, DiskFile] = {}
 
@@ -120,32 +131,70 @@ class ContentFiles:
     ) -> dict[BlobId, tuple[Staging, Location] | NoSpace]:
         """Stage blobs that are in memory. `cleanup` discards the files that are not committed.
 
-        They share one file if the file system can punch holes, because creating a file costs more
-        than all other work on a small blob.
+        They are packed if the file system can punch holes, because creating a file costs more than
+        all other work on a small blob. A single larger one gets its own file, which can be linked.
         """
         remaining = list(contents.items())[::-1]
+        may_pack = len(remaining) > 1 or sum(map(len, contents.values())) <= MAX_SMALL_IMPORT_BYTES
         results: dict[BlobId, tuple[Staging, Location] | NoSpace] = {}
         while remaining:
-            staging, offsets, end = Staging(self, quota), dict[BlobId, int](), 0
+            number, end = self._acquire_open_pack() if may_pack else (None, 0)
+            staging, extents = Staging(self, quota, number), list[Extent]()
             cleanup.callback(staging.discard)
-            with closing(self._disk.open(staging.path, "create")) as file:
+            cleanup.push(partial(self._release_pack, staging, extents))
+            if number and self._disk.stat(staging.path) is None:
+                continue  # Another program has deleted it.
+            with closing(self._disk.open(staging.path, "write" if number else "create")) as file:
                 if self._supports_holes is None:
                     self._supports_holes = file.punch_hole(0, 1)
-                while remaining and (self._supports_holes or not offsets):
+                is_pack = may_pack and self._supports_holes
+                while remaining:
                     (blob_id, data), offset = remaining.pop(), round_up_to_block(end)
                     try:
                         staging.reserve(len(data))
                         file.write_at(offset, data)
                     except NoSpace as error:
                         results[blob_id] = error
-                    else:
-                        offsets[blob_id], end = offset, offset + len(data)
+                        continue
+                    end = offset + len(data)
+                    location = Location(staging.number, offset if is_pack else None)
+                    results[blob_id] = staging, location
+                    if not is_pack:
+                        break
+                    extents.append((offset, len(data)))
                 file.truncate(end)  # A failed write may have left part of its data.
-            if is_pack := len(offsets) > 1:
-                self._blobs_per_pack[staging.number] = len(offsets)
-            for blob_id, offset in offsets.items():
-                results[blob_id] = staging, Location(staging.number, offset if is_pack else None)
         return results
+
+    def _acquire_open_pack(self) -> tuple[int | None, int]:
+        """Return the number and size of a pack to append to, or (None, 0) if there is none."""
+        with self._lock:
+            for number, size in self._open_packs.items():
+                if number not in self._busy_packs:
+                    self._busy_packs.add(number)
+                    return number, size
+        return None, 0
+
+    def _release_pack(
+        self, staging: Staging, extents: Sequence[Extent], error_type: object, *_: object
+    ) -> None:
+        """Count or free the appended `extents`, and keep the pack open unless anything failed."""
+        number = staging.number
+        with self._lock:
+            self._busy_packs.discard(number)
+            was_open = self._open_packs.pop(number, None) is not None
+            if staging.is_committed and extents:
+                self._blobs_per_pack[number] += len(extents)
+                if error_type is None and (size := sum(extents[-1])) < FULL_PACK_BYTES:
+                    self._open_packs[number] = size
+                return
+            is_empty = not self._blobs_per_pack[number]
+        if was_open and is_empty:
+            self.remove(number)
+        elif was_open:
+            self._punch_blobs(number, extents)
+
+    def _punch_blobs(self, number: int, extents: Iterable[Extent]) -> None:
+        self._punch_holes(number, [(at, round_up_to_block(size)) for at, size in extents if size])
 
     def detach(self, number: int) -> None:
         """Keep a file open for reading, so that we no longer depend on its path."""
@@ -232,16 +281,23 @@ class ContentFiles:
         if numbers:
             extras = (*map(self.get_path, segments), *map(self.get_sidecar_path, numbers))
             existing = filter(self._disk.stat, extras)  # A damaged blob may lack some.
-            self._disk.sync_all([*map(self.get_path, numbers), *existing, self.directory, *others])
+            if not all(number in self._open_packs for number in numbers):
+                others = (self.directory, *others)
+            self._disk.sync_all([*map(self.get_path, numbers), *existing, *others])
 
     def free(self, blob: Blob) -> None:
         """Release the space of a removed blob, except for its segments. Raises `OSError`."""
         number, offset = blob.location.file_number, blob.location.pack_offset
-        if offset is not None and self._blobs_per_pack[number] > 1:
-            self._blobs_per_pack[number] -= 1
-            self._punch_holes(number, [(offset, round_up_to_block(blob.size))] if blob.size else [])
-        else:
-            self.remove(number)
+        if offset is not None:
+            with self._lock:
+                self._blobs_per_pack[number] -= 1
+                is_in_use = self._blobs_per_pack[number] > 0 or number in self._busy_packs
+                if not is_in_use:
+                    self._open_packs.pop(number, None)
+            if is_in_use:
+                self._punch_blobs(number, [(offset, blob.size)])
+                return
+        self.remove(number)
 
     def remove(self, number: int) -> None:
         """Delete a file and its sidecar, if they exist."""
@@ -286,18 +342,18 @@ class Staging:
     """A content file that no row names yet, and the space reserved for it.
 
     The caller creates the file at `path` or calls `create`, and must call `discard` whether or not
-    it is committed.
+    it is committed. If `pack` is given, only new blobs in that existing file are staged.
     """
 
-    def __init__(self, files: ContentFiles, quota: SpaceQuota) -> None:
+    def __init__(self, files: ContentFiles, quota: SpaceQuota, pack: int | None = None) -> None:
         self._files = files
         self._quota = quota
         self._reserved_bytes = 0
         self.is_committed = False
-        self.number = files.allocate_number()
+        self.number = pack or files.allocate_number()
         self.path = files.get_path(self.number)
         self.segments: tuple[Segment, ...] = ()
-        self._uncommitted = [self.number]
+        self._uncommitted = [] if pack else [self.number]
 
     def create(self, size: int, segments: Sequence[Segment]) -> DiskFile:
         """Create the file and those of `segments` that have none, and open them as one."""

@@ -66,7 +66,7 @@ class Sidecars:
             yield entry
 
     def create(self, blobs: Iterable[tuple[Blob, DigestTree, Iterable[Reference]]]) -> None:
-        """Write the sidecars of new files, given each blob's tree and the references to add."""
+        """Write the sidecar entries of new blobs, given their trees and the references to add."""
         entries: defaultdict[int, list[SidecarEntry]] = defaultdict(list)
         for blob, tree, added in blobs:
             lines = entries[blob.location.file_number]
@@ -75,7 +75,8 @@ class Sidecars:
             references = (*self._index.list_referrers(blob.blob_id), *added)
             lines += [SidecarEntry.from_reference(item, blob.location) for item in references]
         for number, lines in entries.items():
-            self._append(number, lines)
+            with self._lock:  # Rows may name a pack already.
+                self._append(number, lines)
 
     def load_tree(self, blob: Blob) -> DigestTree:
         """Return a blob's Merkle tree. Raises `IntegrityError` if it is corrupt or unreadable."""

@@ -1,13 +1,15 @@
 from __future__ import annotations
 
 import errno
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.system.disk import OsFile
+from gossipcache.transfer.store import files
 from sim.storage.disk import SimFile
 from tests.fakes.manifests import PIECE, TASK, random_content
 from tests.transfer.samples import StoreHarness, export_task
@@ -90,7 +92,10 @@ def test_each_blob_gets_own_file_when_holes_are_unsupported(
 
 
 @pytest.mark.parametrize("is_packed", [False, True])
-def test_small_blob_is_linked_only_when_alone(os_harness: StoreHarness, is_packed: bool) -> None:
+def test_small_blob_is_linked_only_when_alone(
+    os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch, is_packed: bool
+) -> None:
+    monkeypatch.setattr(files, "MAX_SMALL_IMPORT_BYTES", len(OLD) - 1)
     import_pack(os_harness, {"a cid": OLD, "other": NEW if is_packed else OLD})
     target = Path(os_harness.root) / "out"
     if is_packed:
@@ -153,6 +158,63 @@ def test_pack_omits_blob_that_is_stored_already(sim: SimHarness) -> None:
     sim.import_bytes(NEW)
     first, _ = import_pack(sim, {"first": OLD, "second": NEW})
     assert sim.read(sim.content_path(first)) == OLD
+
+
+def test_small_blob_is_appended_to_pack_without_syncing_directory(sim: SimHarness) -> None:
+    (first,) = import_pack(sim, {"first": NEW})
+    with patch.object(sim.disk, "sync_all", wraps=sim.disk.sync_all) as sync_all:
+        import_pack(sim, {"a cid": OLD})
+    assert [path.name for path in sync_all.call_args.args[0]] == ["1", "1.meta", "index"]
+    sim.crash()
+    assert (sim.content(first), sim.content()) == (NEW, OLD)
+    check_invariants(sim)
+
+
+@pytest.mark.parametrize("cause", ["full", "emptied", "removed", "restart", "write", "sync"])
+def test_small_blob_starts_new_pack_when_last_one_is_unusable(sim: SimHarness, cause: str) -> None:
+    size = files.FULL_PACK_BYTES if cause == "full" else 1
+    tasks = import_pack(sim, {"first": NEW, "second": random_content(size)})
+    if cause == "emptied":
+        for task_id in tasks:
+            sim.delete(task_id)
+    elif cause == "removed":
+        sim.disk.remove(sim.content_path(tasks[0]))
+    elif cause == "restart":
+        sim.reopen()
+    elif cause != "full":
+        sim.disk.fail_next(cause)
+        with pytest.raises(OSError, match="error"):
+            import_pack(sim, {"a cid": OLD})
+        assert sim.content(tasks[0]) == NEW
+    import_pack(sim, {"a cid": OLD})
+    sim.crash()
+    assert (sim.content_path().name, sim.content()) == ("2", OLD)
+
+
+def test_concurrent_commits_use_different_packs(sim: SimHarness) -> None:
+    import_pack(sim, {"first": b"x"})
+    sim.run_during("write", lambda: import_pack(sim, {"other": NEW}))
+    import_pack(sim, {"a cid": OLD})
+    assert list_files(sim) == ["1", "1.meta", "2", "2.meta"]
+    check_invariants(sim)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_pack_outlives_last_blob_only_when_append_succeeds(sim: SimHarness, fails: bool) -> None:
+    (first,) = import_pack(sim, {"first": NEW})
+
+    def delete_first() -> None:
+        sim.delete(first)
+        if fails:
+            raise NoSpace("the disk is full")
+
+    sim.run_during("write", delete_first)
+    with pytest.raises(NoSpace) if fails else nullcontext():
+        import_pack(sim, {"a cid": OLD})
+    if not fails:
+        assert sim.content() == OLD
+        sim.delete()
+    assert list_files(sim) == []
 
 
 def test_number_is_not_reused_while_row_names_it(sim: SimHarness) -> None:

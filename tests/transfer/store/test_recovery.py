@@ -129,6 +129,7 @@ class Scenario:
 SCENARIOS = {
     "import": Scenario(lambda sim: sim.import_bytes(NEW, cid="other")),
     "import pack": Scenario(lambda sim: import_pack(sim, {"other": NEW, "small": b"y"})),
+    "append to pack": Scenario(lambda sim: import_pack(sim, {"other": NEW}), (import_packed,)),
     "import over link": Scenario(import_file, (import_borrowed,)),
     "download": Scenario(lambda sim: complete_download(sim, NEW, SIGNED)),
     "download in steps": Scenario(download_in_steps),

@@ -438,7 +438,8 @@ def test_prepare_link_refuses_second_mode(harness: StoreHarness, umask: int, mod
 def test_edit_of_exported_link_makes_all_names_suspect(
     sim: SimHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sim.import_batch(NEW, "a cid", "other")
+    sim.import_bytes(NEW)
+    sim.import_bytes(NEW, cid="other")
     load_tree = sim.store.load_tree
 
     def link_meanwhile(blob_id: BlobId) -> DigestTree:
