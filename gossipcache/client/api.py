@@ -23,7 +23,7 @@ from gossipcache.client.http import (
     MalformedResponse,
     StaleConnection,
 )
-from gossipcache.client.sources import ImportSource, file_attribute_fields
+from gossipcache.client.sources import ImportSource, file_attribute_fields, read_small_file
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -38,7 +38,13 @@ from gossipcache.home.directory import Home
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
-from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery
+from gossipcache.requests import (
+    MAX_SMALL_IMPORT_BYTES,
+    DeleteRequest,
+    FetchRequest,
+    ImportRequest,
+    TaskQuery,
+)
 
 if TYPE_CHECKING:
     from gossipcache.client.http import Part
@@ -208,11 +214,14 @@ class ControlClient:
     ) -> dict[str, Any]:
         """Import the file or directory at `request.path`, resolving the path in this process.
 
-        A regular file is passed as a descriptor, and anything else is streamed. Raises `UsageError`
-        if the path does not exist.
+        A regular file is passed as a descriptor unless it is small, and anything else is streamed.
+        Raises `UsageError` if the path does not exist.
         """
         source, fields = ImportSource.from_path(str(request.path)), request_fields(request)
         path_filter.check_applicable(source.path, is_directory=source.is_directory)
+        if not request.link and (small := read_small_file(source.path, MAX_SMALL_IMPORT_BYTES)):
+            data, attributes = small
+            return self.import_small({**fields, **attributes}, data, on_progress)
         if source.is_regular_file:
             with source.open() as file:
                 body = {**fields, **file_attribute_fields(os.fstat(file.fileno()))}
@@ -223,6 +232,18 @@ class ControlClient:
         query = {**fields, "is_tree": source.is_directory, "times": stream.times}
         result = self.upload("/v1/tasks", query=query, parts=stream.parts, on_progress=on_progress)
         return result | {"skipped": stream.skipped}
+
+    def import_small(
+        self, query: Fields, data: bytes, on_progress: RawProgressCallback | None = None
+    ) -> dict[str, Any]:
+        """Import content that is small enough to be sent along with the request."""
+        # Progress lines slow such an import down, so we request them only if they are needed.
+        accept = JSON_TYPE if on_progress is None else NDJSON_TYPE
+        headers = {"Content-Type": OCTET_STREAM_TYPE, "Accept": accept}
+        with closing(self._send("POST", "/v1/tasks", query, data, headers)) as response:
+            if on_progress is None:
+                return _parse_json_object(response.read())
+            return _unwrap_result(response.read_final_line(on_progress))
 
     def run_batch(
         self, path: str, entries: Iterable[tuple[Fields, bytes]]

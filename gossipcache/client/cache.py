@@ -63,7 +63,7 @@ from gossipcache.model.results import (
     StatResult,
     TaskVersion,
 )
-from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
+from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, DeleteRequest, ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
     from typing import Self
@@ -253,9 +253,11 @@ class Cache:
             if_digest=if_digest,
         )
         query, on_event = request_fields(request), _wrap_progress_callback(progress)
-        response = self._ensure_node().upload(
-            "/v1/tasks", query=query, parts=parts, on_progress=on_event
-        )
+        client = self._ensure_node()
+        if isinstance(content, bytes) and len(content) <= MAX_SMALL_IMPORT_BYTES:
+            response = client.import_small(query, content, on_event)
+        else:
+            response = client.upload("/v1/tasks", query=query, parts=parts, on_progress=on_event)
         return _convert_response(response, ImportResult)
 
     def import_files(self, files: Iterable[Importable]) -> Iterator[BatchResult[ImportResult]]:

@@ -59,7 +59,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.httpd.connection import close_in_thread
-from gossipcache.httpd.exchange import JSON_HEADER, Exchange
+from gossipcache.httpd.exchange import JSON_HEADER, Exchange, parse_uint
 from gossipcache.httpd.ndjson import (
     NDJSON_HEADER,
     BatchResultWriter,
@@ -82,6 +82,7 @@ from gossipcache.node.node import Node
 from gossipcache.protocol.index import is_commit
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
+    MAX_SMALL_IMPORT_BYTES,
     CopyRequest,
     DeleteRequest,
     FetchRequest,
@@ -386,21 +387,27 @@ async def unpin_task(call: ApiCall, task: TaskQuery) -> object:
 # Task content
 
 
-async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> None:
+async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> object:
     """Import the request body, or the file descriptor that was sent with a JSON body."""
     exchange, node = call.exchange, call.node
     headers, query = exchange.request.headers, exchange.request.query
     if headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_MEDIA_TYPE:
         request = parse(query)
+        size = parse_uint(headers.get("content-length"))
+        is_small = size is not None and size <= MAX_SMALL_IMPORT_BYTES and not request.is_tree
 
-        async def import_body(progress: ProgressCallback) -> ImportResult:
+        async def import_body(progress: ProgressCallback | None) -> ImportResult:
+            if is_small:
+                data = await exchange.read_body(MAX_SMALL_IMPORT_BYTES)
+                return await node.import_file(request, data, progress=progress)
             async with aclosing(exchange.iter_body()) as body:
                 return await node.import_file(request, body, progress=progress)
 
+        if headers.get("accept") == JSON_HEADER[1]:
+            return await import_body(None)
         await exchange.send_continue()
-        return await _finish_with_result(
-            exchange, await _run_with_progress_stream(exchange, import_body)
-        )
+        await _finish_with_result(exchange, await _run_with_progress_stream(exchange, import_body))
+        return None
     request = parse(query | decode_json_object(await exchange.read_body()))
     async with _open_received_file(exchange, request.path) as file:
         if file is None:
@@ -412,6 +419,7 @@ async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> None
             exchange, lambda progress: node.import_file(request, file, progress=progress)
         )
     await _finish_with_result(exchange, result)
+    return None
 
 
 async def import_batch(call: ApiCall, parse: ParamsParser[ImportRequest]) -> None:
@@ -541,8 +549,7 @@ async def _run_with_progress_stream(
 
 async def _finish_with_result(exchange: Exchange, result: object) -> None:
     """Finish an NDJSON response with a `result` line."""
-    await exchange.write(encode_line({"result": result}))
-    await exchange.finish()
+    await exchange.finish(encode_line({"result": result}))
 
 
 @asynccontextmanager

@@ -235,9 +235,9 @@ class Exchange:
         if events := [h11.Data(data=cast("bytes", part)) for part in parts if part]:
             await self._connection.send(*events, fds=fds)
 
-    async def finish(self) -> None:
-        """Complete the response."""
-        await self._connection.send(h11.EndOfMessage())
+    async def finish(self, data: bytes = b"") -> None:
+        """Complete the response, with `data` as the last part of its body."""
+        await self._connection.send(*([h11.Data(data=data)] if data else []), h11.EndOfMessage())
 
     async def watch_disconnect(self, cancel: Callable[[], None]) -> None:
         """Call `cancel` if the client disconnects after sending its request."""

@@ -200,6 +200,8 @@ class FakeNode(Node):
             except BaseException:
                 self.cancelled.set()
                 raise
+        elif isinstance(source, bytes):
+            data = source
         else:
             data = source.read_at(0, source.size())
         cid = request.cid or f"sha256:{hashlib.sha256(data).hexdigest()}"

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from gossipcache import open_node
 from gossipcache.model.ids import derive_task_id
+from gossipcache.requests import ImportRequest
 from gossipcache.transfer.download.writer import PieceWriter
 from tests.node.commands.test_push import push
-from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, read_content, run_in_cluster
 
 SIZE = 3 * PIECE_BYTES
 
@@ -74,3 +79,25 @@ def test_export_waits_for_sync_when_asked(may_sync: trio.Event) -> None:
         await assert_waits_for(may_sync, partial(world.export, "n1", "report", sync=True))
 
     run_in_cluster(test)
+
+
+async def test_small_import_takes_four_syncs(tmp_path: Path) -> None:
+    async with open_node(tmp_path) as cache:
+        await cache.import_bytes(b"first", "first")
+        with (
+            patch("os.fsync", wraps=os.fsync) as fsync,
+            patch("os.fdatasync", wraps=os.fdatasync) as fdatasync,
+        ):
+            await cache.import_bytes(b"second", "second")
+    assert len(fsync.mock_calls) + len(fdatasync.mock_calls) == 4
+
+
+def test_small_imports_survive_power_loss_on_standalone_node() -> None:
+    async def test(world: SimCluster) -> None:
+        for cid in "abc":
+            await world.node("n0").import_file(ImportRequest(None, cid), cid.encode())
+        await world.kill("n0", power_loss=True, lose_all=True)
+        await world.start("n0")
+        assert [await read_content(world, "n0", cid) for cid in "abc"] == [b"a", b"b", b"c"]
+
+    run_in_cluster(test, nodes=1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import PurePath
 
@@ -44,7 +44,8 @@ from gossipcache.transfer.store.store import NewBlob
 EARLY_CHECK_THRESHOLD_BYTES = 16 * 2**20
 """A larger file is checked for a conflict before it is copied, because copying takes longer."""
 
-Source = DiskFile | AsyncIterator[Buffer]
+Source = DiskFile | AsyncIterator[Buffer] | bytes
+"""Content that is given as bytes must be small, because it is hashed on the event loop."""
 
 
 async def import_file(
@@ -54,7 +55,7 @@ async def import_file(
     tracker: ProgressTracker,
     finalize: Callable[[], ImportRequest] | None = None,
 ) -> ImportResult:
-    """Import an open file or a stream, and return once it has its copies and can be found.
+    """Import an open file, a stream or bytes, and return once it has its copies and can be found.
 
     `finalize` supplies the request to publish, for options that depend on the content.
 
@@ -68,20 +69,13 @@ async def import_file(
         derive_task_id(request.cid, request.tag)  # Reject an invalid name before copying.
     started_at, published = trio.current_time(), None
     with trio.move_on_after(request.timeout_s or math.inf):
-        staging = services.store.stage()
-        try:
-            tracker.start_phase("import", 0)
-            if isinstance(source, AsyncIterator):
-                ingested = await _ingest_stream(services, request, staging, source, tracker)
-            else:
-                ingested = await _ingest_file(services, request, staging, source, tracker)
+        tracker.start_phase("import", 0)
+        async with _ingest(services, request, source, tracker) as (ingested, content):
             final_request = request if finalize is None else finalize()
-            item = _prepare(services, final_request, ingested, staging)
+            item = _prepare(services, final_request, ingested, content)
             await publish(services, [item], tracker)
-            method = ingested.method if staging.is_committed else "copy"
-        finally:
-            with trio.CancelScope(shield=True):
-                await services.env.workers.run(staging.discard)
+        is_committed = isinstance(content, Staging) and content.is_committed
+        method = ingested.method if is_committed else "copy"
         if item.error is not None:
             raise item.error
         published = item.manifest
@@ -124,12 +118,11 @@ async def import_files(
 
     Each gets the same guarantees as with `import_file`, but they share syncs and messages.
     """
-    started_at, leaf_size = trio.current_time(), services.config.transfer.leaf_size_bytes
+    started_at = trio.current_time()
 
     def prepare(request: ImportRequest, data: bytes) -> Publication | GossipcacheError:
-        ingested = hash_in_memory(data, leaf_size=leaf_size, want_sha256=_needs_sha256(request))
         try:
-            return _prepare(services, request, ingested, data)
+            return _prepare(services, request, _hash_bytes(services, request, data), data)
         except GossipcacheError as error:
             return error
 
@@ -213,6 +206,31 @@ async def _check_early(services: NodeContext, request: ImportRequest, size: int)
             check_publishable(
                 services, replace(live.manifest, size=size), live, condition, request.user
             )
+
+
+@asynccontextmanager
+async def _ingest(
+    services: NodeContext, request: ImportRequest, source: Source, tracker: ProgressTracker
+) -> AsyncIterator[tuple[IngestResult, bytes | Staging]]:
+    """Hash `source`, staging it for the duration of the block unless it is in memory."""
+    if isinstance(source, bytes):
+        tracker.total_bytes = tracker.done_bytes = len(source)
+        yield _hash_bytes(services, request, source), source
+        return
+    staging = services.store.stage()
+    try:
+        if isinstance(source, AsyncIterator):
+            yield await _ingest_stream(services, request, staging, source, tracker), staging
+        else:
+            yield await _ingest_file(services, request, staging, source, tracker), staging
+    finally:
+        with trio.CancelScope(shield=True):
+            await services.env.workers.run(staging.discard)
+
+
+def _hash_bytes(services: NodeContext, request: ImportRequest, data: bytes) -> IngestResult:
+    leaf_size = services.config.transfer.leaf_size_bytes
+    return hash_in_memory(data, leaf_size=leaf_size, want_sha256=_needs_sha256(request))
 
 
 async def _ingest_file(
