@@ -7,19 +7,25 @@ import shlex
 import subprocess
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import count
 from pathlib import Path
 from statistics import median
+from unittest.mock import patch
+
+import trio
 
 from bench.nodes import NodeProcess, run_node_pair, run_standalone_node
 from bench.report import BenchmarkParams, Figure, Report
-from gossipcache import Cache
+from gossipcache import Cache, open_node
 from gossipcache.client.arguments import BatchResult
 from gossipcache.model.results import ExportResult, ImportResult
 
 FILE_COUNT = 10_000
 FILE_BYTES = 4096
 GOAL_FILES_PER_S = 2000
+SINGLE_IMPORT_COUNT = 200
+MAX_SYNCS_PER_IMPORT = 4
 _copy_numbers = count()
 
 
@@ -27,7 +33,7 @@ def measure_small_files(job: BenchmarkParams) -> Report:
     """Import and export 10,000 files of 4 KiB, and compare with `cp -r` and `tar`.
 
     Each file is a separate task. The benchmark runs on one node and then on two; `cp` and `tar` are
-    followed by a sync.
+    followed by a sync. It also imports some of the files one at a time.
 
     Nothing is deleted until the end, because ext4 avoids reusing recently freed inodes and scans
     past each of them on every file creation.
@@ -44,17 +50,37 @@ def measure_small_files(job: BenchmarkParams) -> Report:
             _measure_round_trip(rates_by_name, "one node", node, node, source, job)
         with run_node_pair(job.directory / f"pair-{run}") as (one, other):
             _measure_round_trip(rates_by_name, "two nodes", one, other, source, job)
-    return Report(
-        [
-            Figure(
-                name,
-                median(rates),
-                "files/s",
-                at_least=None if "sync" in name else GOAL_FILES_PER_S,
-            )
-            for name, rates in rates_by_name.items()
-        ]
-    )
+    figures = [
+        Figure(
+            name, median(rates), "files/s", at_least=None if "sync" in name else GOAL_FILES_PER_S
+        )
+        for name, rates in rates_by_name.items()
+    ]
+    paths = sorted(source.iterdir())[:SINGLE_IMPORT_COUNT]
+    duration_s = _time_single_import(job.directory / "timed", paths)
+    syncs = trio.run(_count_syncs_per_import, job.directory / "counted", paths)
+    figures.append(Figure("single import", 1e3 * duration_s, "ms"))
+    figures.append(Figure("single import: syncs", syncs, at_most=MAX_SYNCS_PER_IMPORT))
+    return Report(figures)
+
+
+def _time_single_import(home: Path, paths: list[Path]) -> float:
+    with run_standalone_node(home), Cache(home, start=False) as cache:
+        return median(_time_call(partial(cache.import_file, path, path.name)) for path in paths)
+
+
+async def _count_syncs_per_import(home: Path, paths: list[Path]) -> float:
+    """Return the median number of syncs of a node that runs in this process."""
+    counts = []
+    async with open_node(home) as cache:
+        for path in paths:
+            with (
+                patch("os.fsync", wraps=os.fsync) as fsync,
+                patch("os.fdatasync", wraps=os.fdatasync) as fdatasync,
+            ):
+                await cache.import_file(path, path.name)
+            counts.append(len(fsync.mock_calls) + len(fdatasync.mock_calls))
+    return median(counts)
 
 
 def _measure_round_trip(
