@@ -149,7 +149,8 @@ async def child_power_loss_after_export(ctx: ScenarioContext) -> None:
 async def moved_export(ctx: ScenarioContext) -> None:
     """Edit, delete or crash right after exports that moved their file out of the store.
 
-    The node may lose its cached copy, but must never serve or modify the user's file.
+    The node must never serve an edit or modify the user's file. It may lose pieces only to an edit
+    or a power loss.
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -174,6 +175,10 @@ async def moved_export(ctx: ScenarioContext) -> None:
             await ctx.faults.inject(Restart(node="n1"))
             await cluster.wait_converged(ctx.nodes)
         output = machine.read_file(path)
+        if action in ("delete", "kill"):
+            await trio.sleep(2)
+            if (blob := cluster.find_blob("n1", action)) is None or blob.state != "complete":
+                cluster.report_violation(f"n1 lost its cached copy after {action!r}")
         async with trio.open_nursery() as nursery:
             for name in ("n1", "n2"):
                 nursery.start_soon(cluster.export, name, action)

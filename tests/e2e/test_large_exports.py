@@ -32,7 +32,8 @@ def publish(node: LocalNode, name: str, directory: Path, *, is_tree: bool = Fals
 
 
 def list_cached_files(node: LocalNode) -> list[Path]:
-    return [path for path in node.home.rglob("content/*") if path.name.isdecimal()]
+    paths = node.home.rglob("content/*")
+    return [path for path in paths if path.name.isdecimal() and not path.is_symlink()]
 
 
 @pytest.mark.parametrize("is_tree", [False, True])

@@ -142,19 +142,21 @@ def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_pa
 async def test_export_fails_when_linked_file_is_modified_after_verification(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    source, fetch = tmp_path / "source", ControlClient.fetch
+    source, fetch = tmp_path / "source", ControlClient.open_fetch
     source.write_bytes(b"x" * 2**21)
 
-    def fetch_and_modify(*args: Any) -> Any:
-        response = fetch(*args)
-        source.chmod(0o600)
-        with source.open("r+b") as file:
-            file.write(b"edited")
-        return response
+    @contextmanager
+    def fetch_and_modify(*args: Any) -> Iterator[Any]:
+        with fetch(*args) as (result, fds, wait_until_verified):
+            wait_until_verified()
+            source.chmod(0o600)
+            with source.open("r+b") as file:
+                file.write(b"edited")
+            yield result | {"is_verified": True}, fds, wait_until_verified
 
     async with open_node(tmp_path / "home") as cache:
         await cache.import_file(source, "weights", link=True)
-        monkeypatch.setattr(ControlClient, "fetch", fetch_and_modify)
+        monkeypatch.setattr(ControlClient, "open_fetch", fetch_and_modify)
         with pytest.raises(IntegrityError):
             await cache.export("weights", tmp_path / "out")
     assert not (tmp_path / "out").exists()

@@ -455,6 +455,7 @@ async def fetch_blob(
     output_device: int | None = None,
 ) -> DownloadResult:
     """Get a whole blob into the store, and verify its digest if required or if that is its name."""
+    was_cached = services.store.index.has_complete_blob(reference.blob_id)
     async with open_blob(
         services,
         reference,
@@ -465,12 +466,13 @@ async def fetch_blob(
         source=source,
         output_device=output_device,
     ) as download:
-        result = DownloadResult({}, reference.size)
+        result = cached = DownloadResult({}, reference.size)
         if download is not None:
             result = await (download.wait_durable() if needs_sync else download.wait_written())
         if needs_digest or reference.signed.manifest.is_content_addressed:
             await verify_digest(services, reference.signed)
-        return result
+        # We may have joined a download that had only its sync left.
+        return cached if was_cached else result
 
 
 def requires_digest(query: TaskQuery, signed: SignedManifest) -> bool:

@@ -194,12 +194,12 @@ async def cleanup_loop(services: NodeContext) -> None:
     store, run = services.store, services.env.workers.run
     retry_at: dict[BlobId, float] = {}
     while True:
-        if store.has_garbage:
-            await run(store.collect_garbage)
         for blob_id in list(store.unsynced):
             with suppress(GossipcacheError, OSError), store.lease(blob_id):
                 await run(partial(store.sync_download, blob_id))
                 services.reconciler.announce_blob(blob_id)
+        if store.has_garbage:
+            await run(store.collect_garbage)
         now = trio.current_time()
         retry_at = {blob_id: at for blob_id, at in retry_at.items() if now < at}
         suspects = [

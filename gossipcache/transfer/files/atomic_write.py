@@ -363,7 +363,8 @@ class StagedOutput:
     ) -> bool:
         """Stage the open `file` by renaming it from `path`, and return whether that was possible.
 
-        We refuse if a new file would inherit a group or an ACL, because a renamed file does not.
+        A symlink to the destination takes its place. We refuse if a new file would inherit a group
+        or an ACL, because a renamed file does not.
         """
         directory, name = self._ensure_parent_dir(parts)
         parent = directory.stat()
@@ -375,6 +376,8 @@ class StagedOutput:
                 if found is None or found.file_id != file.stat().file_id:
                     return False  # The path is gone, or we are in another mount namespace.
                 source.rename(path.name, directory, name, "new")
+                with suppress(OSError, GossipcacheError):
+                    source.symlink(str(self._path.joinpath(*parts)), path.name)
         except OSError:
             return False
         self._record_file(parts, attributes)

@@ -11,7 +11,8 @@ Small blobs are appended to a recent pack, which saves creating two files and sy
 Only one commit at a time may do so, because Linux reports a failed write to only one fsync(2).
 
 A *detached* file is one that a user may move out of the store at any time. We read it through an
-open descriptor until it has been copied; see `Store.finish_download`.
+open descriptor until it has been copied; see `Store.finish_download`. The user leaves a symlink in
+its place, by which we find it again after a restart.
 """
 
 from __future__ import annotations
@@ -199,6 +200,24 @@ class ContentFiles:
     def detach(self, number: int) -> None:
         """Keep a file open for reading, so that we no longer depend on its path."""
         self._detached[number] = self._disk.open(self.get_path(number), "read")
+
+    def recover_detached(self, number: int, *, is_needed: bool) -> None:
+        """Reopen a detached file if a symlink has taken its place, or else remove that symlink."""
+        path = self.get_path(number)
+        if (stat := self._disk.stat(path)) is None or stat.kind != "link":
+            return
+        with suppress(OSError):
+            if is_needed:
+                self._detached[number] = self._disk.open(
+                    PurePath(self._disk.read_symlink(path)), "read"
+                )
+                return
+        with suppress(OSError):
+            self._disk.remove(path)
+
+    def close(self) -> None:
+        for file in self._detached.values():
+            file.close()
 
     def is_detached(self, number: int) -> bool:
         return number in self._detached

@@ -65,8 +65,13 @@ def open_store(
     )
     store.set_quota(default_bytes if config.quota_bytes is None else config.quota_bytes)
     for blob_id in list(store.index.incomplete_blobs):
-        _detect_link(store, store.index.get_blob(blob_id))
-        if (blob := store.index.get_blob(blob_id)).state == "written":
+        blob = store.index.get_blob(blob_id)
+        for number in blob.file_numbers:
+            store.files.recover_detached(number, is_needed=blob.state == "written")
+        _detect_link(store, blob)
+        if store.is_detached(blob_id):
+            store.unsynced[blob_id] = None  # Copying it now could delay the start by minutes.
+        elif (blob := store.index.get_blob(blob_id)).state == "written":
             _recover_download(store, blob)
     return store
 

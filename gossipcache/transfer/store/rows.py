@@ -117,7 +117,7 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     digests: tuple[str, ...] = ()
     """The content digests that this node has computed. A manifest's digest is only a claim."""
     link: LinkStamp | None = None
-    """Set if the file has hard links outside the store."""
+    """Set if the file has hard links outside the store, or is detached."""
     is_borrowed: bool = False
     """Whether the file is a user's own, linked by `import --link`."""
     has_lost_pieces: bool = False

@@ -104,6 +104,7 @@ class Store:
     def close(self) -> None:
         with self._lock:
             self.collect_garbage()
+            self.files.close()
             self.index.close()
 
     def set_quota(self, limit_bytes: int) -> None:
@@ -618,11 +619,12 @@ class Store:
         `output_device`, see `_detach`.
         """
         with self._lock:
-            blob, _ = self._check_files(blob_id)
-            if blob.state == "partial":
+            blob, stat = self._check_files(blob_id)
+            if blob.state == "partial" and stat is not None:
                 if output_device is not None:
                     with suppress(NoSpace, OSError):
                         self._detach(blob, output_device)
+                is_detached = self.files.is_detached(blob.location.file_number)
                 known = tuple(dict.fromkeys((*blob.digests, *digests)))
                 segments = tuple(s if s.stamp else self.segments.stamp(s) for s in blob.segments)
                 self._update_blob(
@@ -631,6 +633,7 @@ class Store:
                     state="written",
                     digests=known,
                     has_lost_pieces=False,
+                    link=LinkStamp.from_stat(stat) if is_detached else blob.link,
                     segments=segments,
                 )
         if not self.index.has_complete_blob(blob_id):
@@ -702,6 +705,7 @@ class Store:
         if self.is_detached(blob_id):
             # A later download must not write to the user's files, so we forget them.
             self._movable.pop(blob_id, None)
+            self.unsynced.pop(blob_id, None)
             self._update_blob(blob, "lazy", state="partial", checkpoint=b"")
             for number in filter(self.files.is_detached, blob.file_numbers):
                 self.files.remove(number)

@@ -274,9 +274,9 @@ class UploadSession:
     async def _is_content_unmodified(self, stored: Blob) -> bool:
         """Return whether the content is unchanged since it was verified.
 
-        Only a blob that is hard-linked to a user's file can change.
+        Only a blob that shares its files with a user can change.
         """
-        if stored.link is None:
+        if stored.link is None and not self._blob.store.is_detached(stored.blob_id):
             return True
         try:
             await self._workers.run(lambda: self._blob.store.open(stored.blob_id).close())

@@ -416,6 +416,7 @@ def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world, "v1", PARTS)
         await count_fetched_bytes(world, "v1", PARTS)
+        await trio.sleep(1)  # The node is still copying the files that it moved to the output.
         store = world.node("n1").services.store
         segment = store.index.get_blob(get_current(world, "n1", "v1").blob_id).segments[2]
         world.machines["n1"].disk.flip_bit(store.files.get_path(segment.file_number), 0)
