@@ -26,7 +26,7 @@ from gossipcache.model.units import format_size, format_truncated_list
 if TYPE_CHECKING:
     from gossipcache.auth.invites import TransferCode
 
-MAX_PATHS_IN_WARNING = 3
+MAX_PATHS_IN_MESSAGE = 3
 
 ttl_option = click.option(
     "--ttl",
@@ -38,8 +38,11 @@ ttl_option = click.option(
 )
 
 
-@click.command("send", epilog=format_examples("send weights.bin", "send - < weights.bin"))
-@click.argument("path")
+@click.command(
+    "send",
+    epilog=format_examples("send weights.bin", "send config.json shards/", "send - < weights.bin"),
+)
+@click.argument("paths", metavar="PATH...", nargs=-1, required=True)
 @click.option(
     "--listen",
     metavar="HOST:PORT",
@@ -55,7 +58,7 @@ ttl_option = click.option(
 @pass_options
 def send_command(
     options: GlobalOptions,
-    path: str,
+    paths: tuple[str, ...],
     listen: str | None,
     code: str | None,
     follow_links: bool,
@@ -63,18 +66,21 @@ def send_command(
     exclude: tuple[str, ...],
     ttl_s: float,
 ) -> int:
-    """Send a file or directory directly to another machine.
+    """Send files or directories directly to another machine.
 
     Prints a command to run on the other machine, then waits until the transfer is complete. No node
-    or cluster is needed. Use - as PATH to read from stdin.
+    or cluster is needed. Several paths arrive side by side, as with cp -r. Use - as PATH to read
+    from stdin.
 
     The transfer is encrypted, and the transfer code works only for the first receiver that uses it.
     If the connection drops, the receiver can run the same command again to resume.
     """
+    if "-" in paths and len(paths) > 1:
+        raise UsageError("cannot send stdin together with other paths", "send them separately")
     try:
         _run_sender(
             options,
-            path,
+            paths,
             listen=listen,
             code=code,
             follow_links=follow_links,
@@ -89,7 +95,7 @@ def send_command(
 
 def _run_sender(
     options: GlobalOptions,
-    path: str,
+    paths: tuple[str, ...],
     *,
     listen: str | None,
     code: str | None,
@@ -101,10 +107,10 @@ def _run_sender(
     from gossipcache.direct.sender import SendSource, run_sender, spool_stdin
 
     with options.create_progress_bar("send") as bar:
-        stdin = spool_stdin(bar) if path == "-" else None
-        source = SendSource(path, follow_links=follow_links, stdin=stdin, path_filter=path_filter)
+        stdin = spool_stdin(bar) if paths == ("-",) else None
+        source = SendSource(paths, follow_links=follow_links, stdin=stdin, path_filter=path_filter)
         if source.skipped:
-            skipped = format_truncated_list(source.skipped, MAX_PATHS_IN_WARNING)
+            skipped = format_truncated_list(source.skipped, MAX_PATHS_IN_MESSAGE)
             options.warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
         session = partial(run_sender, source=source, progress=bar)
         if code is not None:
@@ -128,10 +134,11 @@ def _run_sender(
                 partial(_print_remote_command, options, "get {}"),
                 ttl_s,
             )
-    size, name = source.size, "stdin" if path == "-" else path
+    size = source.size
+    name = "stdin" if stdin else format_truncated_list(paths, MAX_PATHS_IN_MESSAGE)
     options.print_result(
         {
-            "path": path if path == "-" else os.path.abspath(path),
+            "paths": [path if path == "-" else os.path.abspath(path) for path in paths],
             "size": size,
             "receiver": receiver,
         },
@@ -170,11 +177,12 @@ def get_command(
     listen: str | None,
     ttl_s: float,
 ) -> None:
-    """Receive a file or directory from 'gossipcache send'.
+    """Receive files or directories from 'gossipcache send'.
 
     CODE is the transfer code that the sender printed, a file that contains it, or - for stdin. If
-    PATH is a directory, the download is saved inside it, unless you pass --merge. A pipe or device
-    is written in place, so a failure can leave partial output.
+    PATH is a directory, the download is saved inside it, unless you pass --merge. Several paths
+    are saved side by side in the directory PATH. A pipe or device is written in place, so a failure
+    can leave partial output.
 
     To resume an interrupted transfer, run the command again, with the same code or a new one.
 

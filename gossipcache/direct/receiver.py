@@ -43,7 +43,12 @@ from gossipcache.system.filesystem import decode_path, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.atomic_write import OutputOptions, staging_dir_name
 from gossipcache.transfer.files.chunks import write_sparse
-from gossipcache.transfer.files.listing import Listing, decode_listing
+from gossipcache.transfer.files.listing import (
+    Listing,
+    SymlinkEntry,
+    decode_listing,
+    validate_symlink,
+)
 from gossipcache.transfer.files.materialize import (
     ContentFile,
     materialize_content,
@@ -210,9 +215,10 @@ async def run_receiver(
     *,
     merge: bool = False,
 ) -> dict[str, Any]:
-    """Receive a file or directory, and write it to `output`.
+    """Receive files or directories, and write them to `output`.
 
-    With `merge`, a directory's contents are written directly into `output`.
+    With `merge`, a directory's contents are written directly into `output`, and several paths may
+    have any names.
 
     Raises `Conflict`, `NoSpace`, `NotPermitted` or `UsageError` if the output cannot be written,
     and `SourceChanged` if the sender can no longer read the source.
@@ -224,14 +230,18 @@ async def run_receiver(
     target = PurePath(_resolve_output_path(offer, output, overwrite=options.overwrite, merge=merge))
     listing = await peer.receive_bytes(offer.listing_size)
     # Work that scales with the content size runs in a thread, so that heartbeats continue.
+    new_paths = [] if merge else [str(target)]
     if listing:
-        await run_in_thread(lambda: _check_tree_conflicts(decode_listing(listing), target, options))
+        tree = await run_in_thread(lambda: decode_listing(listing))
+        if not offer.name and not merge:
+            new_paths = await run_in_thread(lambda: _check_top_level(tree, target))
+        await run_in_thread(lambda: _check_tree_conflicts(tree, target, options))
     with closing(PartialDownload(target, offer)) as download:
         try:
             await trio.to_thread.run_sync(download.rearrange_for_listing, listing, offer.size)
             resumed_bytes = await _receive_parts(peer, offer, download, progress)
-            if not merge:
-                _check_not_directory(str(target))  # One may have appeared during the transfer.
+            for path in new_paths:  # A directory may have appeared during the transfer.
+                _check_not_directory(path, merge_into=path if offer.name else str(target))
             content = ContentFile(
                 download.file,
                 offer.size,
@@ -305,9 +315,8 @@ async def run_stream_receiver(
     offer = await peer.receive(TransferOffer)
     if offer.listing_size:
         raise UsageError(
-            "cannot write a directory to a pipe",
-            "use -O PATH to save it to disk, or have the sender run"
-            " 'tar c DIR | gossipcache send -'",
+            "cannot write a directory or several files to a pipe",
+            "use -O PATH to save to disk, or have the sender run 'tar c DIR | gossipcache send -'",
         )
     resumed_bytes = output.size
     await peer.send(ResumeOffset(parts=len(output.digests)))
@@ -410,13 +419,43 @@ async def _receive_parts(
     return offer.size - offer.listing_size - received_bytes
 
 
-def _check_not_directory(path: str) -> None:
+def _check_not_directory(path: str, *, merge_into: str) -> None:
     """Raise `Conflict` if `path` is a directory, so that a sender cannot plant files in it."""
     if os.path.isdir(path):
         raise Conflict(
             f"cannot create {path}: a directory with that name already exists",
-            f"choose another path with -O, or write into it with --merge -O {shlex.quote(path)}",
+            "choose another path with -O, or write into it with"
+            f" --merge -O {shlex.quote(merge_into)}",
         )
+
+
+def _check_sender_name(name: str, *, accept_flags: str) -> None:
+    """Raise `UsageError` for a name that the user may not expect to receive, such as .bashrc."""
+    if name.startswith((".", "-")):
+        reason = "would be a hidden file" if name.startswith(".") else "looks like an option"
+        raise UsageError(
+            f"refusing to use the sender's file name: {name} {reason}",
+            f"to accept it, add {accept_flags}",
+        )
+
+
+def _check_top_level(listing: Listing, directory: PurePath) -> list[str]:
+    """Check each of several paths as if it had been sent alone, and return the paths to create."""
+    if not os.path.isdir(directory):
+        return [str(directory)]
+    paths: dict[bytes, str] = {}
+    for entry in listing.entries:
+        name, _, relative = entry.path.partition(b"/")
+        if isinstance(entry, SymlinkEntry):  # It must not reach the other files in `directory`.
+            if not relative:
+                raise ProtocolError(f"invalid symlink at the top level: {name!r}")
+            validate_symlink(SymlinkEntry(relative, entry.target))
+        if name not in paths:
+            flags = f"--merge -O {shlex.quote(str(directory))}"
+            _check_sender_name(decode_path(name), accept_flags=flags)
+            paths[name] = str(directory / decode_path(name))
+            _check_not_directory(paths[name], merge_into=str(directory))
+    return list(paths.values())
 
 
 def _resolve_output_path(
@@ -427,21 +466,19 @@ def _resolve_output_path(
     As with cp(1), if the destination is an existing directory, the output is placed inside it.
     """
     name = decode_path(offer.name)
-    if "/" in name or "\0" in name or name in (".", ".."):
+    if "/" in name or "\0" in name or name in (".", "..") or not (name or offer.listing_size):
         raise ProtocolError(f"invalid file name from the sender: {name!r}")
     if output is not None and merge and offer.listing_size:
         path = absolute_path(output)
+    elif not name and (output is None or os.path.isdir(output)):
+        path = absolute_path(output or ".")
     elif output is None or os.path.isdir(output):
         directory = output or ""
         path = absolute_path(os.path.join(directory, name))
-        if name.startswith((".", "-")):  # The user may not expect to receive, say, a .bashrc.
-            reason = "would be a hidden file" if name.startswith(".") else "looks like an option"
-            raise UsageError(
-                f"refusing to use the sender's file name: {name} {reason}",
-                f"to accept it, add -O {shlex.quote(os.path.join(directory or '.', name))}",
-            )
+        explicit_path = shlex.quote(os.path.join(directory or ".", name))
+        _check_sender_name(name, accept_flags=f"-O {explicit_path}")
         if offer.listing_size:
-            _check_not_directory(path)
+            _check_not_directory(path, merge_into=path)
         if output is None and os.path.lexists(path) and not overwrite:
             raise Conflict(
                 f"{path} already exists",

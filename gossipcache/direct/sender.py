@@ -6,13 +6,14 @@ import errno
 import os
 import time
 from bisect import bisect_right
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import accumulate, chain, cycle
 from pathlib import PurePath
 from typing import BinaryIO
 
+import msgspec
 import trio
 
 from gossipcache.client.api import RawProgressCallback
@@ -34,13 +35,13 @@ from gossipcache.protocol.messages.direct import (
 )
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
-from gossipcache.system.filesystem import DiskFile, encode_path
+from gossipcache.system.filesystem import DiskFile, FileStat, decode_path, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.ingest import make_source_changed_error, open_source_file
-from gossipcache.transfer.files.ingest_tree import scan_tree
-from gossipcache.transfer.files.listing import encode_listing
+from gossipcache.transfer.files.ingest_tree import ScannedEntry, ScannedTree, scan_tree
+from gossipcache.transfer.files.listing import DirectoryEntry, FileEntry, encode_listing
 from gossipcache.transfer.files.mtimes import pack_mtimes
-from gossipcache.transfer.merkle import hash_leaf
+from gossipcache.transfer.merkle import DIGEST_BYTES, hash_leaf
 
 _ZEROS = bytes(PART_SIZE_BYTES)
 
@@ -70,19 +71,19 @@ def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
 
 
 class SendSource:
-    """A file or directory to send, laid out as one contiguous byte stream."""
+    """The files and directories to send, laid out as one contiguous byte stream."""
 
     def __init__(
         self,
-        path: str,
+        paths: Sequence[str],
         *,
         follow_links: bool,
         stdin: BinaryIO | None = None,
         path_filter: PathFilter = ALL_PATHS,
     ) -> None:
-        """Scan `path`, or use `stdin` (from `spool_stdin`) if it is given.
+        """Scan `paths`, or use `stdin` (from `spool_stdin`) if it is given.
 
-        Raises `UsageError` or `NotPermitted` if the path cannot be sent.
+        Raises `UsageError` or `NotPermitted` if a path cannot be sent.
         """
         self._disk = disk = OsDisk()
         self._stdin = None if stdin is None else OsFile(os.dup(stdin.fileno()), PurePath("stdin"))
@@ -91,24 +92,18 @@ class SendSource:
         self.skipped: list[str] = []
         """Paths omitted from a directory, such as sockets, pipes and devices."""
         if self._stdin is not None:
-            path, files = "stdin", [(PurePath("stdin"), self._stdin.stat())]
-        elif (source := ImportSource.from_path(path)).is_directory:
-            tree = scan_tree(
-                disk, PurePath(path), follow_links=follow_links, path_filter=path_filter
-            )
+            files = [(PurePath("stdin"), self._stdin.stat())]
+        elif len(paths) > 1 or os.path.isdir(paths[0]):
+            scan = partial(scan_tree, disk, follow_links=follow_links, path_filter=path_filter)
+            tree = _scan_side_by_side(paths, scan) if len(paths) > 1 else scan(PurePath(paths[0]))
             self.listing, self.skipped = encode_listing(tree.draft_listing), tree.skipped
             times = tree.packed_mtimes
             entries = [tree.entries[entry.path] for entry in tree.draft_listing.files()]
             files = [(entry.path, entry.file_stat) for entry in entries]
         else:
-            real_path = PurePath(os.path.realpath(path))
-            file_stat = disk.stat(real_path)
-            if file_stat is None or not source.is_regular_file:
-                raise UsageError(
-                    f"cannot send {path}: not a regular file", "specify a file or directory"
-                )
-            files, times = [(real_path, file_stat)], pack_mtimes([file_stat.mtime_ns])
-        path_filter.check_applicable(path, is_directory=bool(self.listing))
+            files = [_stat_source(paths[0])]
+            times = pack_mtimes([files[0][1].mtime_ns])
+        path_filter.check_applicable(paths[0], is_directory=any(map(os.path.isdir, paths)))
         for file, _ in files:
             if self._stdin is None and not os.access(file, os.R_OK):
                 raise NotPermitted(
@@ -119,7 +114,7 @@ class SendSource:
         *self.file_offsets, self.size = accumulate(sizes, initial=len(self.listing))
         """The offset of each file in the content, and the total size."""
         self.offer = TransferOffer(
-            name=encode_path(os.path.basename(absolute_path(path)) or "root"),
+            name=b"" if len(paths) > 1 else b"stdin" if stdin else _get_base_name(paths[0]),
             size=self.size,
             disk_bytes=sum(
                 min(file_stat.size, file_stat.allocated_bytes) for _, file_stat in self.files
@@ -142,6 +137,51 @@ class SendSource:
         for path, file_stat in self.files:
             if self._stdin is None and self._disk.stat(path) != file_stat:
                 raise make_source_changed_error(path)
+
+
+def _get_base_name(path: str) -> bytes:
+    return encode_path(os.path.basename(absolute_path(path)) or "root")
+
+
+def _stat_source(path: str) -> tuple[PurePath, FileStat]:
+    """Return the real path and the status of a regular file or directory."""
+    source = ImportSource.from_path(path)
+    real_path = PurePath(os.path.realpath(path))
+    file_stat = OsDisk().stat(real_path)
+    if file_stat is None or not (source.is_regular_file or source.is_directory):
+        raise UsageError(f"cannot send {path}: not a regular file", "specify a file or directory")
+    return real_path, file_stat
+
+
+def _scan_side_by_side(
+    paths: Sequence[str], scan: Callable[[PurePath], ScannedTree]
+) -> ScannedTree:
+    """Build a tree whose top level holds each of `paths` under its base name."""
+    by_name: dict[bytes, str] = {}
+    for path in paths:
+        if (name := _get_base_name(path)) in by_name:
+            raise UsageError(
+                f"cannot send both {by_name[name]} and {path}: the receiver would save both as"
+                f" {decode_path(name)}",
+                "send them separately, or send a directory that contains both",
+            )
+        by_name[name] = path
+    tree = ScannedTree()
+    for name, path in by_name.items():
+        real_path, file_stat = _stat_source(path)
+        if file_stat.kind == "file":
+            is_executable = bool(file_stat.mode & 0o100)
+            file = FileEntry(name, file_stat.size, is_executable, bytes(DIGEST_BYTES))
+            tree.entries[name] = ScannedEntry(file, real_path, file_stat)
+            continue
+        subtree = scan(PurePath(path))
+        tree.skipped.extend(subtree.skipped)
+        if not subtree.entries:
+            tree.entries[name] = ScannedEntry(DirectoryEntry(name), real_path, file_stat)
+        for relative, found in subtree.entries.items():
+            entry = msgspec.structs.replace(found.entry, path=name + b"/" + relative)
+            tree.entries[entry.path] = ScannedEntry(entry, found.path, found.file_stat)
+    return tree
 
 
 class SourceReader:

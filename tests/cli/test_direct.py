@@ -26,6 +26,9 @@ from tests.cli.conftest import RunCli
         (("send", "missing"), "missing"),
         (("send", "/etc/passwd", "me@build-7:"), "me@build-7:"),
         (("send", "/dev/null"), "/dev/null"),
+        (("send", "/etc/passwd", "/dev/null"), "/dev/null"),
+        (("send", "/etc/passwd", "/usr/bin/passwd"), "/usr/bin/passwd"),
+        (("send", "/etc/passwd", "-"), "stdin"),
         (("send", "/etc/passwd", "--listen", "host.invalid:1"), "host.invalid"),
     ],
 )

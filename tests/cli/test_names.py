@@ -218,7 +218,9 @@ def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
 
 
 def test_send_offers_only_selected_files(source: Path) -> None:
-    sent = SendSource(str(source), follow_links=False, path_filter=PathFilter(("sub",), ("*.txt",)))
+    sent = SendSource(
+        [str(source)], follow_links=False, path_filter=PathFilter(("sub",), ("*.txt",))
+    )
     assert [path.name for path, _ in sent.files] == ["c.json"]
 
 

@@ -57,6 +57,7 @@ from gossipcache.protocol.messages.direct import (
 )
 from gossipcache.system.disk import OsDirHandle, OsDisk, OsFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
+from gossipcache.transfer.files.listing import SymlinkEntry, build_listing, encode_listing
 
 LIMIT_S = 20.0
 Progress = Callable[[dict[str, Any]], None]
@@ -123,7 +124,7 @@ class ListeningSide:
 
 
 def send(path: Path, progress: Progress = ignore, **options: Any) -> ListeningSide:
-    send_source = SendSource(str(path), follow_links=False)
+    send_source = SendSource([str(path)], follow_links=False)
     return ListeningSide(partial(run_sender, source=send_source, progress=progress), **options)
 
 
@@ -418,7 +419,7 @@ def test_sender_connects_to_listening_receiver(tmp_path: Path) -> None:
     output = str(tmp_path / "copy")
     receiver = ListeningSide(partial(run_receiver, output=output, options=options, progress=ignore))
     session = partial(
-        run_sender, source=SendSource(str(tmp_path / "file"), follow_links=False), progress=ignore
+        run_sender, source=SendSource([str(tmp_path / "file")], follow_links=False), progress=ignore
     )
     assert connect_and_run(receiver.code, session, ignore, "") == "127.0.0.1"
     assert receiver.result()["size"] == 10
@@ -438,7 +439,7 @@ def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
     receiver = ListeningSide(
         partial(run_receiver, output=output, options=options, progress=ignore), at_once=1
     )
-    send_source = SendSource(str(tmp_path / "file"), follow_links=False)
+    send_source = SendSource([str(tmp_path / "file")], follow_links=False)
     connect_and_run(
         receiver.code, partial(run_sender, source=send_source, progress=break_once), ignore, ""
     )
@@ -502,10 +503,10 @@ def test_output_defaults_to_name_from_sender(
     assert sorted(os.listdir(here)) == [".bashrc", "file"]
 
 
-@pytest.mark.parametrize("name", [b"..", b"a/b", b"a\0"])
+@pytest.mark.parametrize("name", [b"", b"..", b"a/b", b"a\0"])
 def test_path_traversal_in_offered_name_is_rejected(tmp_path: Path, name: bytes) -> None:
     write_random_file(tmp_path / "file", 10)
-    send_source = SendSource(str(tmp_path / "file"), follow_links=False)
+    send_source = SendSource([str(tmp_path / "file")], follow_links=False)
     send_source.offer = msgspec.structs.replace(send_source.offer, name=name)
     sender = ListeningSide(partial(run_sender, source=send_source, progress=ignore), ttl_s=0.5)
     with pytest.raises(ProtocolError, match="invalid file name"):
@@ -574,7 +575,7 @@ def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> Non
     )
 
     def send_from(home: str, progress: Progress = ignore) -> None:
-        send_source = SendSource(str(tmp_path / "file"), follow_links=False)
+        send_source = SendSource([str(tmp_path / "file")], follow_links=False)
         connect_and_run(
             receiver.code,
             partial(run_sender, source=send_source, progress=progress),
@@ -674,7 +675,7 @@ def test_send_times_out_when_receiver_freezes(
         thawed.wait(LIMIT_S)
 
     receiver = ListeningSide(freeze)
-    send_source = SendSource(str(tmp_path / "file"), follow_links=False)
+    send_source = SendSource([str(tmp_path / "file")], follow_links=False)
     with pytest.raises(TimedOut):
         connect_and_run(
             receiver.code, partial(run_sender, source=send_source, progress=ignore), ignore, ""
@@ -820,3 +821,79 @@ def test_connect_omits_firewall_hint_when_connection_is_reset(tmp_path: Path) ->
         with pytest.raises(NodeUnreachable) as raised:
             connect_and_run(code, session, ignore, "check the firewall")
     assert "firewall" not in raised.value.hint
+
+
+def send_several(*paths: Path) -> ListeningSide:
+    source = SendSource([str(path) for path in paths], follow_links=False)
+    return ListeningSide(partial(run_sender, source=source, progress=ignore))
+
+
+@pytest.mark.parametrize("output", [None, ".", "new"])
+def test_get_saves_several_paths_side_by_side(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, output: str | None
+) -> None:
+    for directory in ("deep/shards", "empty", "work"):
+        (tmp_path / directory).mkdir(parents=True)
+    shard = write_random_file(tmp_path / "deep/shards/1", PART_SIZE_BYTES + 1)
+    (tmp_path / "deep/shards/latest").symlink_to("1")
+    program = write_random_file(tmp_path / "program", 10)
+    (tmp_path / "program").chmod(0o755)
+    (tmp_path / "run").symlink_to("program")
+    monkeypatch.chdir(tmp_path / "work")
+    get(send_several(tmp_path / "run", tmp_path / "deep/shards", tmp_path / "empty").code, output)
+    target = Path(output or ".")
+    found = sorted(str(path.relative_to(target)) for path in target.rglob("*"))
+    assert found == ["empty", "run", "shards", "shards/1", "shards/latest"]
+    assert (target / "run").read_bytes() == program
+    assert (target / "run").lstat().st_mode & 0o777 == 0o755
+    assert (target / "shards/latest").read_bytes() == shard
+
+
+@pytest.mark.parametrize(("name", "error"), [("project", Conflict), (".ssh", UsageError)])
+def test_get_requires_merge_when_one_of_several_paths_is_unsafe(
+    tmp_path: Path, name: str, error: type[Exception]
+) -> None:
+    (tmp_path / name).mkdir()
+    (tmp_path / name / "hook").touch()
+    (tmp_path / "file").touch()
+    work = tmp_path / "work"
+    (work / "project").mkdir(parents=True)
+    sender = send_several(tmp_path / "file", tmp_path / name)
+    with pytest.raises(error):
+        get(sender.code, work, overwrite=True)
+    assert list(work.rglob("*")) == [work / "project"]
+    get(sender.code, work, merge=True)
+    assert (work / name / "hook").exists()
+
+
+def test_get_writes_none_of_several_paths_when_one_exists(tmp_path: Path) -> None:
+    work = tmp_path / "work"
+    work.mkdir()
+    (work / "b").write_text("mine")
+    data = [write_random_file(tmp_path / name, 10) for name in "ab"]
+    sender = send_several(tmp_path / "a", tmp_path / "b")
+    with pytest.raises(Conflict):
+        get(sender.code, work)
+    assert os.listdir(work) == ["b"]
+    get(sender.code, work, overwrite=True)
+    assert [(work / name).read_bytes() for name in "ab"] == data
+
+
+@pytest.mark.parametrize(("path", "target"), [(b"key", b".ssh/id"), (b"a/key", b"../.ssh/id")])
+def test_get_rejects_symlink_when_it_leaves_one_of_several_paths(
+    tmp_path: Path, path: bytes, target: bytes
+) -> None:
+    listing = encode_listing(build_listing([SymlinkEntry(path, target)]))
+    size = len(listing)
+    offer = TransferOffer(
+        name=b"", size=size, disk_bytes=0, listing_size=size, executable=False, times=b""
+    )
+
+    async def offer_symlink(peer: PeerConnection) -> None:
+        await peer.send(offer, listing)
+        with suppress(ConnectionLost):
+            await peer.receive(ResumeOffset)
+
+    with pytest.raises(ProtocolError):
+        get(ListeningSide(offer_symlink).code, tmp_path)
+    assert os.listdir(tmp_path) == []

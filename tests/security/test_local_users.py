@@ -87,7 +87,7 @@ def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
         (tmp_path / folder / "file").write_text(text)
     disk, shared = OsDisk(), tmp_path / "shared"
     found = scan_tree(disk, shared, follow_links=False)
-    parcel = SendSource(str(shared), follow_links=False)
+    parcel = SendSource([str(shared)], follow_links=False)
     (shared / "open").rename(tmp_path / "before")
     (shared / "open").symlink_to(tmp_path / "private")
     parts = serialize_tree(disk, shared, found, follow_links=False)

@@ -36,8 +36,8 @@ ByteCount = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
     """The sender's description of the content. For a directory, the listing follows."""
 
-    name: Annotated[bytes, Meta(min_length=1, max_length=255)]
-    """The name of the file or directory."""
+    name: Annotated[bytes, Meta(max_length=255)]
+    """The name of the file or directory. Empty for several, which form the listing's top level."""
     size: ByteCount
     """The length of the content. For a directory, this is the listing followed by all files."""
     disk_bytes: ByteCount
