@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -74,6 +75,9 @@ def send_command(
 
     The transfer is encrypted, and the transfer code works only for the first receiver that uses it.
     If the connection drops, the receiver can run the same command again to resume.
+
+    Stdin is sent as it arrives, and only its last 64 MiB can be sent again. A producer that crashes
+    looks like the end of the input, so check its exit code too.
     """
     if "-" in paths and len(paths) > 1:
         raise UsageError("cannot send stdin together with other paths", "send them separately")
@@ -103,16 +107,24 @@ def _run_sender(
     path_filter: PathFilter,
     ttl_s: float,
 ) -> None:
+    from gossipcache.client.sources import check_stdin_not_at_eof
     from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
-    from gossipcache.direct.sender import SendSource, run_sender, spool_stdin
+    from gossipcache.direct.sender import SendSource, StreamSource, run_sender, run_stream_sender
 
+    is_stdin = paths == ("-",)
+    source: SendSource | StreamSource
     with options.create_progress_bar("send") as bar:
-        stdin = spool_stdin(bar) if paths == ("-",) else None
-        source = SendSource(paths, follow_links=follow_links, stdin=stdin, path_filter=path_filter)
-        if source.skipped:
-            skipped = format_truncated_list(source.skipped, MAX_PATHS_IN_MESSAGE)
-            options.warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
-        session = partial(run_sender, source=source, progress=bar)
+        if is_stdin:
+            path_filter.check_applicable("stdin", is_directory=False)
+            check_stdin_not_at_eof()
+            source = StreamSource(0)
+            session = partial(run_stream_sender, source=source, progress=bar)
+        else:
+            source = SendSource(paths, follow_links=follow_links, path_filter=path_filter)
+            if source.skipped:
+                skipped = format_truncated_list(source.skipped, MAX_PATHS_IN_MESSAGE)
+                options.warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
+            session = partial(run_sender, source=source, progress=bar)
         if code is not None:
             hint = "omit --to, so that the receiver connects to this machine instead"
             receiver = connect_and_run(
@@ -123,7 +135,7 @@ def _run_sender(
                 home=str(options.home.path),
             )
         else:
-            if stdin is not None:
+            if is_stdin:
                 options.notify(
                     "note: the file will be saved as 'stdin' unless the receiver passes -O"
                 )
@@ -133,9 +145,10 @@ def _run_sender(
                 options.notify,
                 partial(_print_remote_command, options, "get {}"),
                 ttl_s,
+                max_sessions=1 if is_stdin else math.inf,
             )
     size = source.size
-    name = "stdin" if stdin else format_truncated_list(paths, MAX_PATHS_IN_MESSAGE)
+    name = "stdin" if is_stdin else format_truncated_list(paths, MAX_PATHS_IN_MESSAGE)
     options.print_result(
         {
             "paths": [path if path == "-" else os.path.abspath(path) for path in paths],

@@ -20,6 +20,7 @@ from pathlib import PurePath
 from typing import Any
 
 import trio
+from blake3 import blake3
 
 from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.exports import MISSING_MTIMES_WARNING, check_destination
@@ -102,7 +103,7 @@ class PartialDownload:
             with closing(self.file):
                 self._staging_dir.remove(_CONTENT_FILE_NAME)
             self.file = self._open_and_lock_content(target)
-        missing = min(offer.size, offer.disk_bytes) - self.file.size()
+        missing = min(offer.size or 0, offer.disk_bytes) - self.file.size()
         if missing > (free := self._disk.free_bytes(directory)):
             if not self.file.size():
                 self.remove()
@@ -128,7 +129,7 @@ class PartialDownload:
     def _open_or_create(self, name: str) -> OsFile:
         return self._staging_dir.open(name, "write" if self._staging_dir.stat(name) else "create")
 
-    def rearrange_for_listing(self, listing: bytes, size: int) -> None:
+    def rearrange_for_listing(self, listing: bytes, size: int | None) -> None:
         """Rearrange the partial download to match a new `listing` and content `size`.
 
         When a file is added, removed or resized, the offsets of all later files change. It is safe
@@ -144,7 +145,8 @@ class PartialDownload:
                 saved.write_at(0, memoryview(listing))
                 saved.truncate(len(listing))
         self.file.write_at(0, memoryview(listing))
-        self.file.truncate(min(self.file.size(), size))
+        if size is not None:
+            self.file.truncate(min(self.file.size(), size))
 
     def write(self, offset: int, data: memoryview) -> None:
         """Write `data` at `offset`, replacing old data and leaving holes for runs of zeros."""
@@ -225,7 +227,7 @@ async def run_receiver(
     """
     started = time.monotonic()
     offer = await peer.receive(TransferOffer)
-    if offer.listing_size > min(offer.size, MAX_LISTING_BYTES):
+    if offer.listing_size > min(offer.size or 0, MAX_LISTING_BYTES):
         raise ProtocolError("directory listing is too long")
     target = PurePath(_resolve_output_path(offer, output, overwrite=options.overwrite, merge=merge))
     listing = await peer.receive_bytes(offer.listing_size)
@@ -239,12 +241,12 @@ async def run_receiver(
     with closing(PartialDownload(target, offer)) as download:
         try:
             await trio.to_thread.run_sync(download.rearrange_for_listing, listing, offer.size)
-            resumed_bytes = await _receive_parts(peer, offer, download, progress)
+            size, resumed_bytes = await _receive_parts(peer, offer, download, progress)
             for path in new_paths:  # A directory may have appeared during the transfer.
                 _check_not_directory(path, merge_into=path if offer.name else str(target))
             content = ContentFile(
                 download.file,
-                offer.size,
+                size,
                 offer.listing_size,
                 is_tree=offer.listing_size > 0,
                 is_temporary=True,
@@ -259,7 +261,7 @@ async def run_receiver(
     await peer.send_final_message(TransferAck())  # The output is complete even if this fails.
     return {
         "path": str(target),
-        "size": offer.size,
+        "size": size,
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
         "sender": peer.name,
@@ -290,11 +292,16 @@ class StreamOutput:
         self.size = 0
         """The number of bytes written so far."""
         self.digests: list[bytes] = []
-        """The digests of the parts written so far."""
+        """The digests of the parts written so far. The last part may be incomplete."""
+        self._hasher = blake3()
 
     def write(self, part: memoryview) -> None:
-        """Append the next part."""
-        self.digests.append(hash_leaf(part))
+        """Append data, which must not cross the end of a part."""
+        if self.size % PART_SIZE_BYTES:
+            self.digests.pop()
+        else:
+            self._hasher.reset()
+        self.digests.append(self._hasher.update(part).digest())
         unwritten = part
         while unwritten:
             count = os.write(self._descriptor, unwritten)
@@ -319,14 +326,14 @@ async def run_stream_receiver(
             "use -O PATH to save to disk, or have the sender run 'tar c DIR | gossipcache send -'",
         )
     resumed_bytes = output.size
-    await peer.send(ResumeOffset(parts=len(output.digests)))
+    await peer.send(ResumeOffset(size=output.size))
     for digest in output.digests:
         await peer.send(PartDigest(digest=digest))
     buffer = memoryview(bytearray(PART_SIZE_BYTES))
     position = output.size
     part_or_end: Any = PartHeader | EndOfTransfer
     while isinstance(message := await peer.receive(part_or_end), PartHeader):
-        if message.offset != position or position + message.size > offer.size:
+        if message.offset != position or _exceeds_offer(message, offer):
             raise SourceChanged(
                 "cannot resume the transfer: the sender's content has changed",
                 "discard the partial output and start the transfer again",
@@ -345,12 +352,16 @@ async def run_stream_receiver(
     await peer.send_final_message(TransferAck())
     return {
         "path": output.name,
-        "size": offer.size,
+        "size": position,
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
         "sender": peer.name,
         "warnings": [],
     }
+
+
+def _exceeds_offer(header: PartHeader, offer: TransferOffer) -> bool:
+    return offer.size is not None and header.offset + header.size > offer.size
 
 
 def _check_transfer_complete(message: EndOfTransfer, position: int, offer: TransferOffer) -> None:
@@ -360,7 +371,7 @@ def _check_transfer_complete(message: EndOfTransfer, position: int, offer: Trans
             f"the sender aborted the transfer: {message.problem}",
             "fix the problem on the sending machine, then start a new transfer",
         )
-    if position != offer.size:
+    if position != message.size or offer.size not in (None, position):
         raise ProtocolError("the transfer ended before all data was sent")
 
 
@@ -377,14 +388,14 @@ async def _receive_parts(
     offer: TransferOffer,
     download: PartialDownload,
     progress: RawProgressCallback,
-) -> int:
+) -> tuple[int, int]:
     """Tell the sender which parts we already have, and receive the rest.
 
-    Returns the number of bytes that did not need to be sent again.
+    Returns the size of the content, and the number of bytes that did not need to be sent again.
     """
     existing_bytes = download.file.size()
     existing_offsets = range(offer.listing_size, existing_bytes, PART_SIZE_BYTES)
-    await peer.send(ResumeOffset(parts=len(existing_offsets)))
+    await peer.send(ResumeOffset(size=existing_bytes - offer.listing_size))
     for index, offset in enumerate(existing_offsets):
         await peer.send(PartDigest(digest=download.hash_part(offset)))
         progress(
@@ -399,8 +410,12 @@ async def _receive_parts(
         while isinstance(message := await peer.receive(part_or_end), PartHeader):
             end = message.offset + message.size
             # The sender may skip only the parts that we already have.
-            if not position <= message.offset <= max(position, existing_bytes) or end > offer.size:
+            is_in_order = position <= message.offset <= max(position, existing_bytes)
+            if not is_in_order or _exceeds_offer(message, offer):
                 raise ProtocolError("part is out of order or out of range")
+            if offer.size is None and message.offset < existing_bytes:
+                existing_bytes = message.offset  # A stream replaces everything that follows.
+                download.file.truncate(existing_bytes)
             if not message.is_hole:
                 buffer = next(buffers)[: message.size]
                 await peer.receive_into(buffer)
@@ -414,9 +429,11 @@ async def _receive_parts(
             peer.transferred_bytes += message.size
             progress(make_progress_event("get", position, offer.size))
         write_worker.wait()
-    _check_transfer_complete(message, max(position, existing_bytes), offer)
-    download.file.truncate(offer.size)  # Trailing zeros were skipped.
-    return offer.size - offer.listing_size - received_bytes
+    # The data of an earlier attempt may extend past the end of a stream.
+    size = max(position, min(existing_bytes, message.size))
+    _check_transfer_complete(message, size, offer)
+    download.file.truncate(size)  # Trailing zeros were skipped.
+    return size, size - offer.listing_size - received_bytes
 
 
 def _check_not_directory(path: str, *, merge_into: str) -> None:

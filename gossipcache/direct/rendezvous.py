@@ -150,6 +150,10 @@ class PeerConnection:
 
         # A slow peer and a frozen peer both block the write, so we use heartbeats to tell them
         # apart.
+        await self.run_while_connected(write)
+
+    async def run_while_connected(self, work: Callable[[], Awaitable[R]]) -> R:
+        """Run `work`, which must not receive. Raises `ConnectionLost` if heartbeats stop."""
         failure: ConnectionLost = self._make_timeout_error()
 
         async def watch_heartbeats() -> None:
@@ -162,7 +166,7 @@ class PeerConnection:
             scope.cancel()
 
         with trio.CancelScope() as scope:
-            return await run_with_background(watch_heartbeats, write)
+            return await run_with_background(watch_heartbeats, work)
         raise failure
 
     async def send_final_message(self, message: Message) -> None:
@@ -228,7 +232,7 @@ class PeerConnection:
         raise self._make_timeout_error()
 
 
-def make_progress_event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
+def make_progress_event(phase: str, done_bytes: int, total_bytes: int | None) -> dict[str, Any]:
     """Build a progress event in the format of the control API."""
     return {"phase": phase, "done_bytes": done_bytes, "total_bytes": total_bytes}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import time
 from bisect import bisect_right
@@ -11,16 +10,15 @@ from contextlib import closing
 from functools import partial
 from itertools import accumulate, chain, cycle
 from pathlib import PurePath
-from typing import BinaryIO
 
 import msgspec
 import trio
 
 from gossipcache.client.api import RawProgressCallback
-from gossipcache.client.exports import open_scratch_file
-from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
+from gossipcache.client.sources import ImportSource
 from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection, make_progress_event
-from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
+from gossipcache.direct.replay import ReplayBuffer
+from gossipcache.errors import GossipcacheError, NotPermitted, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.units import format_size
@@ -34,7 +32,7 @@ from gossipcache.protocol.messages.direct import (
     TransferOffer,
 )
 from gossipcache.system.concurrency import run_in_thread
-from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile, FileStat, decode_path, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.ingest import make_source_changed_error, open_source_file
@@ -46,30 +44,6 @@ from gossipcache.transfer.merkle import DIGEST_BYTES, hash_leaf
 _ZEROS = bytes(PART_SIZE_BYTES)
 
 
-def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
-    """Copy stdin to a temporary file, so that it can be sent again after a reconnect.
-
-    Raises `NoSpace` if the temporary directory fills up.
-    """
-    check_stdin_not_at_eof()
-    file, size = open_scratch_file(), 0
-    try:
-        while part := os.read(0, PART_SIZE_BYTES):
-            size += len(part)
-            while part:
-                part = part[file.write(part) :]
-            progress({"phase": "read", "done_bytes": size, "total_bytes": None})
-    except OSError as error:
-        file.close()
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            raise
-        raise NoSpace(
-            f"cannot buffer stdin: the disk is full after {format_size(size)}",
-            "set TMPDIR to a directory with more free space (the default is /var/tmp)",
-        ) from error
-    return file
-
-
 class SendSource:
     """The files and directories to send, laid out as one contiguous byte stream."""
 
@@ -78,22 +52,18 @@ class SendSource:
         paths: Sequence[str],
         *,
         follow_links: bool,
-        stdin: BinaryIO | None = None,
         path_filter: PathFilter = ALL_PATHS,
     ) -> None:
-        """Scan `paths`, or use `stdin` (from `spool_stdin`) if it is given.
+        """Scan `paths`.
 
         Raises `UsageError` or `NotPermitted` if a path cannot be sent.
         """
         self._disk = disk = OsDisk()
-        self._stdin = None if stdin is None else OsFile(os.dup(stdin.fileno()), PurePath("stdin"))
         self.listing = times = b""
         """The encoded listing that precedes a directory's files. Empty for a single file."""
         self.skipped: list[str] = []
         """Paths omitted from a directory, such as sockets, pipes and devices."""
-        if self._stdin is not None:
-            files = [(PurePath("stdin"), self._stdin.stat())]
-        elif len(paths) > 1 or os.path.isdir(paths[0]):
+        if len(paths) > 1 or os.path.isdir(paths[0]):
             scan = partial(scan_tree, disk, follow_links=follow_links, path_filter=path_filter)
             tree = _scan_side_by_side(paths, scan) if len(paths) > 1 else scan(PurePath(paths[0]))
             self.listing, self.skipped = encode_listing(tree.draft_listing), tree.skipped
@@ -105,7 +75,7 @@ class SendSource:
             times = pack_mtimes([files[0][1].mtime_ns])
         path_filter.check_applicable(paths[0], is_directory=any(map(os.path.isdir, paths)))
         for file, _ in files:
-            if self._stdin is None and not os.access(file, os.R_OK):
+            if not os.access(file, os.R_OK):
                 raise NotPermitted(
                     f"cannot read {file}: permission denied", "check its owner and permissions"
                 )
@@ -114,7 +84,7 @@ class SendSource:
         *self.file_offsets, self.size = accumulate(sizes, initial=len(self.listing))
         """The offset of each file in the content, and the total size."""
         self.offer = TransferOffer(
-            name=b"" if len(paths) > 1 else b"stdin" if stdin else _get_base_name(paths[0]),
+            name=b"" if len(paths) > 1 else _get_base_name(paths[0]),
             size=self.size,
             disk_bytes=sum(
                 min(file_stat.size, file_stat.allocated_bytes) for _, file_stat in self.files
@@ -128,14 +98,12 @@ class SendSource:
 
     def open_file(self, index: int) -> DiskFile:
         """Open `files[index]` for reading. Raises `SourceChanged` or `NotPermitted`."""
-        if self._stdin is not None:
-            return OsFile(os.dup(self._stdin.fileno()), PurePath("stdin"))
         return open_source_file(self._disk, *self.files[index])
 
     def check_unchanged(self) -> None:
         """Raise `SourceChanged` if any file has changed since it was scanned."""
         for path, file_stat in self.files:
-            if self._stdin is None and self._disk.stat(path) != file_stat:
+            if self._disk.stat(path) != file_stat:
                 raise make_source_changed_error(path)
 
 
@@ -264,7 +232,7 @@ async def run_sender(
     Raises `SourceChanged`, `NotPermitted` or `ConnectionLost`.
     """
     await peer.send(source.offer, source.listing)
-    resumed_parts = (await peer.receive(ResumeOffset)).parts
+    resumed_parts = -(-(await peer.receive(ResumeOffset)).size // PART_SIZE_BYTES)
     offsets = range(len(source.listing), source.size, PART_SIZE_BYTES)
     missing = []
     # Read in a thread, because a part can span many files and heartbeats must continue.
@@ -286,23 +254,95 @@ async def run_sender(
         try:
             while item := await run_in_thread(lambda: next(parts, None)):
                 offset, part = item
-                # Comparing memoryviews is slow, so test the first byte and then compare a copy.
-                is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
-                message = PartHeader(offset=offset, size=len(part), is_hole=is_hole)
-                await peer.send(message, b"" if is_hole else part)
-                peer.transferred_bytes += len(part)
+                await _send_part(peer, offset, part)
                 progress(make_progress_event("send", offset + len(part), source.size))
         except (SourceChanged, NotPermitted) as error:
-            # The message may contain a file name that is not valid Unicode.
-            problem = error.message.encode(errors="replace").decode()
-            await peer.send_final_message(EndOfTransfer(problem=problem))
+            await _abort_transfer(peer, error)
             raise
         finally:
             parts.close()
+    return await _finish_transfer(peer, source)
+
+
+class StreamSource(ReplayBuffer):
+    """A stream to send, such as stdin. Only one session may use it at a time."""
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__(descriptor)
+        self.offer = TransferOffer(
+            name=b"stdin", size=None, disk_bytes=0, listing_size=0, executable=False, times=b""
+        )
+        self.completion_lock = trio.Semaphore(1)
+
+
+async def run_stream_sender(
+    peer: PeerConnection, source: StreamSource, progress: RawProgressCallback
+) -> str:
+    """Send `source` to `peer` as its data arrives, and return the peer's name.
+
+    Raises:
+        SourceChanged: If the stream is unreadable, or the peer lacks data that we have discarded.
+        ConnectionLost: If the peer disconnects.
+    """
+
+    async def wait_for_data() -> None:
+        while position == source.size and not source.is_at_eof:
+            await trio.to_thread.run_sync(source.fill)
+
+    await peer.send(source.offer)
+    try:
+        position = await _negotiate_stream_offset(peer, source)
+        while position < source.size or not source.is_at_eof:
+            await peer.run_while_connected(wait_for_data)
+            if part := source.get_part(position):
+                await _send_part(peer, position, part)
+                position += len(part)
+                progress(make_progress_event("send", position, None))
+    except SourceChanged as error:
+        await _abort_transfer(peer, error)
+        raise
+    return await _finish_transfer(peer, source)
+
+
+async def _negotiate_stream_offset(peer: PeerConnection, source: StreamSource) -> int:
+    """Return the length of the receiver's data that matches the stream."""
+    position = held_bytes = (await peer.receive(ResumeOffset)).size
+    for offset in range(0, held_bytes, PART_SIZE_BYTES):
+        digest = (await peer.receive(PartDigest)).digest
+        size = min(PART_SIZE_BYTES, held_bytes - offset)
+        if offset < position and not (
+            offset + size <= source.size and source.part_matches_digest(offset, size, digest)
+        ):
+            position = offset
+    if position < source.start:
+        raise SourceChanged(
+            f"cannot resume the stream at {format_size(position)}: the sender has already"
+            f" discarded the first {format_size(source.start)}",
+            "start a new transfer, or save the stream to a file and send that",
+        )
+    return position
+
+
+async def _send_part(peer: PeerConnection, offset: int, part: memoryview) -> None:
+    # Comparing memoryviews is slow, so test the first byte and then compare a copy.
+    is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
+    header = PartHeader(offset=offset, size=len(part), is_hole=is_hole)
+    await peer.send(header, b"" if is_hole else part)
+    peer.transferred_bytes += len(part)
+
+
+async def _abort_transfer(peer: PeerConnection, error: GossipcacheError) -> None:
+    # The message may contain a file name that is not valid Unicode.
+    problem = error.message.encode(errors="replace").decode()
+    await peer.send_final_message(EndOfTransfer(size=0, problem=problem))
+
+
+async def _finish_transfer(peer: PeerConnection, source: SendSource | StreamSource) -> str:
+    """Wait for the receiver to confirm the output, and return its name."""
     peer.is_content_sent = True
     await source.completion_lock.acquire()
     try:
-        await peer.send(EndOfTransfer(problem=""))
+        await peer.send(EndOfTransfer(size=source.size, problem=""))
         await peer.receive(TransferAck)
     except BaseException:
         source.completion_lock.release()

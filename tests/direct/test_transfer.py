@@ -16,14 +16,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 import pytest
 
 from gossipcache.auth.invites import TransferCode, parse_transfer_code
 from gossipcache.direct import receiver as receiving
-from gossipcache.direct import rendezvous
+from gossipcache.direct import rendezvous, replay
 from gossipcache.direct import sender as sending
 from gossipcache.direct.receiver import StreamOutput, run_receiver, run_stream_receiver
 from gossipcache.direct.rendezvous import (
@@ -34,7 +34,7 @@ from gossipcache.direct.rendezvous import (
     connect_and_run,
     listen_and_run,
 )
-from gossipcache.direct.sender import SendSource, run_sender
+from gossipcache.direct.sender import SendSource, StreamSource, run_sender, run_stream_sender
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -556,7 +556,7 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
 
     async def steal(peer: PeerConnection) -> None:
         await peer.receive(TransferOffer)
-        await peer.send(ResumeOffset(parts=0))
+        await peer.send(ResumeOffset(size=0))
         await peer.receive_bytes((await peer.receive(PartHeader)).size)
         await peer.receive(EndOfTransfer)
 
@@ -671,7 +671,7 @@ def test_send_times_out_when_receiver_freezes(
     async def freeze(peer: PeerConnection) -> None:
         await peer.receive(TransferOffer)
         monkeypatch.setattr(rendezvous, "CONNECT_TIMEOUT_S", 0.1)
-        await peer.send(ResumeOffset(parts=0))
+        await peer.send(ResumeOffset(size=0))
         thawed.wait(LIMIT_S)
 
     receiver = ListeningSide(freeze)
@@ -897,3 +897,147 @@ def test_get_rejects_symlink_when_it_leaves_one_of_several_paths(
     with pytest.raises(ProtocolError):
         get(ListeningSide(offer_symlink).code, tmp_path)
     assert os.listdir(tmp_path) == []
+
+
+@pytest.fixture
+def small_replay_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replay, "REPLAY_WINDOW_BYTES", 2 * PART_SIZE_BYTES)
+
+
+@pytest.fixture
+def stdin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[bytes], int]]:
+    """Provide a function that returns a descriptor from which the given bytes can be read."""
+
+    def open_with(data: bytes) -> int:
+        path = tmp_path_factory.mktemp("stdin") / "data"
+        path.write_bytes(data)
+        return stack.enter_context(path.open("rb")).fileno()
+
+    with ExitStack() as stack:
+        yield open_with
+
+
+@pytest.fixture
+def pipe() -> Iterator[tuple[BinaryIO, BinaryIO]]:
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb", buffering=0) as reader, open(write_end, "wb", buffering=0) as writer:
+        yield reader, writer
+
+
+def send_stream(descriptor: int, progress: Progress = ignore) -> ListeningSide:
+    session = partial(run_stream_sender, source=StreamSource(descriptor), progress=progress)
+    return ListeningSide(session, at_once=1)
+
+
+def get_stream(code: TransferCode, descriptor: int, progress: Progress = ignore) -> dict[str, Any]:
+    output = StreamOutput(descriptor, "-")
+    session = partial(run_stream_receiver, output=output, progress=progress)
+    return connect_and_run(code, session, ignore, "")
+
+
+def disconnect_once_after(size: int) -> Progress:
+    disconnects = iter([True])
+
+    def progress(event: dict[str, Any]) -> None:
+        if event["done_bytes"] >= size and next(disconnects, False):
+            raise ConnectionLost("simulated")
+
+    return progress
+
+
+@pytest.mark.parametrize("size", [0, 1, 2 * PART_SIZE_BYTES, 5 * PART_SIZE_BYTES + 1])
+@pytest.mark.usefixtures("small_replay_window")
+def test_stream_is_saved_to_file(tmp_path: Path, stdin: Callable[[bytes], int], size: int) -> None:
+    data = os.urandom(size // 2).ljust(size, b"\0")
+    sender = send_stream(stdin(data))
+    assert get(sender.code, tmp_path)["size"] == size
+    assert (tmp_path / "stdin").read_bytes() == data
+    sender.result()
+
+
+def test_stream_flows_before_eof_and_resumes_inside_part(
+    tmp_path: Path, pipe: tuple[BinaryIO, BinaryIO], idle_timeout_s: float
+) -> None:
+    reader, writer = pipe
+    sender = send_stream(reader.fileno(), disconnect_once_after(6))
+    received: queue.Queue[dict[str, Any]] = queue.Queue()
+    with open(tmp_path / "copy", "wb") as copy, ThreadPoolExecutor() as pool, writer:
+        result = pool.submit(get_stream, sender.code, copy.fileno(), received.put)
+        for word in (b"one", b"two", b"three"):
+            writer.write(word)
+            received.get(timeout=LIMIT_S)
+            assert (tmp_path / "copy").read_bytes().endswith(word)
+        time.sleep(1.5 * idle_timeout_s)  # An idle producer must not cause a timeout.
+        writer.close()
+        assert result.result()["resumed_bytes"] == 6
+    assert (tmp_path / "copy").read_bytes() == b"onetwothree"
+    sender.result()
+    assert len(sender.messages) == 1
+
+
+@pytest.mark.usefixtures("small_replay_window")
+def test_stream_resumes_when_start_was_discarded(
+    tmp_path: Path, stdin: Callable[[bytes], int]
+) -> None:
+    data = os.urandom(5 * PART_SIZE_BYTES + 1)
+    sender = send_stream(stdin(data))
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", interrupt_after(4))
+    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 4 * PART_SIZE_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("damage", ["corrupt", "remove"])
+@pytest.mark.usefixtures("small_replay_window")
+def test_stream_fails_on_both_sides_when_receiver_lacks_discarded_part(
+    tmp_path: Path, stdin: Callable[[bytes], int], damage: str
+) -> None:
+    sender = send_stream(stdin(os.urandom(4 * PART_SIZE_BYTES)))
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", interrupt_after(4))
+    (staged,) = tmp_path.rglob("staged-content")
+    if damage == "remove":
+        staged.unlink()
+    else:
+        with staged.open("r+b") as file:
+            file.write(bytes(100))
+    with pytest.raises(SourceChanged):
+        get(sender.code, tmp_path / "copy")
+    with pytest.raises(SourceChanged):
+        sender.result()
+    assert not (tmp_path / "copy").exists()
+
+
+@pytest.mark.parametrize("data", [b"", b"new", bytes(10)])
+def test_stream_replaces_partial_download_of_other_content(
+    tmp_path: Path, stdin: Callable[[bytes], int], data: bytes
+) -> None:
+    write_random_file(tmp_path / "file", PART_SIZE_BYTES + 100)
+    interrupt_get(tmp_path / "file", tmp_path / "copy")
+    assert get(send_stream(stdin(data)).code, tmp_path / "copy")["resumed_bytes"] == 0
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("to_pipe", [False, True])
+def test_get_fails_when_stream_is_truncated(
+    tmp_path: Path, pipe: tuple[BinaryIO, BinaryIO], to_pipe: bool
+) -> None:
+    def crash(_event: object) -> None:
+        raise GossipcacheError("simulated")
+
+    reader, writer = pipe
+    writer.write(b"start")
+    sender = send_stream(reader.fileno(), crash)
+    with open(os.devnull, "wb") as null, pytest.raises((NodeUnreachable, NotFound)):
+        get_stream(sender.code, null.fileno()) if to_pipe else get(sender.code, tmp_path / "copy")
+    assert not (tmp_path / "copy").exists()
+
+
+def test_stream_fails_on_both_sides_when_stdin_is_unreadable(tmp_path: Path) -> None:
+    with open(os.devnull, "wb") as write_only:
+        sender = send_stream(write_only.fileno())
+        with pytest.raises(SourceChanged):
+            get(sender.code, tmp_path / "copy")
+    with pytest.raises(SourceChanged):
+        sender.result()
+    assert not (tmp_path / "copy").exists()

@@ -13,6 +13,10 @@ The sender starts with `TransferOffer`, and the receiver responds with `ResumeOf
 then sends the parts that are missing or differ, in ascending order, followed by `EndOfTransfer`.
 Once the output is complete, the receiver sends `TransferAck`. If the connection fails before that,
 the receiver reconnects and resumes. Parts are counted from the end of the listing.
+
+A stream is offered without a size. Its data is sent as it is produced, so a part may be split over
+several `PartHeader` messages. The sender resumes at the first part that differs, or fails if it no
+longer has that part.
 """
 
 from __future__ import annotations
@@ -38,8 +42,8 @@ class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
 
     name: Annotated[bytes, Meta(max_length=255)]
     """The name of the file or directory. Empty for several, which form the listing's top level."""
-    size: ByteCount
-    """The length of the content. For a directory, this is the listing followed by all files."""
+    size: ByteCount | None
+    """The length of the content, including a directory's listing. Unknown for a stream."""
     disk_bytes: ByteCount
     """The disk usage at the sender, which is less than `size` if files are sparse."""
     listing_size: ByteCount
@@ -50,12 +54,12 @@ class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
 
 
 class ResumeOffset(Message, frozen=True, kw_only=True, tag="held"):
-    """The number of 4 MiB parts that the receiver already has from an earlier attempt.
+    """The amount of content after the listing that the receiver has from an earlier attempt.
 
-    The last part may be shorter. This message is followed by one `PartDigest` per part.
+    This message is followed by one `PartDigest` per 4 MiB part. The last part may be shorter.
     """
 
-    parts: ByteCount
+    size: ByteCount
 
 
 class PartDigest(Message, frozen=True, kw_only=True, tag="part-digest"):
@@ -76,6 +80,8 @@ class PartHeader(Message, frozen=True, kw_only=True, tag="part"):
 class EndOfTransfer(Message, frozen=True, kw_only=True, tag="all-sent"):
     """The sender's signal that no more parts follow."""
 
+    size: ByteCount
+    """The length of the content."""
     problem: Annotated[str, Meta(max_length=8192)]
     """Why the content must be discarded, such as a file changing mid-read. Empty on success."""
 
