@@ -5,15 +5,19 @@ import os
 import signal
 import sys
 
+GC_THRESHOLD = 100_000
+"""The net number of new objects that triggers a garbage collection."""
+
 
 def main() -> int:
     """Set up the process, run a command and return its exit code."""
     if not _is_supported_platform():
         sys.stderr.write("error: unsupported operating system: gossipcache requires Linux\n")
         return 1
-    # Imports create no garbage, and the OS reclaims whatever is left at exit. Skipping those two
-    # collections saves about an eighth of a short command's run time.
-    gc.disable()
+    # Imports, including those of each command, create many objects but no garbage, and the OS
+    # reclaims whatever is left at exit. Skipping those collections saves about an eighth of a short
+    # command's run time.
+    gc.set_threshold(GC_THRESHOLD)
     _reopen_closed_stdio()
     sigint_handler = signal.getsignal(signal.SIGINT)
     # Let Ctrl-C kill the process without a traceback while it imports. A shell ignores SIGINT in
@@ -27,7 +31,6 @@ def main() -> int:
         if signal.getsignal(signum) is signal.SIG_DFL:
             # Treat these like Ctrl-C, so that commands clean up their temporary files.
             signal.signal(signum, signal.default_int_handler)
-    gc.enable()
     try:
         return app.main()
     finally:
