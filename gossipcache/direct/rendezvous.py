@@ -34,6 +34,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.ids import Address, parse_address
+from gossipcache.net.handshake_limiter import HandshakeLimiter, PendingHandshake
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message, decode, encode
 from gossipcache.protocol.messages.direct import (
@@ -336,9 +337,6 @@ def listen_and_run(
         TimedOut: If the code expires before a session succeeds.
         UsageError: If we cannot listen on the address.
     """
-
-    # Imported lazily, so that the connecting side starts faster.
-    from gossipcache.net.pool import HandshakeLimiter, PendingHandshake
 
     async def run() -> R:
         listener, addresses = _open_listener(listen)

@@ -78,7 +78,9 @@ EnrollmentHandler = Callable[[ByteStream], Awaitable[None]]
 class ConnectionLayers(TransportSecurity, Protocol):
     """The security and framing layers of a connection, which the simulator can replace."""
 
-    stream_class: type[WebSocketStream]
+    @property
+    def stream_class(self) -> type[WebSocketStream]: ...
+
     """The class that frames messages and pieces on a secured stream."""
 
 

@@ -18,8 +18,8 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from gossipcache.errors import ProtocolError
 from gossipcache.model.ids import Address
 from gossipcache.net import pool
+from gossipcache.net.handshake_limiter import HandshakeLimiter
 from gossipcache.net.interface import Peer
-from gossipcache.net.pool import HandshakeLimiter
 from gossipcache.net.rpc import MAX_INBOUND_CALLS
 from gossipcache.net.websocket import WEBSOCKET_PATH
 from gossipcache.protocol.codec import Message

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, TimedOut
-from gossipcache.net.pool import HandshakeLimiter, PendingHandshake
+from gossipcache.net.handshake_limiter import HandshakeLimiter, PendingHandshake
 from gossipcache.net.rpc import (
     KEEPALIVE_INTERVAL_S,
     OUTBOX_SIZE,
