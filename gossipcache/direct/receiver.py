@@ -15,7 +15,6 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import partial
-from itertools import cycle
 from pathlib import PurePath
 from typing import Any
 
@@ -41,7 +40,6 @@ from gossipcache.protocol.messages.direct import (
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import decode_path, encode_path
-from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.atomic_write import OutputOptions, staging_dir_name
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.files.listing import (
@@ -146,18 +144,25 @@ class PartialDownload:
                 saved.truncate(len(listing))
         self.file.write_at(0, memoryview(listing))
         if size is not None:
-            self.file.truncate(min(self.file.size(), size))
+            self.shrink(size)
+
+    def shrink(self, size: int) -> None:
+        """Discard the data after `size` bytes, if there is any."""
+        # After a truncation to 0, even of an empty file, ext4 writes all data out in close(2).
+        if size < self.file.size():
+            self.file.truncate(size)
 
     def write(self, offset: int, data: memoryview) -> None:
         """Write `data` at `offset`, replacing old data and leaving holes for runs of zeros."""
-        if offset + len(data) > (size := self.file.size()):
-            self.file.truncate(offset + len(data))
+        size = self.file.size()
         write_sparse(
             self.file.write_at,
             offset,
             data,
             lambda start, count: start >= size or self.file.punch_hole(start, count),
         )
+        if self.file.size() < offset + len(data):  # The data ended with a hole.
+            self.file.truncate(offset + len(data))
 
     def hash_part(self, offset: int) -> bytes:
         """Return the digest of the part at `offset`."""
@@ -230,7 +235,7 @@ async def run_receiver(
     if offer.listing_size > min(offer.size or 0, MAX_LISTING_BYTES):
         raise ProtocolError("directory listing is too long")
     target = PurePath(_resolve_output_path(offer, output, overwrite=options.overwrite, merge=merge))
-    listing = await peer.receive_bytes(offer.listing_size)
+    listing = await peer.receive_bulk(offer.listing_size)
     # Work that scales with the content size runs in a thread, so that heartbeats continue.
     new_paths = [] if merge else [str(target)]
     if listing:
@@ -295,14 +300,14 @@ class StreamOutput:
         """The digests of the parts written so far. The last part may be incomplete."""
         self._hasher = blake3()
 
-    def write(self, part: memoryview) -> None:
+    def write(self, part: bytes) -> None:
         """Append data, which must not cross the end of a part."""
         if self.size % PART_SIZE_BYTES:
             self.digests.pop()
         else:
             self._hasher.reset()
         self.digests.append(self._hasher.update(part).digest())
-        unwritten = part
+        unwritten = memoryview(part)
         while unwritten:
             count = os.write(self._descriptor, unwritten)
             self.size += count
@@ -329,7 +334,6 @@ async def run_stream_receiver(
     await peer.send(ResumeOffset(size=output.size))
     for digest in output.digests:
         await peer.send(PartDigest(digest=digest))
-    buffer = memoryview(bytearray(PART_SIZE_BYTES))
     position = output.size
     part_or_end: Any = PartHeader | EndOfTransfer
     while isinstance(message := await peer.receive(part_or_end), PartHeader):
@@ -338,16 +342,14 @@ async def run_stream_receiver(
                 "cannot resume the transfer: the sender's content has changed",
                 "discard the partial output and start the transfer again",
             )
-        part = buffer[: message.size]
-        if message.is_hole:
-            part[:] = bytes(len(part))
-        else:
-            await peer.receive_into(part)
-        # Use a thread, because the pipe's reader may block us indefinitely.
-        await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
-        position += message.size
-        peer.transferred_bytes += message.size
-        progress(make_progress_event("get", position, offer.size))
+        for start in range(0, message.size, PART_SIZE_BYTES):
+            size = min(PART_SIZE_BYTES, message.size - start)
+            part = bytes(size) if message.is_hole else await peer.receive_bulk(size)
+            # Use a thread that we can abandon, because the pipe's reader may block us indefinitely.
+            await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
+            position += size
+            peer.transferred_bytes += size
+            progress(make_progress_event("get", position, offer.size))
     _check_transfer_complete(message, position, offer)
     await peer.send_final_message(TransferAck())
     return {
@@ -404,35 +406,39 @@ async def _receive_parts(
             )
         )
     position, received_bytes = offer.listing_size, 0
-    buffers = cycle([memoryview(bytearray(PART_SIZE_BYTES)) for _ in range(2)])
+
+    def advance(count: int) -> None:
+        nonlocal position, received_bytes
+        position += count
+        received_bytes += count
+        peer.transferred_bytes += count
+        progress(make_progress_event("get", position, offer.size))
+
+    def write(chunk: memoryview) -> None:
+        download.write(position, chunk)
+        advance(len(chunk))
+
     part_or_end: Any = PartHeader | EndOfTransfer
-    with closing(ThreadSerialWorker()) as write_worker:
-        while isinstance(message := await peer.receive(part_or_end), PartHeader):
-            end = message.offset + message.size
-            # The sender may skip only the parts that we already have.
-            is_in_order = position <= message.offset <= max(position, existing_bytes)
-            if not is_in_order or _exceeds_offer(message, offer):
-                raise ProtocolError("part is out of order or out of range")
-            if offer.size is None and message.offset < existing_bytes:
-                existing_bytes = message.offset  # A stream replaces everything that follows.
-                download.file.truncate(existing_bytes)
-            if not message.is_hole:
-                buffer = next(buffers)[: message.size]
-                await peer.receive_into(buffer)
-                write_worker.submit(partial(download.write, message.offset, buffer))
-            elif message.offset < existing_bytes:
-                write_worker.submit(
-                    partial(download.write, message.offset, memoryview(bytes(message.size)))
-                )
-            position = end
-            received_bytes += message.size
-            peer.transferred_bytes += message.size
-            progress(make_progress_event("get", position, offer.size))
-        write_worker.wait()
+    while isinstance(message := await peer.receive(part_or_end), PartHeader):
+        # The sender may skip only the parts that we already have.
+        is_in_order = position <= message.offset <= max(position, existing_bytes)
+        if not is_in_order or _exceeds_offer(message, offer):
+            raise ProtocolError("part is out of order or out of range")
+        position = message.offset
+        if offer.size is None and position < existing_bytes:
+            existing_bytes = position  # A stream replaces everything that follows.
+            download.shrink(position)
+        if not message.is_hole:
+            await peer.receive_chunks(message.size, write)
+        elif position < existing_bytes:
+            await run_in_thread(partial(write, memoryview(bytes(message.size))))
+        else:
+            download.file.truncate(position + message.size)
+            advance(message.size)
     # The data of an earlier attempt may extend past the end of a stream.
     size = max(position, min(existing_bytes, message.size))
     _check_transfer_complete(message, size, offer)
-    download.file.truncate(size)  # Trailing zeros were skipped.
+    download.shrink(size)
     return size, size - offer.listing_size - received_bytes
 
 

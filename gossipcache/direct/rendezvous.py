@@ -46,11 +46,12 @@ from gossipcache.protocol.messages.direct import (
 )
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from gossipcache.system.concurrency import run_with_background, unwrap_single_error
-from gossipcache.system.env import ByteStream
+from gossipcache.system.env import ByteStream, ChunkConsumer
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import advertised_address, iter_interface_addresses
 from gossipcache.system.tcp_stream import TcpStream
+from gossipcache.transfer.files.chunks import CHUNK_BYTES
 
 DEFAULT_PORT = 7111
 """The default listening port. If it is in use, an ephemeral port is chosen."""
@@ -214,23 +215,29 @@ class PeerConnection:
                 data += part
         return data
 
-    async def receive_into(self, buffer: memoryview) -> None:
-        """Fill `buffer`. Raises `ConnectionLost`."""
-
-        def consume(chunk: memoryview) -> None:
-            buffer[:] = chunk
+    async def receive_chunks(self, size: int, consume: ChunkConsumer) -> None:
+        """Receive `size` bytes, calling `consume` in a thread. Raises `ConnectionLost`."""
 
         async def cancel_when_idle() -> None:
-            progress, before = self.stream.progress, -1
-            while progress.size_bytes != before:
-                before = progress.size_bytes
-                await trio.sleep(IDLE_TIMEOUT_S)
+            idle_s = 0.0
+            while idle_s < IDLE_TIMEOUT_S:
+                # Count ciphertext, because a record can take longer than the timeout to arrive.
+                before = self.stream.progress.size_bytes
+                await trio.sleep(HEARTBEAT_INTERVAL_S)
+                is_idle = self.stream.progress.size_bytes == before
+                idle_s = idle_s + HEARTBEAT_INTERVAL_S if is_idle else 0.0
             scope.cancel()
 
-        receive = partial(self.stream.receive_chunks, len(buffer), max(1, len(buffer)), consume)
+        receive = partial(self.stream.receive_chunks, size, CHUNK_BYTES, consume)
         with self._translate_errors(), trio.CancelScope() as scope:
             return await run_with_background(cancel_when_idle, receive)
         raise self._make_timeout_error()
+
+    async def receive_bulk(self, size: int) -> bytes:
+        """Receive `size` bytes that may span many records. Raises `ConnectionLost`."""
+        chunks: list[bytes] = []
+        await self.receive_chunks(size, lambda chunk: chunks.append(bytes(chunk)))
+        return b"".join(chunks)
 
 
 def make_progress_event(phase: str, done_bytes: int, total_bytes: int | None) -> dict[str, Any]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import accumulate, chain, cycle
+from itertools import accumulate, chain, cycle, groupby, repeat
 from pathlib import PurePath
 
 import msgspec
@@ -23,6 +24,7 @@ from gossipcache.home.directory import absolute_path
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.units import format_size
 from gossipcache.protocol.messages.direct import (
+    MAX_BATCH_BYTES,
     PART_SIZE_BYTES,
     EndOfTransfer,
     PartDigest,
@@ -176,26 +178,28 @@ class SourceReader:
         buffer = memoryview(bytearray(min(PART_SIZE_BYTES, self._source.size - offset)))
         try:
             self._read_into(offset, buffer)
-        except GossipcacheError:  # `iter_parts` will hit the same error and report it.
+        except GossipcacheError:  # `iter_batches` will hit the same error and report it.
             return False
         return hash_leaf(buffer) == digest
 
-    def iter_parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
-        """Yield the offset and data of each requested part, reading ahead in a worker thread.
+    def iter_batches(self, extents: Iterable[tuple[int, int]]) -> Generator[tuple[int, memoryview]]:
+        """Yield the offset and data for each offset and size, reading ahead in a worker thread.
 
         Raises `SourceChanged` if a file is modified. The files are checked again after the last
-        part.
+        batch.
         """
-        buffers = cycle([memoryview(bytearray(PART_SIZE_BYTES)) for _ in range(2)])
+        buffers = cycle(
+            [memoryview(mmap.mmap(-1, MAX_BATCH_BYTES, mmap.MAP_PRIVATE)) for _ in range(2)]
+        )
         previous: tuple[int, memoryview] | None = None
         with closing(ThreadSerialWorker()) as read_worker:
-            for offset in offsets:
-                part = next(buffers)[: self._source.size - offset]
+            for offset, size in extents:
+                batch = next(buffers)[: min(size, self._source.size - offset)]
                 # `submit` blocks until the read of `previous` has finished.
-                read_worker.submit(partial(self._read_into, offset, part))
+                read_worker.submit(partial(self._read_into, offset, batch))
                 if previous is not None:
                     yield previous
-                previous = offset, part
+                previous = offset, batch
             read_worker.wait()
         if previous is not None:
             yield previous
@@ -244,23 +248,24 @@ async def run_sender(
             if offset in offsets and not await run_in_thread(
                 partial(reader.part_matches_digest, offset, digest)
             ):
-                missing.append(offset)
+                missing.append((offset, PART_SIZE_BYTES))
             progress(
                 make_progress_event(
                     "compare", (index + 1) * PART_SIZE_BYTES, resumed_parts * PART_SIZE_BYTES
                 )
             )
-        parts = reader.iter_parts(chain(missing, offsets[resumed_parts:]))
+        remaining = offsets[resumed_parts :: MAX_BATCH_BYTES // PART_SIZE_BYTES]
+        batches = reader.iter_batches(chain(missing, zip(remaining, repeat(MAX_BATCH_BYTES))))
         try:
-            while item := await run_in_thread(lambda: next(parts, None)):
-                offset, part = item
-                await _send_part(peer, offset, part)
-                progress(make_progress_event("send", offset + len(part), source.size))
+            while item := await run_in_thread(lambda: next(batches, None)):
+                offset, batch = item
+                await _send_content(peer, offset, batch)
+                progress(make_progress_event("send", offset + len(batch), source.size))
         except (SourceChanged, NotPermitted) as error:
             await _abort_transfer(peer, error)
             raise
         finally:
-            parts.close()
+            batches.close()
     return await _finish_transfer(peer, source)
 
 
@@ -295,7 +300,7 @@ async def run_stream_sender(
         while position < source.size or not source.is_at_eof:
             await peer.run_while_connected(wait_for_data)
             if part := source.get_part(position):
-                await _send_part(peer, position, part)
+                await _send_content(peer, position, part)
                 position += len(part)
                 progress(make_progress_event("send", position, None))
     except SourceChanged as error:
@@ -323,12 +328,19 @@ async def _negotiate_stream_offset(peer: PeerConnection, source: StreamSource) -
     return position
 
 
-async def _send_part(peer: PeerConnection, offset: int, part: memoryview) -> None:
-    # Comparing memoryviews is slow, so test the first byte and then compare a copy.
-    is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
-    header = PartHeader(offset=offset, size=len(part), is_hole=is_hole)
-    await peer.send(header, b"" if is_hole else part)
-    peer.transferred_bytes += len(part)
+async def _send_content(peer: PeerConnection, offset: int, data: memoryview) -> None:
+    """Send `data`, replacing each run of parts that are all zeros with a hole."""
+    parts = [data[start:][:PART_SIZE_BYTES] for start in range(0, len(data), PART_SIZE_BYTES)]
+    for is_hole, run in groupby(parts, _is_all_zeros):
+        size = sum(map(len, run))
+        header = PartHeader(offset=offset, size=size, is_hole=is_hole)
+        await peer.send(header, b"" if is_hole else data[:size])
+        peer.transferred_bytes += size
+        offset, data = offset + size, data[size:]
+
+
+def _is_all_zeros(part: memoryview) -> bool:
+    return _ZEROS.startswith(part)  # Unlike ==, this compares a memoryview with memcmp(3).
 
 
 async def _abort_transfer(peer: PeerConnection, error: GossipcacheError) -> None:

@@ -49,6 +49,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.direct import (
+    MAX_BATCH_BYTES,
     PART_SIZE_BYTES,
     EndOfTransfer,
     PartHeader,
@@ -295,13 +296,8 @@ def test_fully_received_content_is_not_sent_again(tmp_path: Path) -> None:
 
 
 def test_receiver_reconnects_after_connection_loss(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 4 * PART_SIZE_BYTES)
-    breaks = iter([True])
-
-    def break_once(event: dict[str, Any]) -> None:
-        if event["done_bytes"] == 2 * PART_SIZE_BYTES and next(breaks, False):
-            raise ConnectionLost("the cable is out")
-
+    data = write_random_file(tmp_path / "file", MAX_BATCH_BYTES + 1)
+    break_once = disconnect_once_after(MAX_BATCH_BYTES)
     sender = send(tmp_path / "file", break_once)
     assert get(sender.code, tmp_path / "copy")["resumed_bytes"] >= PART_SIZE_BYTES
     assert (tmp_path / "copy").read_bytes() == data
@@ -427,13 +423,8 @@ def test_sender_connects_to_listening_receiver(tmp_path: Path) -> None:
 
 
 def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
-    data = write_random_file(tmp_path / "file", 4 * PART_SIZE_BYTES)
-    breaks = iter([True])
-
-    def break_once(event: dict[str, Any]) -> None:
-        if event["done_bytes"] == 3 * PART_SIZE_BYTES and next(breaks, False):
-            raise ConnectionLost("the cable is out")
-
+    data = write_random_file(tmp_path / "file", MAX_BATCH_BYTES + 1)
+    break_once = disconnect_once_after(MAX_BATCH_BYTES)
     options = OutputOptions(umask=0o022)
     output = str(tmp_path / "copy")
     receiver = ListeningSide(
@@ -1041,3 +1032,26 @@ def test_stream_fails_on_both_sides_when_stdin_is_unreadable(tmp_path: Path) -> 
     with pytest.raises(SourceChanged):
         sender.result()
     assert not (tmp_path / "copy").exists()
+
+
+def test_pipe_receives_zeros_when_batch_contains_holes(tmp_path: Path) -> None:
+    data = b"head".ljust(3 * PART_SIZE_BYTES, b"\0") + b"tail".ljust(MAX_BATCH_BYTES, b"\0")
+    (tmp_path / "file").write_bytes(data)
+    with open(tmp_path / "copy", "wb") as copy:
+        get_stream(send(tmp_path / "file").code, copy.fileno())
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.usefixtures("idle_timeout_s")
+def test_receive_chunks_times_out_when_sender_freezes_inside_batch() -> None:
+    thawed = threading.Event()
+
+    async def freeze(peer: PeerConnection) -> None:
+        await peer.send_bytes(b"half")
+        thawed.wait(LIMIT_S)
+
+    sender = ListeningSide(freeze)
+    with pytest.raises(TimedOut):
+        connect_and_run(sender.code, lambda peer: peer.receive_chunks(8, ignore), ignore, "")
+    thawed.set()
+    sender.result()

@@ -95,7 +95,7 @@ def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
     with pytest.raises(SourceChanged):
         next(parts)
     with closing(SourceReader(parcel)) as reader, pytest.raises(SourceChanged):
-        next(reader.iter_parts(parcel.file_offsets))
+        next(reader.iter_batches([(parcel.file_offsets[0], parcel.size)]))
 
 
 def test_client_refuses_default_home_node_of_other_user(

@@ -30,6 +30,8 @@ from gossipcache.protocol.codec import Message
 DIRECT_PROTOCOL_VERSION = b"\x01"
 ACCEPTED, REFUSED = b"\x01", b"\x00"
 PART_SIZE_BYTES = 4 * 2**20
+MAX_BATCH_BYTES = 4 * PART_SIZE_BYTES
+"""Parts share a header, because each one costs both event loops about a millisecond."""
 DIGEST_BYTES = 32
 LENGTH_PREFIX_BYTES = 4
 HEARTBEAT = bytes(LENGTH_PREFIX_BYTES)
@@ -69,12 +71,12 @@ class PartDigest(Message, frozen=True, kw_only=True, tag="part-digest"):
 
 
 class PartHeader(Message, frozen=True, kw_only=True, tag="part"):
-    """The header that precedes each part: `size` bytes of content, starting at `offset`."""
+    """The header of one or more consecutive parts: `size` bytes of content from `offset`."""
 
     offset: ByteCount
-    size: Annotated[int, Meta(ge=1, le=PART_SIZE_BYTES)]
+    size: Annotated[int, Meta(ge=1, le=MAX_BATCH_BYTES)]
     is_hole: bool
-    """Whether the part is all zeros, in which case no data follows."""
+    """Whether the content is all zeros, in which case no data follows."""
 
 
 class EndOfTransfer(Message, frozen=True, kw_only=True, tag="all-sent"):
