@@ -10,16 +10,14 @@ import ctypes
 import errno
 import fcntl
 import os
-import shutil
 import stat
 import struct
 import threading
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from functools import cache
+from functools import cache, cached_property
 from pathlib import PurePath
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from gossipcache.errors import DISK_FULL_ERRNOS, IntegrityError, NoSpace
 from gossipcache.system.filesystem import (
@@ -30,6 +28,9 @@ from gossipcache.system.filesystem import (
     OpenMode,
     RenameMode,
 )
+
+if TYPE_CHECKING:
+    from concurrent.futures import ThreadPoolExecutor
 
 FILE_MODE = 0o600
 DIR_MODE = 0o700
@@ -229,9 +230,13 @@ class OsFile:
 class OsDisk:
     """A `Disk` backed by the local file system."""
 
-    def __init__(self) -> None:
+    @cached_property
+    def _sync_threads(self) -> ThreadPoolExecutor:
+        # Imported lazily to speed up the start of exports.
+        from concurrent.futures import ThreadPoolExecutor
+
         # Threads start on demand. With a low limit, fast syncs would queue behind slow ones.
-        self._sync_threads = ThreadPoolExecutor(_MAX_SYNC_THREADS, "fsync")
+        return ThreadPoolExecutor(_MAX_SYNC_THREADS, "fsync")
 
     def open(self, path: PurePath, mode: OpenMode) -> OsFile:
         return _open_regular_file(path, mode)
@@ -295,6 +300,8 @@ class OsDisk:
                 raise
             if not stat.S_ISDIR(os.lstat(path).st_mode):
                 raise
+            import shutil  # Imported lazily to speed up the start of exports.
+
             shutil.rmtree(path)
 
     def sync_dir(self, path: PurePath) -> None:
