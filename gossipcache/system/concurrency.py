@@ -251,6 +251,8 @@ class Wakeup:
         return was_notified
 
 
+# A KeyboardInterrupt before the wait would let the thread reschedule a task that is not waiting.
+@trio.lowlevel.enable_ki_protection
 async def run_in_thread(work: Callable[[], R], interrupt: Callable[[], None] | None = None) -> R:
     """Run `work` in a thread, deferring cancellation until it finishes.
 

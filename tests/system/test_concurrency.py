@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import signal
 from itertools import pairwise
+from typing import Any
 
 import pytest
 import trio
@@ -16,6 +18,7 @@ from gossipcache.system.concurrency import (
     Future,
     log_errors,
     run_and_log_errors,
+    run_in_thread,
     supervise,
 )
 from gossipcache.system.metrics import Metrics
@@ -118,3 +121,27 @@ async def test_background_tasks_refuse_work_when_stopped(autojump_clock: MockClo
         await background.run()
     with pytest.raises(Interrupted):
         background.start_soon("a nap", trio.sleep, 1)
+
+
+def test_run_in_thread_waits_for_work_when_interrupted_at_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    start_thread_soon = trio.lowlevel.start_thread_soon
+
+    def start_and_interrupt(*args: Any) -> None:
+        start_thread_soon(*args)
+        signal.raise_signal(signal.SIGINT)
+
+    results = []
+
+    async def main() -> None:
+        results.append(await run_in_thread(lambda: "done"))
+
+    monkeypatch.setattr(trio.lowlevel, "start_thread_soon", start_and_interrupt)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            trio.run(main)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert results == ["done"]
