@@ -50,9 +50,8 @@ class _MeteredPair:
         sender, receiver = self.nodes
         output = receiver.home.with_name("output")
         with self._meter("sender", sender), self._meter("receiver", receiver):
-            export = receiver.build_command("export", "bench", str(output), "--link", "--quiet")
+            export = receiver.build_command("export", "bench", str(output), "--link", "--sync", "-q")
             sample = time_concurrent_commands([export])
-            receiver.wait_for_downloads()
         readers = {
             "Cache.open": [sys.executable, "-c", _READ_SCRIPT, str(receiver.home)],
             "gateway": ["curl", "--silent", "--fail", f"http://{GATEWAY_ADDRESS}/cache/bench"],
