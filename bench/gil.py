@@ -50,7 +50,9 @@ class _MeteredPair:
         sender, receiver = self.nodes
         output = receiver.home.with_name("output")
         with self._meter("sender", sender), self._meter("receiver", receiver):
-            export = receiver.build_command("export", "bench", str(output), "--link", "--sync", "-q")
+            export = receiver.build_command(
+                "export", "bench", str(output), "--link", "--sync", "-q"
+            )
             sample = time_concurrent_commands([export])
         readers = {
             "Cache.open": [sys.executable, "-c", _READ_SCRIPT, str(receiver.home)],

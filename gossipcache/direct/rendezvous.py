@@ -34,6 +34,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.ids import Address, parse_address
+from gossipcache.net.aead_stream import INITIAL_RECORD_BYTES, AeadStream
 from gossipcache.net.handshake_limiter import HandshakeLimiter, PendingHandshake
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message, decode, encode
@@ -446,6 +447,9 @@ async def _handshake(
             secured = await work
             if secured.purpose != "pieces":  # Other purposes do not require a certificate.
                 raise ProtocolError(f"unexpected connection purpose: {secured.purpose}")
+            if isinstance(secured.stream, AeadStream):
+                # With one thread on each side, the CPU cache matters more than the GIL.
+                secured.stream.max_record_bytes = INITIAL_RECORD_BYTES
             peer = PeerConnection(secured.stream, secured.public_key)
             # The listener speaks first, because data that a client sends straight after the TLS
             # handshake can be lost.

@@ -134,14 +134,13 @@ class OsFile:
         return min(max(start, data.start), end), min(data.stop, end) if data else end
 
     def write_at(self, offset: int, data: Buffer) -> None:
-        view = memoryview(data).cast("B")
+        view, done = memoryview(data).cast("B"), 0
         with self._translate_errors, self._write_lock:
-            while view:
-                count = os.pwrite(self._require_fd(), view[:WRITE_CHUNK_BYTES], offset)
-                offset += count
-                view = view[count:]
+            descriptor, size = self._require_fd(), len(view)
+            while done < size:
+                done += os.pwrite(descriptor, view[done : done + WRITE_CHUNK_BYTES], offset + done)
         if self._unflushed_bytes is not None:
-            self._unflushed_bytes += memoryview(data).nbytes
+            self._unflushed_bytes += size
             if self._unflushed_bytes >= WRITE_BEHIND_BYTES:
                 self._start_writeback()
 

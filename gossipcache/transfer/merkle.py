@@ -121,6 +121,15 @@ class DigestTree:
         start, stop = leaves.start * DIGEST_BYTES, leaves.stop * DIGEST_BYTES
         return self.digests.count(hash_zeros(blob.leaf_size), start, stop)
 
+    def has_leaves(self, offset: int, data: memoryview, leaf_size: int) -> bool:
+        """Return whether `data` consists of the leaves of the blob that start at `offset`."""
+        at, digests = offset // leaf_size * DIGEST_BYTES, self._levels[0]
+        for start in range(0, len(data), leaf_size):
+            if not digests.startswith(blake3(data[start : start + leaf_size]).digest(), at):
+                return False
+            at += DIGEST_BYTES
+        return True
+
 
 def hash_leaves(data: Buffer, leaf_size: int) -> DigestTree:
     """Build the tree of content that is in memory."""

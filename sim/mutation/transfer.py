@@ -9,7 +9,7 @@ TRANSFER_MUTANTS = (
         name="piece-not-verified",
         breaks="corrupt data from a malicious parent is stored and exported",
         module="gossipcache.transfer.download.writer",
-        old="if hash_leaf(data) != self._tree.get_leaf_digest(leaf):",
+        old="if not self._tree.has_leaves(offset, data, self._blob.leaf_size):",
         new="if False:",
         scenarios=("lying-parent",),
     ),

@@ -63,7 +63,7 @@ class FakeParent:
     withholds: frozenset[int] = frozenset()
     """Pieces that it announces but refuses to serve."""
     free_at: float = 0.0
-    requests: dict[int, int] = field(default_factory=dict)
+    requests: dict[int, range] = field(default_factory=dict)
     served: list[int] = field(default_factory=list)
     requested_at: list[float] = field(default_factory=list)
 
@@ -86,7 +86,7 @@ class SwarmSimulation:
         self.present = 0
         self._due: list[tuple[float, int, Event]] = []
         self._order = itertools.count()
-        self._pending: dict[int, tuple[NodeId, int]] = {}
+        self._pending: dict[int, tuple[NodeId, range]] = {}
 
     def at(self, when: float, event: Event) -> None:
         heapq.heappush(self._due, (when, next(self._order), event))
@@ -127,13 +127,13 @@ class SwarmSimulation:
             case PieceReceived(request_id):
                 if request_id not in self._pending:
                     return
-                node, index = self._pending[request_id]
+                node, indexes = self._pending[request_id]
                 parent = self.parents[node]
                 if self.now >= min(parent.dies_at, parent.freezes_at):
                     return
                 del self._pending[request_id]
                 del parent.requests[request_id]
-                parent.served.append(index)
+                parent.served += indexes
             case RequestQueued(node, request_id):
                 if request_id not in self._pending or self.now >= self.parents[node].dies_at:
                     return
@@ -151,11 +151,11 @@ class SwarmSimulation:
             match effect:
                 case ConnectToParent(node, connections):
                     self._open(node, connections)
-                case FetchPiece(node, slot, index, request_id):
-                    self._fetch(node, slot, index, request_id)
-                case RecordPiece(index=index):
-                    self.present |= 1 << index
-                    self.fetched.append(index)
+                case FetchPiece(node, slot, index, request_id, count):
+                    self._fetch(node, slot, range(index, index + count), request_id)
+                case RecordPiece(index=index, count=count):
+                    self.present |= ((1 << count) - 1) << index
+                    self.fetched += range(index, index + count)
                 case CancelPieceRequest(node, _, request_id):
                     del self._pending[request_id]
                     del self.parents[node].requests[request_id]
@@ -181,27 +181,29 @@ class SwarmSimulation:
             if parent.dies_at < float("inf"):
                 self.at(parent.dies_at, ParentLost(node))
 
-    def _fetch(self, node: NodeId, slot: int, index: int, request_id: int) -> None:
+    def _fetch(self, node: NodeId, slot: int, indexes: range, request_id: int) -> None:
         parent = self.parents[node]
-        assert index not in parent.requests.values(), "asked one parent twice at once"
-        assert not self.present >> index & 1, "asked for a piece that is there"
-        assert parent.pieces >> index & 1, "asked for a piece the parent has not got"
+        requested = set().union(*parent.requests.values())
+        for index in indexes:
+            assert index not in requested, "asked one parent twice at once"
+            assert not self.present >> index & 1, "asked for a piece that is there"
+            assert parent.pieces >> index & 1, "asked for a piece the parent has not got"
         assert len(self._pending) < BUDGET
         assert slot in (0, 1)
-        self._pending[request_id] = (node, index)
-        parent.requests[request_id] = index
+        self._pending[request_id] = (node, indexes)
+        parent.requests[request_id] = indexes
         parent.requested_at.append(self.now)
         if parent.disconnects_on_request:
             self.at(self.now, ParentLost(node))
             return
-        if index in parent.withholds:
+        if parent.withholds.intersection(indexes):
             self.at(self.now, RequestRejected(node, request_id))
             return
         if parent.queues_forever:
             self.at(self.now + QUEUED_NOTICE_INTERVAL_S, RequestQueued(node, request_id))
             return
         turn_at = max(parent.free_at, self.now) + parent.queue_s
-        parent.free_at = turn_at + parent.piece_s
+        parent.free_at = turn_at + parent.piece_s * len(indexes)
         if parent.queue_s:
             self._schedule_queue_notices(node, request_id, turn_at)
         self.at(parent.free_at, PieceReceived(request_id, not parent.sends_corrupt_pieces))

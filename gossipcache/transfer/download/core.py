@@ -78,7 +78,7 @@ SEED_OFFER_TIMEOUT_S = 0.5
 
 This must be several times the interval at which partial parents batch their `Have` messages.
 """
-COALESCED_REQUEST_S = 0.15
+COALESCED_REQUEST_S = 0.25
 """A request covers as many pieces as its connection is expected to deliver in this time."""
 _LATE_REQUEST_FACTOR = 4.0
 """A request is late once it has taken this many times longer than the slowest parent should."""

@@ -483,8 +483,8 @@ class _DownloadRunner:
         """
 
         def copy() -> bool:
-            piece = dedup.read_piece(index)
-            return piece is not None and self._writer.write_piece(index, piece)
+            piece, offset = dedup.read_piece(index), index * self._blob.piece_size
+            return piece is not None and self._writer.write_leaves(offset, piece)
 
         while not self._demand.fetch_all:
             await self._demand.wait_for_change()

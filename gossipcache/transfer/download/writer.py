@@ -21,7 +21,7 @@ from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.chunks import CHUNK_BYTES, read_chunks, write_sparse
-from gossipcache.transfer.merkle import DigestTree, hash_leaf
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
@@ -49,13 +49,14 @@ class IncomingPiece:
         self.is_valid = True
         self.error: Exception | None = None
         self._writer = writer
-        self._leaves = iter(blob.get_leaves(index, count))
+        self._offset = index * blob.piece_size
         self._on_finished = on_finished
 
     def write(self, chunk: memoryview) -> None:
         if self.is_valid and self.error is None:
             try:
-                self.is_valid = self._writer.write_leaf(next(self._leaves), chunk)
+                self.is_valid = self._writer.write_leaves(self._offset, chunk)
+                self._offset += len(chunk)
             except Exception as error:
                 self.error = error
 
@@ -80,7 +81,8 @@ class PieceWriter:
         self._into = into
         self._is_stopped = False
         self._active_writes = 0
-        self._writes_changed = threading.Condition(threading.Lock())
+        self._writes_lock = threading.Lock()
+        self._writes_changed = threading.Condition(self._writes_lock)
         self._tree: DigestTree | None = None
         self._file: DiskFile | None = None
         self._content_hasher: _PrefixHasher | None = None
@@ -155,33 +157,26 @@ class PieceWriter:
 
     # Pieces
 
-    def write_leaf(self, leaf: int, data: memoryview) -> bool:
-        """Write a leaf if `data` matches its digest, and return whether it does.
+    def write_leaves(self, offset: int, data: memoryview) -> bool:
+        """Write whole leaves if all of them match their digests, and return whether they do.
 
         This method blocks, and is safe to call from several threads.
         """
         assert self._tree is not None
-        if hash_leaf(data) != self._tree.get_leaf_digest(leaf):
+        if not self._tree.has_leaves(offset, data, self._blob.leaf_size):
             return False
-        with self._writes_changed:
+        with self._writes_lock:
             if self._is_stopped:
                 return True
             self._active_writes += 1
         try:
-            offset = leaf * self._blob.leaf_size
             write_sparse(self.file.write_at, offset, data, self.file.punch_hole)
         finally:
-            with self._writes_changed:
+            with self._writes_lock:
                 self._active_writes -= 1
                 if self._is_stopped:
                     self._writes_changed.notify_all()
         return True
-
-    def write_piece(self, index: int, data: memoryview) -> bool:
-        """Call `write_leaf` for each leaf of a piece, and return whether all of them are valid."""
-        size = self._blob.leaf_size
-        leaves = enumerate(self._blob.get_leaves(index))
-        return all(self.write_leaf(leaf, data[n * size : (n + 1) * size]) for n, leaf in leaves)
 
     def record_piece(self, index: int) -> None:
         """Include a piece whose leaves have all been written in the next checkpoint."""

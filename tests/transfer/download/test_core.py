@@ -854,7 +854,7 @@ def test_parent_of_similar_speed_is_not_treated_as_slow() -> None:
 def test_trickling_piece_is_requested_elsewhere_when_overdue() -> None:
     loris = FakeParent(freezes_at=0.0, trickles=True)
     swarm = start_with_fast_parents(loris, pieces=300).run(until=0.0)
-    requested = list(loris.requests.values())
+    requested = [index for indexes in loris.requests.values() for index in indexes]
     assert requested
     swarm.run(until=PARENT_STALL_TIMEOUT_S + 1.0)
     assert swarm.finished_at is None

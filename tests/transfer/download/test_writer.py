@@ -53,7 +53,9 @@ async def write_pieces(
 
 
 def write_piece(writer: PieceWriter, index: int) -> None:
-    assert writer.write_piece(index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE])
+    assert writer.write_leaves(
+        index * PIECE, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE]
+    )
     writer.record_piece(index)
 
 
@@ -72,17 +74,17 @@ async def test_incoming_piece_writes_nothing_when_leaf_is_corrupt() -> None:
     assert writer.file.read_at(0, PIECE) == CONTENT[:PIECE]
 
 
-async def test_write_piece_fails_when_any_leaf_is_corrupt() -> None:
+async def test_write_leaves_fails_when_any_leaf_is_corrupt() -> None:
     content = random_content(8 * 1024 + 9)
     tree = hash_leaves(content, 8)
     blob, harness = BlobInfo(len(content), 8, tree.root), StoreHarness(SimDisk(), PurePath("/home"))
     file = harness.disk.open(PurePath("/home/output"), "create")
     writer = PieceWriter(InlineWorkers(), harness.store, blob, file)
     await writer.open(tree, ())
-    assert writer.write_piece(1, memoryview(content[32:64]))
-    assert writer.write_piece(blob.piece_count - 1, memoryview(content[-9:]))
-    assert not writer.write_piece(1, memoryview(content[32:56] + bytes(8)))
-    assert not writer.write_piece(1, memoryview(content[32:56]))
+    assert writer.write_leaves(32, memoryview(content[32:64]))
+    assert writer.write_leaves(8 * 1024, memoryview(content[-9:]))
+    assert not writer.write_leaves(32, memoryview(content[32:56] + bytes(8)))
+    assert not writer.write_leaves(32, memoryview(content[32:57]))
 
 
 async def test_incoming_piece_records_error_when_write_fails() -> None:
