@@ -59,16 +59,16 @@ def open_store(
         store = Store(disk, root, wall_time, config)  # The corrupt journal has been moved aside.
     if not store.index.is_initialized:
         _rebuild_index(store, wall_time())
+    for blob in map(store.index.get_blob, store.index.incomplete_blobs):
+        for number in blob.file_numbers:
+            store.files.recover_detached(number, is_needed=blob.state == "written")
     _remove_inconsistent_rows(store)
     default_bytes = store_format.default_quota_bytes or (
         store.index.used_bytes + _compute_default_quota(disk, root)
     )
     store.set_quota(default_bytes if config.quota_bytes is None else config.quota_bytes)
     for blob_id in list(store.index.incomplete_blobs):
-        blob = store.index.get_blob(blob_id)
-        for number in blob.file_numbers:
-            store.files.recover_detached(number, is_needed=blob.state == "written")
-        _detect_link(store, blob)
+        _detect_link(store, store.index.get_blob(blob_id))
         if store.is_detached(blob_id):
             store.unsynced[blob_id] = None  # Copying it now could delay the start by minutes.
         elif (blob := store.index.get_blob(blob_id)).state == "written":

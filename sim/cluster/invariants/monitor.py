@@ -61,7 +61,8 @@ async def monitor_invariants(cluster: SimCluster) -> None:
             nodes[instance] = _MonitoredNode(instance, gossip_since=cluster.clock.now)
             nursery.start_soon(_monitor_membership_view, cluster, instance)
             if not cluster.members_only:
-                _check_recovered_store(cluster, instance)
+                check_references(cluster, instance.process.name)
+                nursery.start_soon(_check_inherited_files, cluster, instance)
 
         cluster.on_start = on_start
         while True:
@@ -174,12 +175,18 @@ def _check_deleted_tasks_absent(cluster: SimCluster) -> None:
                 deleted[task].discard(name)
 
 
-def _check_recovered_store(cluster: SimCluster, instance: NodeInstance) -> None:
+async def _check_inherited_files(cluster: SimCluster, instance: NodeInstance) -> None:
+    """Check that a node deletes the files that it finds at startup and has no use for."""
     name = instance.process.name
-    check_references(cluster, name)
-    orphans = set(list_orphan_files(cluster, name))
-    if orphans & instance.inherited_files and not instance.disk.has_failed:
-        cluster.report_violation(f"{name} kept a file that its quota does not account for")
+    if instance.is_stopping:
+        return
+    if orphans := instance.inherited_files.intersection(list_orphan_files(cluster, name)):
+        # The node may have just replaced one of them with a private copy.
+        await trio.sleep(CHECK_INTERVAL_S)
+        if instance.is_stopping or instance.disk.has_failed:
+            return
+        if orphans.intersection(list_orphan_files(cluster, name)):
+            cluster.report_violation(f"{name} kept a file that its quota does not account for")
 
 
 def _check_copies_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) -> None:
