@@ -22,6 +22,8 @@ from gossipcache.transfer.files.atomic_write import (
 
 NODE_HOME_MARKER_FILES = frozenset(("node.key", "node.lock"))
 """Files that identify a node's home directory."""
+_STORE_MARKER_FILES = frozenset(("format.json", "index", "content"))
+"""Entries that identify a node's store, which a symlink may have put outside its home."""
 _MAX_PATHS_IN_MESSAGE = 5
 _MAX_PATH_CHARS_IN_MESSAGE = 200
 
@@ -115,6 +117,7 @@ class Leftovers:
             return None
         if self._options.delete and (
             NODE_HOME_MARKER_FILES.issubset(names)
+            or _STORE_MARKER_FILES.issubset(names)
             or directory.get_mount_id() != self._dirs.open(()).get_mount_id()
         ):
             self._protected[parts] = None

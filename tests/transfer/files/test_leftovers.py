@@ -140,6 +140,12 @@ def test_delete_keeps_node_home(os_harness: StoreHarness, target: Path, home: st
     assert list_extra_paths(target) == before - {"sub"}
 
 
+def test_delete_keeps_store_when_it_is_outside_home(os_harness: StoreHarness, target: Path) -> None:
+    create_files(target / "store", "format.json", "index", "content/1")
+    export_with_delete(os_harness, target)
+    assert "store/content/1" in list_extra_paths(target)
+
+
 @pytest.mark.parametrize("mount_point", ["sub", "old/mnt"])
 def test_delete_does_not_enter_mount_point(
     os_harness: StoreHarness, target: Path, bind_mount: Mount, mount_point: str
