@@ -287,7 +287,8 @@ class UploadSession:
     async def _send_pieces(self, request_id: int, pieces: range) -> None:
         info = self._blob.info
         offset, count = pieces.start * info.piece_size, info.piece_length(pieces.start, len(pieces))
-        timeout_s = PIECE_TIMEOUT_S + count / MIN_UPLOAD_BYTES_PER_S
+        # A child asks for several pieces only on a fast link, so they get no extra time.
+        timeout_s = PIECE_TIMEOUT_S + min(count, info.piece_size) / MIN_UPLOAD_BYTES_PER_S
         started_at = trio.current_time()
         with trio.move_on_after(timeout_s) as scope:
             throttle = partial(self._throttle, scope) if self._limiter.is_limited else None

@@ -37,7 +37,7 @@ from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
 from gossipcache.transfer.upload import server
-from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S
+from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S, MIN_UPLOAD_BYTES_PER_S
 from gossipcache.transfer.upload.server import DISK_ERROR_COOLDOWN_S, OPEN_BLOB_TIMEOUT_S
 from gossipcache.transfer.upload.slots import TARGET_CONCURRENT_UPLOADS
 from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
@@ -595,16 +595,17 @@ async def test_channel_is_not_idle_during_slow_upload(
             assert await channel.receive() == PieceArrived(request_id, PIECE)
 
 
+@pytest.mark.parametrize("count", [1, 4])
 async def test_channel_is_closed_when_child_stops_reading(
-    parent: SwarmNode, autojump_clock: MockClock
+    parent: SwarmNode, autojump_clock: MockClock, count: int
 ) -> None:
     parent.harness.import_bytes(CONTENT)
     wire = LinkFaults()
     async with open_channel(parent, wire) as channel:
         await send_open_blob(channel)
         wire.frozen = True
-        await channel.send(request(1, 0))
-        await trio.sleep(PIECE_TIMEOUT_S + 10)
+        await channel.send(PieceRequest(request_id=1, index=0, count=count))
+        await trio.sleep(PIECE_TIMEOUT_S + 2 * PIECE / MIN_UPLOAD_BYTES_PER_S)
         assert await is_closed_by_parent(channel)
 
 
