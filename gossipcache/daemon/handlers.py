@@ -453,7 +453,7 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
         raise NotPermitted(
             "cannot pass a file descriptor over TCP", "use GET /v1/tasks/{cid}/content instead"
         )
-    if call.uid is not None:
+    if exchange.request.user != os.geteuid():  # Other users must not end up with our files.
         request = request._replace(output_device=None)
     with ExitStack() as stack:
         async with _open_received_file(exchange, None) as fallback_file:

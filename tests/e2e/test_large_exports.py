@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -66,6 +67,30 @@ def test_cache_is_filled_when_output_is_deleted_immediately(
     (tmp_path / "output").unlink()
     node.export("deleted", tmp_path / "output", local=True)
     assert (tmp_path / "output").read_bytes() == content
+
+
+def test_output_is_executable_immediately_when_file_was_moved(
+    nodes: list[LocalNode], tmp_path: Path
+) -> None:
+    publisher, node = nodes
+    (tmp_path / "script").write_bytes(b"#!/bin/sh\nexit 0\n" + os.urandom(SIZE))
+    (tmp_path / "script").chmod(0o755)
+    publisher.import_file(tmp_path / "script", "script")
+    node.export("script", tmp_path / "output")
+    subprocess.run([tmp_path / "output"], check=True)
+
+
+@pytest.mark.parametrize("output_size", [0, SIZE])
+def test_read_succeeds_when_moved_file_was_modified(
+    nodes: list[LocalNode], tmp_path: Path, output_size: int
+) -> None:
+    publisher, node = nodes
+    name = f"truncated-{output_size}"
+    content = publish(publisher, name, tmp_path)
+    node.export(name, tmp_path / "output")
+    os.truncate(tmp_path / "output", output_size)
+    os.utime(tmp_path / "output")
+    assert node.read(name) == content
 
 
 def test_output_inherits_group_when_directory_is_setgid(

@@ -206,7 +206,7 @@ class StoreHarness:
         if self.store.index.has_complete_blob(signed.blob_id):
             return
         size = signed.manifest.piece_size
-        with closing(self.store.open(signed.blob_id)) as file:
+        with closing(self.store.open(signed.blob_id, for_download=True)) as file:
             for index in pieces:
                 file.write_at(index * size, content[index * size : (index + 1) * size])
 

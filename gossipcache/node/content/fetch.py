@@ -414,8 +414,14 @@ async def open_blob(
     index, blob_id = services.store.index, reference.blob_id
     with services.store.lease(blob_id):
         index.touch(blob_id, services.records.clock.confirmed_time())
+        on_progress = partial(report_progress, services, tracker)
+        if services.store.is_detached(blob_id):
+            # A user may modify these files at any time, so wait for the store's own copy. If that
+            # fails, we download what is missing.
+            with suppress(IntegrityError, NoSpace):
+                async with services.downloads.join(reference, on_progress=on_progress) as download:
+                    await download.wait_durable()
         blob = index.find_blob(blob_id)
-        needs_sync = needs_sync or services.store.is_detached(blob_id)  # Its files will change.
         if blob is not None and (blob.state == "complete" if needs_sync else blob.is_complete):
             if not index.is_referenced(blob_id, reference.task_id):
                 with suppress(NoSpace):  # The lease suffices for reading.
@@ -432,7 +438,7 @@ async def open_blob(
         hashes = (needs_digest or manifest.is_content_addressed) and scheme != "tree"
         async with services.downloads.join(
             reference,
-            on_progress=partial(report_progress, services, tracker),
+            on_progress=on_progress,
             compute_digest=scheme if hashes else None,
             reclaim_space=reclaim_space,
             fetch_all=fetch_all,

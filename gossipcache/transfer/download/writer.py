@@ -132,7 +132,7 @@ class PieceWriter:
 
     def _open_destination(self, compute_digest: str | None) -> PieceSet:
         resumed = PieceSet.empty(self._blob.piece_count)
-        self._file = self._into or self._store.open(self._blob_id)
+        self._file = self._into or self._store.open(self._blob_id, for_download=True)
         if self._into is None:
             # Read the row last, because an import can complete the blob at any time.
             stored = self._store.index.get_blob(self._blob_id)
@@ -232,6 +232,7 @@ class PieceWriter:
         if self._into is None:
             hasher = self._content_hasher
             digests = [] if hasher is None else [hasher.finish()]
+            self.file.close()  # An export cannot be executed while we have it open for writing.
             self._store.finish_download(self._blob_id, digests, output_device)
 
     async def sync(self) -> None:

@@ -126,8 +126,8 @@ class Store:
         """Protect a blob from removal; see `StoreIndex.lease`."""
         return self.index.lease(blob_id)
 
-    def open(self, blob_id: BlobId) -> DiskFile:
-        """Open a blob's content. A partial blob is opened for writing too.
+    def open(self, blob_id: BlobId, *, for_download: bool = False) -> DiskFile:
+        """Open a blob's content. With `for_download`, a partial blob is opened for writing too.
 
         Raises `IntegrityError` if the blob is suspect, or if its file turns out to be missing,
         resized or modified through a link. `verify` then finds the pieces that are still intact.
@@ -137,7 +137,7 @@ class Store:
             raise IntegrityError(
                 "the cached file was modified by another program", "run 'gossipcache verify'"
             )
-        is_writable = blob.state == "partial" and _is_private(blob, stat)
+        is_writable = for_download and blob.state == "partial" and _is_private(blob, stat)
         return self.files.open(blob, "write" if is_writable else "read")
 
     def _check_files(self, blob_id: BlobId) -> tuple[Blob, FileStat | None]:
@@ -643,16 +643,19 @@ class Store:
         """Offer the large files of a blob to an export, which can move them to its output.
 
         This takes the second copy off the user's clock, because `sync_download` makes it instead.
-        Nothing happens unless the store is on `device`, has the space, and cannot make reflinks.
+        Nothing happens unless the store is on `device` and cannot make reflinks. There must be
+        space for two more copies, because a client that cannot move the files copies them.
         """
         whole = Segment(0, blob.size, blob.location.file_number)
         files = list(filter(self.segments.is_private, blob.segments or [whole]))
         stat = self.files.stat(blob)
+        # Our copy includes the small files of a directory, so they must not be most of it.
+        min_bytes = max(MIN_DETACHED_LEAVES * blob.info.leaf_size, blob.base_size)
         if (
             stat is None
             or stat.device != device
-            or sum(item.size for item in files) < MIN_DETACHED_LEAVES * blob.info.leaf_size
-            or blob.size > self.quota.measure_free_bytes() - self.quota.measure_min_free_bytes()
+            or sum(item.size for item in files) < min_bytes
+            or 2 * blob.size > self.quota.measure_free_bytes() - self.quota.measure_min_free_bytes()
             or self.files.supports_reflinks(blob)
         ):
             return
