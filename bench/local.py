@@ -68,7 +68,12 @@ def measure_local_import_export(job: BenchmarkParams) -> Report:
             compute_speedup(samples, IMPORT_LABEL, SYNCED_COPY_LABEL),
             "times",
         ),
-        Figure("local export vs cp", compute_speedup(samples, EXPORT_LABEL, COPY_LABEL), "times"),
+        Figure(
+            "local export vs cp",
+            compute_speedup(samples, EXPORT_LABEL, COPY_LABEL),
+            "times",
+            at_least=0.8,
+        ),
         Figure(
             "synced export vs cp",
             compute_speedup(samples, SYNCED_EXPORT_LABEL, SYNCED_COPY_LABEL),
