@@ -198,7 +198,8 @@ def _measure_four_receivers(job: BenchmarkParams, testbed: _Testbed, file: Path)
         name: testbed.reset_after(testbed.time_import_and_export, file),
         _RSYNC: testbed.reset_after(testbed.time_rsync, file),
     }
-    return _compare_with_rsync(run_interleaved(contenders, job.runs, job.log), name, 2.5)
+    samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=5 * job.size_bytes)
+    return _compare_with_rsync(samples, name, 2.5)
 
 
 def _create_virtualenv(directory: Path) -> list[Path]:

@@ -55,7 +55,7 @@ def measure_local_import_export(job: BenchmarkParams) -> Report:
             COPY_LABEL: partial(_time_copy, file, output),
             SYNCED_COPY_LABEL: partial(_time_copy, file, output, "conv=fsync"),
         }
-        samples = run_interleaved(contenders, job.runs, job.log)
+        samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=3 * job.size_bytes)
     figures = [
         Figure(
             "CPU of import: pipe vs file",

@@ -67,6 +67,7 @@ def measure_two_hosts(job: BenchmarkParams) -> Report:
             },
             job.runs,
             job.log,
+            warm_bytes=4 * job.size_bytes,
         )
     figures = [
         _build_speedup_figure(samples, LINKED_EXPORT_LABEL, "https + curl", 1.1),
