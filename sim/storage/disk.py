@@ -383,7 +383,8 @@ class SimDisk(DiskFaultState):
         """Sync each of `paths` in turn."""
         for path in paths:
             inode = self._lookup(path)
-            assert isinstance(inode, FileInode | DirInode)
+            if not isinstance(inode, FileInode | DirInode):
+                raise OSError(errno.ELOOP, "cannot sync a symlink", str(path))
             self.sync(inode)
 
     def room(self, path: PurePath) -> int:

@@ -303,9 +303,24 @@ async def assert_delete_waits_for_durable_copy(
     await world.delete("n0", "report", local=True)
 
 
-def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
+def test_node_starts_on_read_only_disk_when_moved_export_is_gone() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
+        with patch.object(world.node("n1").services.store, "sync_download"):
+            await world.export("n1", "report")  # This deletes the output afterwards.
+            await world.kill("n1")
+        world.machines["n1"].disk.medium.defects.append(Defect(read_only=True))
+        await world.start("n1")
+        await world.wait_converged(3)
+        with pytest.raises(NotPermitted):
+            await world.delete("n0", "report", local=True)
+
+    run_in_cluster(test)
+
+
+def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE // 2)  # Too small for an export to move.
         store, defects = world.node("n1").services.store, world.machines["n1"].disk.medium.defects
         with patch.object(store, "sync_download"):  # Crash before the copy is synced.
             await world.export("n1", "report")
