@@ -107,7 +107,7 @@ def _export_to_path(
         target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
     ).start()
     # Setting the mtime of a moved file would look like an edit to the node.
-    device = None if request.times else _find_plain_device(path)
+    device = None if request.times or request.link else _find_plain_device(path)
     fetch = request.fetch_request._replace(output_device=device)
     write = partial(_fetch_and_materialize, client, PurePath(path), request, on_progress)
     if request.timeout_s is None:

@@ -648,13 +648,14 @@ class Store:
         """
         whole = Segment(0, blob.size, blob.location.file_number)
         files = list(filter(self.segments.is_private, blob.segments or [whole]))
-        stat = self.files.stat(blob)
+        stat, stats = self.files.stat(blob), filter(None, map(self.files.stat_segment, files))
         # Our copy includes the small files of a directory, so they must not be most of it.
-        min_bytes = max(MIN_DETACHED_LEAVES * blob.info.leaf_size, blob.base_size)
+        small_bytes = blob.base_size if blob.segments else 0
+        min_bytes = max(MIN_DETACHED_LEAVES * blob.info.leaf_size, small_bytes)
         if (
             stat is None
             or stat.device != device
-            or sum(item.size for item in files) < min_bytes
+            or sum(item.allocated_bytes for item in stats) < min_bytes
             or 2 * blob.size > self.quota.measure_free_bytes() - self.quota.measure_min_free_bytes()
             or self.files.supports_reflinks(blob)
         ):
