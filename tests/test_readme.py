@@ -191,9 +191,9 @@ def test_python_example_returns_imported_file(tmp_path: Path, env: dict[str, str
 
 def test_comparison_quotes_recorded_benchmarks() -> None:
     results = (ROOT / "bench/RESULTS.md").read_text()
-    rates = re.findall(r"\| (\d+) MiB/s", README)
-    assert rates
-    assert [rate for rate in rates if f"| {rate} (" not in results] == []
+    rows = re.findall(r"\| ([\d.]+ s) \| ([\d.]+ s) \|", README)
+    assert rows
+    assert [(rsync, ours) for rsync, ours in rows if f"| {ours} | {rsync} |" not in results] == []
 
 
 def test_links_point_to_existing_files() -> None:
