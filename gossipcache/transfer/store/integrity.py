@@ -100,7 +100,7 @@ def read_leaves(file: DiskFile, info: BlobInfo, tree: DigestTree, leaves: range)
     view = memoryview(data)
     for leaf in leaves:
         at = leaf * size - start
-        if blake3(view[at : at + size]).digest() != tree.get_leaf_digest(leaf):
+        if hash_leaf(view[at : at + size]) != tree.get_leaf_digest(leaf):
             raise make_corruption_error(f"the data at offset {leaf * size}")
     return data
 
