@@ -81,7 +81,7 @@ def test_export_waits_for_sync_when_asked(may_sync: trio.Event) -> None:
     run_in_cluster(test)
 
 
-async def test_small_import_takes_four_syncs(tmp_path: Path) -> None:
+async def test_import_syncs_four_times_when_file_is_small(tmp_path: Path) -> None:
     async with open_node(tmp_path) as cache:
         await cache.import_bytes(b"first", "first")
         with (

@@ -154,7 +154,7 @@ class ParentConnection:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a channel is waiting for our disk."""
+        """Whether a channel is blocked on a disk write."""
         return any(slot.channel.is_writing for slot in self._channels.values())
 
     def poll_received_bytes(self) -> int:

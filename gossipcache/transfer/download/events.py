@@ -78,7 +78,7 @@ class PieceReceived(Struct, frozen=True):
 
 
 class DiskBusy(Struct, frozen=True):
-    """Data from a parent is waiting for our disk, so the parent is not to blame for a delay."""
+    """A parent's data is being written to disk, so the delay does not count as a stall."""
 
     parent: NodeId
 

@@ -242,7 +242,7 @@ class _TreeWriter:
             data = data[len(part) :]
 
     def write_zeros(self, count: int, progress: ByteProgressCallback) -> None:
-        """Append a hole, like `write`."""
+        """Append `count` zeros as a hole. Raises `ProtocolError` if there are too many."""
         while count:
             size = self._claim(count)
             for zeros in iter_zeros(size):

@@ -642,7 +642,7 @@ class Store:
     def _detach(self, blob: Blob, device: int) -> None:
         """Offer the large files of a blob to an export, which can move them to its output.
 
-        This takes the second copy off the user's clock, because `sync_download` makes it instead.
+        The export then does not wait for a second copy, because `sync_download` makes it later.
         Nothing happens unless the store is on `device` and cannot make reflinks. There must be
         space for two more copies, because a client that cannot move the files copies them.
         """
